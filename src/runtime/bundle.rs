@@ -258,13 +258,16 @@ impl Confined {
 
     /// The last steps, after the start.
     fn confine(&self) -> io::Result<()> {
+        // Before the hooks, whose programs are the image's, too.
+        let spared: Vec<&OwnedFd> = self.watch.as_deref().into_iter().chain([&*self.errors]).collect();
+        // SAFETY: `exec` uses no others, and never returns to libcontainer.
+        unsafe { sys::close_all_but(3 + self.keep_fds, &spared) }?;
         self.inside.run_start_hooks()?;
         // Again: the change of the user ids since has undone it. Without its supervisor nobody
         // would hold the app to a deadline, nor hear of its end, and its node may stand still.
         self.die_with_watched()?;
         // What this process set for itself would survive execve.
         sys::reset_signals();
-        sys::cloexec_from(3 + self.keep_fds)?;
         if self.confinement.filters.notifies {
             // It is under it since its agent was told.
             return Ok(());
@@ -326,7 +329,8 @@ impl Executor for Confined {
         let program = self.program.get().cloned().map_or_else(|| find_executable(spec), Ok);
         let Err(error) = self.confine().and_then(|()| execute(spec, program?));
         let _ = rustix::io::write(&*self.errors, error.to_string().as_bytes());
-        Err(ExecutorError::Other(error.to_string()))
+        // SAFETY: ends the process with the status that libcontainer would give it, whose descriptors are closed.
+        unsafe { libc::_exit(255) }
     }
 
     fn validate(&self, spec: &Spec) -> Result<(), ExecutorValidationError> {

@@ -6,6 +6,7 @@
 //! executed; it reopens /dev/null for reading alone; the terminal keeps the size and the owner that it was made with; and
 //! the process would share the session keyring of its maker.
 
+use crate::runtime::rootdir::Root;
 use crate::runtime::{confine, hooks, stage, sys, volume_content};
 use oci_spec::runtime::{Hook, Spec};
 use rustix::fs::{Access, AtFlags, CWD, FileType, Mode, OFlags, ResolveFlags, StatxFlags};
@@ -14,7 +15,7 @@ use serde_json::Value;
 use std::fs::Metadata;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -137,7 +138,8 @@ impl Inside {
             let Some(folder) = &self.folder else { return Ok(true) };
             // One below a mount could not be made before; where that fails, entering it says why.
             let umask = rustix::process::umask(Mode::empty());
-            let _ = std::fs::DirBuilder::new().recursive(true).mode(0o755).create(folder);
+            let _ =
+                Root::open(Path::new("/"), 0).and_then(|root| root.make_folder(&folder.to_string_lossy()));
             rustix::process::umask(umask);
             Ok(std::env::set_current_dir(folder).is_ok())
         })?;

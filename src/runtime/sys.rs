@@ -71,13 +71,27 @@ pub(crate) fn close_from(first: RawFd) {
     unsafe { libc::syscall(libc::SYS_close_range, first, libc::c_uint::MAX, 0) };
 }
 
-/// Marks every descriptor from `first` on as closed by execve.
-pub(crate) fn cloexec_from(first: RawFd) -> io::Result<()> {
-    // SAFETY: changes flags only; no memory is passed.
-    check(unsafe {
-        libc::syscall(libc::SYS_close_range, first, libc::c_uint::MAX, libc::CLOSE_RANGE_CLOEXEC)
-    })
-    .map(drop)
+/// Closes every descriptor from `first` on, but those of `spared`, which execve closes. To leave all of them to execve is
+/// not enough: it first follows /proc/self/fd/N to a program or its interpreter, out of any root (CVE-2024-21626).
+///
+/// # Safety
+/// No value that owns one of the others is used or dropped afterwards: the process ends in execve or `_exit`.
+pub(crate) unsafe fn close_all_but(first: RawFd, spared: &[&OwnedFd]) -> io::Result<()> {
+    let close = |from: RawFd, to: RawFd, flags: libc::c_uint| {
+        // SAFETY: no memory is passed, and the caller is done with the descriptors.
+        check(unsafe { libc::syscall(libc::SYS_close_range, from, to, flags) }).map(drop)
+    };
+    let mut spared: Vec<RawFd> = spared.iter().map(|fd| fd.as_raw_fd()).collect();
+    spared.sort_unstable();
+    let mut next = first;
+    for fd in spared {
+        if next < fd {
+            close(next, fd - 1, 0)?;
+        }
+        next = next.max(fd + 1);
+    }
+    close(next, RawFd::MAX, 0)?;
+    close(first, RawFd::MAX, libc::CLOSE_RANGE_CLOEXEC)
 }
 
 /// A pipe that execve closes: (read, write).

@@ -139,6 +139,61 @@ fn a_working_folder_never_leads_outside() {
     }
 }
 
+/// A caller who leaves the host's root open for the runtime.
+const LEAKING: [&str; 4] = ["sh", "-c", "exec 7</; exec \"$@\"", "sh"];
+
+/// CVE-2024-21626, its third attack: what execve closes is still open while it looks for the program and its
+/// interpreter. A program of the host would run in the container, which could then write to it by /proc/PID/exe.
+#[test]
+fn no_program_of_the_host_is_reached_by_a_descriptor() {
+    if is_other_runtime() {
+        return;
+    }
+    let mut scene = Scene::new();
+    fs::hard_link(scene.rootfs().join("bin/busybox"), scene.path("sh")).expect("the host's shell");
+    let script = scene.rootfs().join("bin/hostile");
+    fs::write(&script, format!("#!/proc/self/fd/7{}\n: > /ran\n", scene.path("sh").display()))
+        .expect("a script");
+    fs::set_permissions(&script, Permissions::from_mode(0o755)).expect("mode");
+    let mark = scene.rootfs().join("ran");
+    let has_run = || fs::remove_file(&mark).is_ok();
+
+    scene.config["process"]["args"] = json!(["hostile"]);
+    scene.run_through(&LEAKING);
+    let as_process = has_run();
+
+    scene.script("true");
+    scene.config["hooks"] = json!({"startContainer": [{"path": "/bin/hostile"}]});
+    scene.run_through(&LEAKING);
+    let as_hook = has_run();
+
+    scene.script("sleep 100");
+    scene.config["hooks"] = json!({});
+    scene.create().ok();
+    scene.start().ok();
+    let by_exec = |options: &[&str]| {
+        let (exec, mut command) = (scene.command(), Command::new(LEAKING[0]));
+        command.args(&LEAKING[1..]).arg(exec.get_program()).args(exec.get_args());
+        command.arg("exec").args(options).args([&scene.id, "hostile"]).output().expect("a shell");
+        has_run()
+    };
+    assert!(by_exec(&["--preserve-fds", "5"]), "who hands it over means it");
+    assert_eq!((as_process, as_hook, by_exec(&[])), (false, false, false));
+}
+
+/// An image names its working folder, and one that is missing is made.
+#[test]
+fn a_working_folder_is_not_made_outside() {
+    if is_other_runtime() {
+        return;
+    }
+    let witness = Witness::new();
+    let mut scene = Scene::running("true");
+    scene.config["process"]["cwd"] = json!(format!("/proc/self/fd/7{}/made", witness.path().display()));
+    scene.run_through(&LEAKING).refused();
+    witness.is_unharmed();
+}
+
 /// CVE-2025-52565 and its like: a root whose devices are links, and no /dev that is laid over them.
 #[test]
 fn devices_that_are_links_lead_nowhere() {

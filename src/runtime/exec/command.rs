@@ -61,9 +61,18 @@ pub(crate) fn c_strings(strings: &[String]) -> Result<Vec<CString>, String> {
 
 impl Command {
     /// In the child: returns only with the reason why it can't be executed. Without streams it
-    /// keeps those of this process.
-    pub(crate) fn execute(&self, streams: Option<&Streams<'_>>) -> Stopped {
-        if let Err(why) = self.prepare(streams) {
+    /// keeps those of this process. `errors` stays open until then, for telling that reason.
+    ///
+    /// # Safety
+    /// Other descriptors are closed behind their owners' backs: the caller ends in `_exit` without touching them.
+    pub(crate) unsafe fn execute(&self, streams: Option<&Streams<'_>>, errors: &OwnedFd) -> Stopped {
+        let _ = rustix::process::setsid();
+        // SAFETY: as the caller promises.
+        let close =
+            |()| unsafe { sys::close_all_but(3 + self.keep_fds, &[errors]) }.map_err(step("close files"));
+        if let Err(why) =
+            streams.map_or(Ok(()), Streams::connect).and_then(close).and_then(|()| self.prepare())
+        {
             return Stopped::Failed(why);
         }
         let (error, is_there) = self.execvpe();
@@ -84,12 +93,7 @@ impl Command {
         Stopped::Refused(Refused { status, why })
     }
 
-    fn prepare(&self, streams: Option<&Streams<'_>>) -> Result<(), String> {
-        let _ = rustix::process::setsid();
-        if let Some(streams) = streams {
-            streams.connect()?;
-        }
-        sys::cloexec_from(3 + self.keep_fds).map_err(step("close files"))?;
+    fn prepare(&self) -> Result<(), String> {
         for (resource, soft, hard) in &self.rlimits {
             setrlimit(*resource, *soft, *hard)
                 .map_err(|error| format!("could not set {resource:?} to {soft} and {hard}: {error}"))?;

@@ -100,7 +100,9 @@ fn run(socket: &mut UnixStream, folder: &Path, pid: i32, start_time: u64) -> Res
             let streams = Streams { fds: [&stdin, &stdout, &stderr], is_terminal: order.terminal };
             // Not this helper: what the container may use is its own, and so is who dies for want of it.
             let entered = group.enter().map_err(into_group);
-            let error = match entered.map_or_else(|why| why, |()| command.execute(Some(&streams))) {
+            // SAFETY: only `errors_write` is used between this and `_exit`.
+            let execute = |()| unsafe { command.execute(Some(&streams), &errors_write) };
+            let error = match entered.map_or_else(|why| why, execute) {
                 Stopped::Refused(refused) => Word { say: Some(Say::Refused(refused)) },
                 Stopped::Failed(why) => Word { say: Some(Say::Failed(why)) },
             };

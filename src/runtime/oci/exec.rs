@@ -377,7 +377,9 @@ fn spawn(command: &Command, streams: Option<Streams<'_>>, group: &Group) -> Resu
         0 => {
             let entered =
                 group.enter().map_err(|e| Stopped::Failed(format!("could not enter its control group: {e}")));
-            let refused = match entered.map_or_else(|why| why, |()| command.execute(streams.as_ref())) {
+            // SAFETY: only `errors_write` is used between this and `_exit`.
+            let execute = |()| unsafe { command.execute(streams.as_ref(), &errors_write) };
+            let refused = match entered.map_or_else(|why| why, execute) {
                 Stopped::Refused(refused) => refused,
                 Stopped::Failed(why) => crate::runtime::exec::Refused { status: 255, why },
             };
