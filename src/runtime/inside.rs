@@ -12,10 +12,9 @@ use oci_spec::runtime::{Hook, Spec};
 use rustix::fs::{Access, AtFlags, CWD, FileType, Mode, OFlags, ResolveFlags, StatxFlags};
 use rustix::mount::{MountAttrFlags, MountFlags, MountPropagationFlags, OpenTreeFlags, UnmountFlags};
 use serde_json::Value;
-use std::fs::Metadata;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -41,8 +40,6 @@ pub(crate) struct Inside {
     pub outside: Option<Arc<(OwnedFd, PathBuf)>>,
     /// Where it stands, which something may be mounted over.
     pub folder: Option<PathBuf>,
-    /// Folders below /dev that were made for devices.
-    pub device_folders: Vec<PathBuf>,
     /// Hooks for between the start and the execution, with the state that they are told.
     pub start_hooks: Option<(Vec<Hook>, Value)>,
 }
@@ -173,7 +170,6 @@ impl Inside {
         for (path, tree) in taken?.iter().flatten() {
             put(path, tree).map_err(told("mount", path))?;
         }
-        self.close_device_folders()?;
         for mount in &self.mounts {
             mount.finish().map_err(told("mount", &mount.path))?;
         }
@@ -183,26 +179,6 @@ impl Inside {
         self.masked.iter().try_for_each(|path| mask(path).map_err(told("mask", path)))?;
         let Some((namespace, root)) = self.outside.as_deref() else { return Ok(()) };
         go_outside(namespace, root).map_err(told("mount", root))
-    }
-
-    /// libcontainer makes them for everybody to write. What else is mounted below /dev, or in its place, is not ours to
-    /// change.
-    fn close_device_folders(&self) -> io::Result<()> {
-        if self.device_folders.is_empty() {
-            return Ok(());
-        }
-        let device = |path: &Path| path.symlink_metadata().map(|metadata| metadata.dev());
-        let dev = device(Path::new("/dev"))?;
-        if dev == device(Path::new("/"))? {
-            return Ok(());
-        }
-        for folder in &self.device_folders {
-            let is_open = |m: &Metadata| m.is_dir() && m.dev() == dev && m.mode() & 0o7777 == 0o777;
-            if folder.symlink_metadata().is_ok_and(|metadata| is_open(&metadata)) {
-                std::fs::set_permissions(folder, std::fs::Permissions::from_mode(0o755))?;
-            }
-        }
-        Ok(())
     }
 
     /// # Errors

@@ -90,6 +90,21 @@ impl Target {
     }
 }
 
+/// Joins the mounts of a container that is being made, and owns files as its root. To all else this process stays who
+/// it was.
+///
+/// # Errors
+/// It has ended, or the kernel refuses.
+pub(crate) fn enter_mounts(pid: i32) -> io::Result<()> {
+    use nix::sched::CloneFlags;
+    let mut namespaces = CloneFlags::CLONE_NEWNS;
+    namespaces.set(CloneFlags::CLONE_NEWUSER, differs(pid, "user").map_err(io::Error::other)?);
+    nix::sched::setns(sys::pidfd_open(pid)?, namespaces)?;
+    nix::unistd::setfsgid(0.into());
+    nix::unistd::setfsuid(0.into());
+    Ok(())
+}
+
 fn open(pid: i32, start_time: u64) -> Result<OwnedFd, String> {
     let process = sys::pidfd_open(pid).map_err(|_| ENDED.to_owned())?;
     // It may be a zombie, or another process may have the pid: the descriptor keeps that from

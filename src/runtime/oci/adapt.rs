@@ -9,7 +9,7 @@
 
 use super::aside::put_aside;
 use super::record::Container;
-use super::{device_rules, own_dev};
+use super::{device_rules, devices};
 use crate::runtime::cgroup::{Layout, Place};
 use crate::runtime::inside::{Finish, Inside, Writes};
 use crate::runtime::rootdir::Root;
@@ -29,15 +29,14 @@ use std::sync::Arc;
 pub const HOOKS_VERB: &str = "oci-hooks";
 pub(super) const CREATE_RUNTIME: &str = "createRuntime";
 pub(super) const CREATE_CONTAINER: &str = "createContainer";
-pub(super) const COVERED: &str = "covered";
-pub(super) const TERMINAL: &str = "terminal";
+pub(super) const DEVICES: &str = "devices";
 
 /// Changes `spec` for libcontainer; what is left for us to do inside.
 pub(super) fn adapt(
     spec: &mut Spec,
     container: &Container,
     user_namespace: Option<PathBuf>,
-    hooks: Option<RawFd>,
+    hooks: RawFd,
     new_keyring: bool,
 ) -> oci_spec::Result<Inside> {
     let record = &container.record;
@@ -55,17 +54,10 @@ pub(super) fn adapt(
     let mounts = spec.mounts().clone().unwrap_or_default();
     let mounts: Result<Vec<Vec<Mount>>, _> =
         mounts.into_iter().map(|m| adapt_mount(m, record, &mut inside, &mut covered)).collect();
-    let linux = spec.linux().as_ref();
-    let devices = linux.and_then(|linux| linux.devices().as_ref()).into_iter().flatten();
-    let devices: Vec<PathBuf> = devices.map(|device| device.path().clone()).collect();
-    let mut mounts = mounts?.concat();
-    let has_terminal = inside.terminal_owner.is_some();
-    let has_own_dev = own_dev::has_own(spec);
-    if has_own_dev {
-        mounts.insert(0, own_dev::cover()?);
-    }
+    let mounts = mounts?.concat();
     let bound: Vec<(PathBuf, PathBuf)> = mounts.iter().filter_map(bound_folder).collect();
-    let (mounts, aside) = put_aside(mounts, &devices, has_terminal, has_own_dev)?;
+    let (mut mounts, aside) = put_aside(mounts, inside.terminal_owner.is_some(), devices::has_own(spec))?;
+    mounts.extend(devices::scaffold()?);
     inside.aside = aside;
     spec.set_mounts(Some(mounts));
     if container.record.root_mount.is_some() {
@@ -76,7 +68,7 @@ pub(super) fn adapt(
         let linux = spec.linux_mut().get_or_insert_default();
         linux.namespaces_mut().get_or_insert_default().push(own);
     }
-    adapt_hooks(spec, container, hooks, has_own_dev, &mut inside)?;
+    adapt_hooks(spec, container, hooks, &mut inside)?;
     if let Some(linux) = spec.linux_mut() {
         adapt_linux(linux, record, user_namespace, &bound);
         let from_root = |paths: &Option<Vec<String>>| {
@@ -85,12 +77,6 @@ pub(super) fn adapt(
         inside.read_only = from_root(linux.readonly_paths());
         inside.masked = from_root(linux.masked_paths());
         linux.set_readonly_paths(None).set_masked_paths(None);
-        let folders = linux.devices().iter().flatten().flat_map(|device| device.path().ancestors().skip(1));
-        let is_ours = !has_own_dev && inside.aside.iter().all(|aside| aside.place != Path::new("/dev"));
-        inside.device_folders = folders
-            .filter(|folder| is_ours && folder.starts_with("/dev") && *folder != Path::new("/dev"))
-            .map(Path::to_owned)
-            .collect();
     }
     Ok(inside)
 }
@@ -266,8 +252,7 @@ const V1_CONTROLLERS: [&str; 13] = [
 fn adapt_hooks(
     spec: &mut Spec,
     container: &Container,
-    told: Option<RawFd>,
-    has_own_dev: bool,
+    told: RawFd,
     inside: &mut Inside,
 ) -> oci_spec::Result<()> {
     let hooks = spec.hooks().clone().unwrap_or_default();
@@ -280,17 +265,17 @@ fn adapt_hooks(
         let state = container.state_as(super::record::Status::Created, 0);
         inside.start_hooks = Some((start, state));
     }
-    let ours = |point: &str| -> oci_spec::Result<Vec<Hook>> {
-        let told = told.unwrap_or(-1).to_string();
-        let args = ["nodectl", HOOKS_VERB, point, &told].map(str::to_owned).to_vec();
-        Ok(vec![HookBuilder::default().path("/proc/self/exe").args(args).build()?])
+    let ours = |point: &str| {
+        let args = ["nodectl", HOOKS_VERB, point, &told.to_string()].map(str::to_owned).to_vec();
+        HookBuilder::default().path("/proc/self/exe").args(args).build()
     };
-    let mut left = HooksBuilder::default();
+    let mut outside = vec![ours(DEVICES)?];
     if !runtime_hooks(&hooks).is_empty() {
-        left = left.create_runtime(ours(CREATE_RUNTIME)?);
+        outside.push(ours(CREATE_RUNTIME)?);
     }
-    if has_own_dev || hooks.create_container().as_ref().is_some_and(|hooks| !hooks.is_empty()) {
-        left = left.create_container(ours(CREATE_CONTAINER)?);
+    let mut left = HooksBuilder::default().create_runtime(outside);
+    if hooks.create_container().as_ref().is_some_and(|hooks| !hooks.is_empty()) {
+        left = left.create_container(vec![ours(CREATE_CONTAINER)?]);
     }
     spec.set_hooks(Some(left.build()?));
     Ok(())
@@ -301,16 +286,16 @@ fn runtime_hooks(hooks: &Hooks) -> Vec<Hook> {
     [hooks.prestart(), hooks.create_runtime()].into_iter().flatten().flatten().cloned().collect()
 }
 
-/// What the hidden verb is told: hooks by their points, the state but for the pid, and a root whose own /dev is covered
-/// until the container's hooks.
+/// What the hidden verb is told: hooks by their points, the state but for the pid, and the arguments of
+/// [`devices::install`].
 pub(super) fn hooks_to_tell(spec: &Spec, container: &Container) -> Value {
     let hooks = spec.hooks().clone().unwrap_or_default();
+    let has_terminal = spec.process().as_ref().and_then(Process::terminal).unwrap_or(false);
     // After step 2 of the lifecycle, and so `created` (runtime.md, "State"; as crun tells it).
     json!({
         CREATE_RUNTIME: runtime_hooks(&hooks),
         CREATE_CONTAINER: hooks.create_container(),
-        COVERED: own_dev::has_own(spec).then_some(&container.record.rootfs),
-        TERMINAL: spec.process().as_ref().and_then(Process::terminal),
+        DEVICES: (&container.record.rootfs, has_terminal && devices::has_own(spec)),
         "state": container.state_as(super::record::Status::Created, 0),
     })
 }

@@ -1,28 +1,22 @@
-//! What is there already where libcontainer 0.7 makes its devices and links.
+//! What is bound in the place of /dev or of /dev/null.
 //!
-//! Where something is bound in the place of /dev, or of a device that every container has, it would make them in a
-//! folder of the host, or in the way. So it is given the mount beside its place, and the container's process puts it
-//! there ([`Aside`]).
+//! Devices would be made in a folder of the host, and libcontainer 0.7 insists on a null device. So it is given the mount
+//! beside its place, and the container's process puts it there ([`Aside`]).
 
-use super::own_dev::{INSTEAD, cover};
-use crate::runtime::inner_mounts::DEVICES;
+use super::devices::cover;
 use crate::runtime::inside::Aside;
 use oci_spec::runtime::{Mount, MountBuilder};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-/// Whether something is bound in the place of /dev, or of a device that is made.
-fn is_aside(mount: &Mount, devices: &[PathBuf]) -> bool {
-    let (dev, place) = (Path::new("/dev"), mount.destination());
+/// A root's own /dev has no room beside a place: others may share it.
+fn is_aside(mount: &Mount, has_own_dev: bool) -> bool {
     let is_bind = mount.options().iter().flatten().any(|option| option == "bind" || option == "rbind");
-    let is_device = devices.contains(place) || DEVICES.iter().any(|(name, ..)| *place == dev.join(name));
-    is_bind && (place == dev || is_device)
+    is_bind && !has_own_dev && ["/dev", "/dev/null"].map(Path::new).contains(&mount.destination().as_path())
 }
 
-/// `devices`: those that the configuration names. Of mounts at one path the last counts. In a root's own /dev they are
-/// put in their place by [`own_dev`](super::own_dev), before the root is the container's.
+/// The mounts for libcontainer, and those of them that wait. Of mounts at one path the last counts.
 pub(super) fn put_aside(
     mounts: Vec<Mount>,
-    devices: &[PathBuf],
     has_terminal: bool,
     has_own_dev: bool,
 ) -> oci_spec::Result<(Vec<Mount>, Vec<Aside>)> {
@@ -31,7 +25,7 @@ pub(super) fn put_aside(
     let mut aside: Vec<Aside> = Vec::new();
     for mut mount in mounts {
         let place = mount.destination().clone();
-        if !is_aside(&mount, devices) {
+        if !is_aside(&mount, has_own_dev) {
             if place.starts_with(dev) {
                 // Where all of /dev was covered before, it is above that.
                 let covers = aside.iter_mut().filter(|aside| aside.place == dev);
@@ -40,14 +34,9 @@ pub(super) fn put_aside(
             left.push(mount);
             continue;
         }
-        if let Some(name) = place.strip_prefix(dev).ok().filter(|_| has_own_dev) {
-            mount.set_destination(dev.join(INSTEAD).join(name));
-            left.push(mount);
-            continue;
-        }
         let beside = dev.join(format!(".nodectl-{}", aside.len()));
         if place == dev {
-            left.push(cover()?);
+            left.push(cover("/dev")?);
             // Its terminal is one of those that are in sight there.
             let terminals = mount.source().as_ref().map(|source| source.join("pts"));
             if let Some(terminals) = terminals.filter(|terminals| has_terminal && terminals.is_dir()) {
@@ -67,6 +56,7 @@ pub(super) fn put_aside(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::path::PathBuf;
 
     fn mount(path: &str, option: &str) -> Mount {
         MountBuilder::default()
@@ -78,28 +68,28 @@ mod tests {
     }
 
     #[test]
-    fn only_what_libcontainer_would_write_to_is_put_aside() {
+    fn only_dev_and_its_null_are_put_aside() {
         let mounts = vec![
             mount("/dev", "rbind"),
             mount("/dev/shm", "bind"),
-            mount("/dev/random", "bind"),
+            mount("/dev/null", "bind"),
             mount("/dev/fuse", "bind"),
             mount("/devices", "bind"),
         ];
-        let (left, aside) = put_aside(mounts, &["/dev/fuse".into()], true, false).unwrap();
+        let (left, aside) = put_aside(mounts, true, false).unwrap();
         let places: Vec<_> = left.iter().map(|mount| mount.destination().to_str().unwrap()).collect();
         assert_eq!(
             places,
-            ["/dev", "/dev/.nodectl-0", "/dev/shm", "/dev/.nodectl-1", "/dev/.nodectl-2", "/devices"]
+            ["/dev", "/dev/.nodectl-0", "/dev/shm", "/dev/.nodectl-1", "/dev/fuse", "/devices"]
         );
         assert_eq!(left[0].typ().as_deref(), Some("tmpfs"));
         let paths = |paths: &[&str]| paths.iter().map(PathBuf::from).collect::<Vec<_>>();
         let put: Vec<_> =
             aside.iter().map(|aside| (aside.place.to_str().unwrap(), aside.above.clone())).collect();
         // What is itself aside is put there after it.
-        assert_eq!(put[0], ("/dev", paths(&["/dev/console", "/dev/shm"])));
-        assert_eq!(put[1..], [("/dev/random", vec![]), ("/dev/fuse", vec![])]);
+        assert_eq!(put[0], ("/dev", paths(&["/dev/console", "/dev/shm", "/dev/fuse"])));
+        assert_eq!(put[1..], [("/dev/null", vec![])]);
         // A memory file system is the container's own.
-        assert!(put_aside(vec![mount("/dev", "mode=755")], &[], false, false).unwrap().1.is_empty());
+        assert!(put_aside(vec![mount("/dev", "mode=755")], false, false).unwrap().1.is_empty());
     }
 }

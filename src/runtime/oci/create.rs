@@ -14,7 +14,7 @@ use super::foreground::own_pipes;
 use super::log::{Log, timestamp};
 use super::record::{Container, Record, Status, boot_id, mount_of, refuse_taken};
 use super::signal::HeldBack;
-use super::{Error, adapt, config, own_dev};
+use super::{Error, adapt, config};
 use crate::runtime::bundle::{self, Bundle, Creator};
 use crate::runtime::cgroup::{self, Layout, Place};
 use crate::runtime::exec::helper;
@@ -52,9 +52,6 @@ pub(super) fn create(
     let host_uid = host_uid(&spec, spec.process().as_ref().map_or(0, |process| process.user().uid()));
     own_pipes(streams.as_ref(), host_uid);
     let rootfs = guarded_root(&spec, &bundle)?;
-    if own_dev::has_own(&spec) {
-        own_dev::refuse_shared(&spec, &rootfs).map_err(Error::Refused)?;
-    }
     let cgroup = Place { layout, path: cgroup_path(&spec, &args.id)? };
     check_group(&cgroup)?;
     let me = std::process::id() as i32;
@@ -352,13 +349,10 @@ fn make(
     join_trees_without_limits(&container.record.cgroup);
     let user_namespace = new_user_namespace(&spec)?;
     let path = user_namespace.as_ref().map(sys::fd_path);
-    let has_hooks = spec.hooks().is_some() || own_dev::has_own(&spec);
-    let told = has_hooks.then(|| adapt::hooks_to_tell(&spec, container).to_string());
     // It lives until this process ends, with the hooks that it is for.
-    let told = told.map(|text| sys::inherited_text(&text)).transpose();
-    let told = told.map_err(|error| Error::io("hand over the hooks", error))?;
-    let told = told.as_ref().map(AsRawFd::as_raw_fd);
-    let inside = adapt::adapt(&mut spec, container, path, told, !args.no_new_keyring)
+    let told = sys::inherited_text(&adapt::hooks_to_tell(&spec, container).to_string())
+        .map_err(|error| Error::io("hand over the hooks", error))?;
+    let inside = adapt::adapt(&mut spec, container, path, told.as_raw_fd(), !args.no_new_keyring)
         .map_err(|error| Error::Making(error.to_string()))?;
     // Both ends: nobody else has it open until the start.
     let executing = OpenOptions::new()
@@ -471,6 +465,11 @@ fn guarded_root(spec: &Spec, bundle: &Path) -> Result<PathBuf, Error> {
     let path = spec.root().as_ref().map(|root| bundle.join(root.path())).unwrap_or_default();
     let missing = |error| Error::io(format!("open the root {}", path.display()), error);
     let path = fs::canonicalize(&path).map_err(missing)?;
+    if path == Path::new("/") {
+        return Err(Error::Refused(
+            "root.path is the host's own root: bind it to a folder, and name that".into(),
+        ));
+    }
     let guard = || Root::open(&path, 0)?.refuse_links();
     // In the words of other runtimes first: their callers look for them.
     let refused =

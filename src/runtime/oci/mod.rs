@@ -17,12 +17,12 @@ mod aside;
 mod config;
 mod create;
 mod device_rules;
+mod devices;
 mod exec;
 mod features;
 mod foreground;
 mod lifecycle;
 mod log;
-mod own_dev;
 mod record;
 mod signal;
 mod terminal;
@@ -36,7 +36,7 @@ use oci_spec::runtime::Hook;
 use serde_json::Value;
 use std::ffi::{OsStr, OsString};
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 /// The hidden verb by which libcontainer runs our hooks.
@@ -169,9 +169,12 @@ fn run_hooks(point: &OsStr, told: &OsStr) -> Result<(), String> {
     let told = told.to_str().and_then(|fd| fd.parse().ok()).unwrap_or(-1);
     let told = sys::take_inherited_text(told).map_err(|e| format!("could not read the hooks: {e}"))?;
     let mut told: Value = serde_json::from_slice(&told).map_err(|e| e.to_string())?;
-    if let Some(rootfs) = told[adapt::COVERED].as_str().filter(|_| point == adapt::CREATE_CONTAINER) {
-        own_dev::uncover(Path::new(rootfs), told[adapt::TERMINAL] == true)
-            .map_err(|e| format!("could not make devices in the root's /dev: {e}"))?;
+    if point == adapt::DEVICES {
+        let pid = serde_json::from_value(by_libcontainer["pid"].clone()).map_err(|e| e.to_string())?;
+        let (rootfs, needs_console): (PathBuf, bool) =
+            serde_json::from_value(told[point].take()).map_err(|e| e.to_string())?;
+        return devices::install(pid, &rootfs, needs_console)
+            .map_err(|e| format!("could not make devices in the root's /dev: {e}"));
     }
     let hooks: Option<Vec<Hook>> =
         serde_json::from_value(told[point].take()).map_err(|e| format!("could not read the hooks: {e}"))?;

@@ -1,18 +1,20 @@
-//! The /dev of a root where the configuration mounts nothing there.
+//! How devices and links get into the /dev of a bundle's root.
 //!
-//! libcontainer 0.7 makes devices and links in it, and fails on what an image or an earlier container has there. So a
-//! memory file system covers it meanwhile. It is taken away again before hooks in the container's namespaces and the
-//! change of root, and /dev then gets what it lacks of all that came to be in the cover.
+//! libcontainer 0.7 makes them by paths of the host: whoever can write to the root, and swaps its /dev for a link, has
+//! them made anywhere. It also fails on what an image or an earlier container has there. So it makes them on a scaffold,
+//! a memory file system that covers the whole root and that nobody else sees. Before any other hook one of ours takes
+//! that away, and gives /dev what it lacks of all that came to be (docs/design/0010).
 //!
 //! Paths of the root are followed inside it only: its links are an image's.
 
+use crate::runtime::exec::enter::enter_mounts;
 use crate::runtime::rootdir::Root;
 use crate::runtime::stage::mount_over;
-use crate::runtime::sys;
 use oci_spec::runtime::{Mount, MountBuilder, Spec};
 use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, Statx, StatxFlags};
 use rustix::io::Errno;
 use rustix::mount::{OpenTreeFlags, UnmountFlags};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::ffi::OsStr;
 use std::io;
 use std::os::fd::OwnedFd;
@@ -20,8 +22,6 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 const DEV: &str = "/dev";
-/// In the cover: what is bound in the place of devices that are made there, by their paths from /dev.
-pub(super) const INSTEAD: &str = ".nodectl-instead";
 /// Whatever there is, without opening it.
 const PLACE: OFlags = OFlags::PATH.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 const NEW: OFlags = OFlags::CREATE.union(OFlags::EXCL).union(OFlags::WRONLY).union(OFlags::CLOEXEC);
@@ -32,72 +32,47 @@ pub(super) fn has_own(spec: &Spec) -> bool {
     !spec.mounts().iter().flatten().any(|mount| mount.destination() == Path::new(DEV))
 }
 
-/// What libcontainer makes its devices in.
-pub(super) fn cover() -> oci_spec::Result<Mount> {
+/// An empty folder of the container's own at `place`, for devices.
+pub(super) fn cover(place: &str) -> oci_spec::Result<Mount> {
     let options = ["nosuid", "noexec", "mode=755", "size=64k"].map(str::to_owned).to_vec();
-    MountBuilder::default().destination(DEV).typ("tmpfs").source("tmpfs").options(options).build()
+    MountBuilder::default().destination(place).typ("tmpfs").source("tmpfs").options(options).build()
 }
 
-/// Refuses one that is itself a shared mount, where those of the root stay shared: the host's own would be covered, too.
-pub(super) fn refuse_shared(spec: &Spec, rootfs: &Path) -> Result<(), String> {
-    let propagation = spec.linux().as_ref().and_then(|linux| linux.rootfs_propagation().as_deref());
-    let mounts = std::fs::read_to_string("/proc/thread-self/mountinfo").unwrap_or_default();
-    let is_shared = rootfs.join("dev").to_str().is_some_and(|dev| is_shared(&mounts, dev));
-    match propagation.is_some_and(|it| it.ends_with("shared")) && is_shared {
-        true => {
-            Err("linux.rootfsPropagation: the root's /dev is a mount of the host, which would be changed; \
-                     add a mount with the destination /dev"
-                .into())
-        }
-        false => Ok(()),
-    }
+/// What is mounted after all else.
+pub(super) fn scaffold() -> oci_spec::Result<[Mount; 2]> {
+    Ok([cover("/")?, cover(DEV)?])
 }
 
-/// Of several mounts at one place the last is in sight: proc_pid_mountinfo(5), where blanks and backslashes of a path
-/// are octal.
-fn is_shared(mounts: &str, place: &str) -> bool {
-    let written = |letter: char| match letter {
-        ' ' | '\t' | '\n' | '\\' => format!("\\{:03o}", u32::from(letter)),
-        letter => letter.to_string(),
-    };
-    let place: String = place.chars().map(written).collect();
-    let at_place = mounts.lines().rfind(|line| line.split(' ').nth(4) == Some(&place));
-    at_place.is_some_and(|line| line.split(" - ").next().unwrap_or_default().contains(" shared:"))
-}
-
-/// Something in the cover, and its path from there.
+/// Something in the scaffold's /dev, and its path from there.
 enum Made {
     Folder(PathBuf),
     Link(PathBuf, PathBuf),
-    /// A device or a file.
+    /// A device or a file, as a mount of its own.
     Node(PathBuf, OwnedFd),
-    /// Mounted there, with all that is mounted below it.
-    Mount(PathBuf, OwnedFd),
 }
 
-/// In the container's mount namespace, and outside its root.
+/// Takes the scaffold away from the root of the process `pid`, which has not entered it yet. This process stays in its
+/// namespaces. `needs_console`: a terminal is to be mounted at a /dev/console that may be an image's.
 ///
 /// # Errors
 /// Something can't be put in the root's /dev.
-pub(super) fn uncover(rootfs: &Path, has_terminal: bool) -> io::Result<()> {
-    let root = Root::open(rootfs, 0).map_err(io::Error::other)?;
-    let cover = root.existing_folder("dev").map_err(io::Error::other)?;
-    if has_terminal {
+pub(super) fn install(pid: i32, rootfs: &Path, needs_console: bool) -> io::Result<()> {
+    enter_mounts(pid)?;
+    // One for each device, and a privileged container has all of the host's.
+    let most = getrlimit(Resource::Nofile).maximum;
+    let _ = setrlimit(Resource::Nofile, Rlimit { current: most, maximum: most });
+    let dev = rustix::fs::open(rootfs.join("dev"), PLACE, Mode::empty())?;
+    if needs_console {
         // It is mounted there by who opens what he finds: an image may have a pipe or a device.
-        let _ = rustix::fs::unlinkat(&cover, CONSOLE, AtFlags::empty());
-        rustix::fs::openat(&cover, CONSOLE, NEW, Mode::from_raw_mode(0o644))?;
+        let _ = rustix::fs::unlinkat(&dev, CONSOLE, AtFlags::empty());
+        rustix::fs::openat(&dev, CONSOLE, NEW, Mode::from_raw_mode(0o644))?;
     }
-    let (mut made, mount) = (Vec::new(), look_at(&cover, "")?.stx_mnt_id);
-    gather(&cover, Path::new(""), mount, &mut made)?;
-    if let Ok(instead) = rustix::fs::openat(&cover, INSTEAD, PLACE, Mode::empty()) {
-        gather(&instead, Path::new(""), mount, &mut made)?;
-    }
-    rustix::mount::unmount(sys::fd_path(&cover), UnmountFlags::DETACH)?;
-    drop(cover);
-    let umask = rustix::process::umask(Mode::empty());
-    let done = made.iter().try_for_each(|made| supply(&root, made));
-    rustix::process::umask(umask);
-    done
+    let mut made = Vec::new();
+    gather(&dev, Path::new(""), &mut made)?;
+    rustix::mount::unmount(rootfs, UnmountFlags::DETACH)?;
+    let root = Root::open(rootfs, 0).map_err(io::Error::other)?;
+    rustix::process::umask(Mode::empty());
+    made.iter().try_for_each(|made| supply(&root, made))
 }
 
 fn look_at(folder: &OwnedFd, name: impl rustix::path::Arg) -> Result<Statx, Errno> {
@@ -105,12 +80,12 @@ fn look_at(folder: &OwnedFd, name: impl rustix::path::Arg) -> Result<Statx, Errn
     rustix::fs::statx(folder, name, flags, StatxFlags::BASIC_STATS | StatxFlags::MNT_ID)
 }
 
-fn gather(folder: &OwnedFd, path: &Path, cover: u64, made: &mut Vec<Made>) -> io::Result<()> {
+fn gather(folder: &OwnedFd, path: &Path, made: &mut Vec<Made>) -> io::Result<()> {
     let open = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
     for entry in Dir::new(rustix::fs::openat(folder, ".", open, Mode::empty())?)? {
         let entry = entry?;
         let name = OsStr::from_bytes(entry.file_name().to_bytes());
-        if name == "." || name == ".." || name == INSTEAD {
+        if name == "." || name == ".." {
             continue;
         }
         let path = path.join(name);
@@ -118,15 +93,10 @@ fn gather(folder: &OwnedFd, path: &Path, cover: u64, made: &mut Vec<Made>) -> io
         let clone = OpenTreeFlags::OPEN_TREE_CLONE
             | OpenTreeFlags::OPEN_TREE_CLOEXEC
             | OpenTreeFlags::AT_SYMLINK_NOFOLLOW;
-        if found.stx_mnt_id != cover {
-            let tree = rustix::mount::open_tree(folder, name, clone | OpenTreeFlags::AT_RECURSIVE)?;
-            made.push(Made::Mount(path, tree));
-            continue;
-        }
         match FileType::from_raw_mode(found.stx_mode.into()) {
             FileType::Directory => {
                 made.push(Made::Folder(path.clone()));
-                gather(&rustix::fs::openat(folder, name, PLACE, Mode::empty())?, &path, cover, made)?;
+                gather(&rustix::fs::openat(folder, name, PLACE, Mode::empty())?, &path, made)?;
             }
             FileType::Symlink => {
                 let leads_to = rustix::fs::readlinkat(folder, name, Vec::new())?;
@@ -138,7 +108,7 @@ fn gather(folder: &OwnedFd, path: &Path, cover: u64, made: &mut Vec<Made>) -> io
     Ok(())
 }
 
-/// What is there already stays; over what is another device, or none, this one is mounted.
+/// What is there already stays, and so does what is bound in its place; over what is another device, or none, this one is mounted.
 fn supply(root: &Root, made: &Made) -> io::Result<()> {
     match made {
         Made::Folder(path) => folder(root, path).map(drop),
@@ -161,15 +131,15 @@ fn supply(root: &Root, made: &Made) -> io::Result<()> {
             let (parent, name) = place(root, path)?;
             let kind = FileType::from_raw_mode(wanted.stx_mode.into());
             let device = rustix::fs::makedev(wanted.stx_rdev_major, wanted.stx_rdev_minor);
-            let is_device = matches!(kind, FileType::CharacterDevice | FileType::BlockDevice);
             match look_at(&parent, name) {
                 Ok(found) => {
                     let of = |it: &Statx| (it.stx_mode & 0o170_000, it.stx_rdev_major, it.stx_rdev_minor);
-                    if of(&found) == of(&wanted) {
+                    let is_bound = found.stx_mnt_id != look_at(&parent, "")?.stx_mnt_id;
+                    if is_bound || of(&found) == of(&wanted) {
                         return Ok(());
                     }
                 }
-                Err(Errno::NOENT) if is_device => {
+                Err(Errno::NOENT) if !kind.is_file() => {
                     let mode = Mode::from_raw_mode(u32::from(wanted.stx_mode) & 0o7777);
                     // In a user namespace nobody makes devices.
                     if rustix::fs::mknodat(&parent, name, kind, mode, device).is_ok() {
@@ -183,26 +153,14 @@ fn supply(root: &Root, made: &Made) -> io::Result<()> {
             }
             put(&parent, name, tree)
         }
-        Made::Mount(path, tree) => {
-            let mode = rustix::fs::fstat(tree)?.st_mode;
-            if FileType::from_raw_mode(mode).is_dir() {
-                let (parent, name) = place(root, path)?;
-                let is_new = matches!(look_at(&parent, name), Err(Errno::NOENT));
-                let folder = folder(root, path)?;
-                if is_new {
-                    // The next container's has the mode of what it hides.
-                    rustix::fs::fchmod(&folder, Mode::from_raw_mode(mode & 0o7777))?;
-                }
-                return Ok(mount_over(tree, folder)?);
-            }
-            let (parent, name) = place(root, path)?;
-            put(&parent, name, tree)
-        }
     }
 }
 
 /// The folder at a path below /dev, made if it is missing.
 fn folder(root: &Root, path: &Path) -> io::Result<OwnedFd> {
+    if path.as_os_str().is_empty() {
+        return root.existing_folder("dev").map_err(io::Error::other);
+    }
     let path = Path::new(DEV).join(path);
     let text = path.to_str().ok_or_else(|| io::Error::other("its name is not UTF-8"))?;
     root.make_folder(text).map_err(|error| io::Error::other(crate::runtime::shim::chain(&error)))?;
