@@ -6,11 +6,12 @@
 //! executed; it reopens /dev/null for reading alone; the terminal keeps the size and the owner that it was made with; and
 //! the process would share the session keyring of its maker.
 
+use crate::runtime::masks::Masks;
 use crate::runtime::rootdir::Root;
-use crate::runtime::{confine, hooks, stage, sys, volume_content};
+use crate::runtime::{confine, hooks, sys, volume_content};
 use oci_spec::runtime::{Hook, Spec};
-use rustix::fs::{Access, AtFlags, CWD, FileType, Mode, OFlags, ResolveFlags, StatxFlags};
-use rustix::mount::{MountAttrFlags, MountFlags, MountPropagationFlags, OpenTreeFlags, UnmountFlags};
+use rustix::fs::{Access, AtFlags, CWD, FileType, Mode, OFlags, ResolveFlags};
+use rustix::mount::{MountFlags, MountPropagationFlags, UnmountFlags};
 use serde_json::Value;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -33,9 +34,7 @@ pub(crate) struct Inside {
     pub console_size: Option<(u16, u16)>,
     /// The user to whom the terminal belongs that was made for it, so that it can open /dev/stdout again.
     pub terminal_owner: Option<u32>,
-    /// Files and folders that nobody is to change, or to see; what is missing needs nothing.
-    pub read_only: Vec<PathBuf>,
-    pub masked: Vec<PathBuf>,
+    pub masks: Masks,
     /// For a container without a mount namespace of its own: whose mounts it is to see, and the folder of its root there.
     pub outside: Option<Arc<(OwnedFd, PathBuf)>>,
     /// Where it stands, which something may be mounted over.
@@ -173,10 +172,7 @@ impl Inside {
         for mount in &self.mounts {
             mount.finish().map_err(told("mount", &mount.path))?;
         }
-        for path in &self.read_only {
-            fix(path).map_err(told("make read-only", path))?;
-        }
-        self.masked.iter().try_for_each(|path| mask(path).map_err(told("mask", path)))?;
+        self.masks.put_on()?;
         let Some((namespace, root)) = self.outside.as_deref() else { return Ok(()) };
         go_outside(namespace, root).map_err(told("mount", root))
     }
@@ -262,60 +258,6 @@ fn write_so(path: &Path, writes: &Writes) -> io::Result<()> {
 fn read_only(path: &Path) -> io::Result<()> {
     let mount = rustix::fs::open(path, FOLDER, Mode::empty())?;
     sys::mount_setattr(&mount, libc::MOUNT_ATTR_RDONLY, None)
-}
-
-/// What is at a path now, wherever links lead; `None`: nothing.
-fn find(path: &Path) -> io::Result<Option<OwnedFd>> {
-    match rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()) {
-        Err(rustix::io::Errno::NOENT) => Ok(None),
-        place => Ok(Some(place?)),
-    }
-}
-
-/// A detached copy of the mount that something is on, from there on.
-fn copy_of(place: &OwnedFd, flags: OpenTreeFlags) -> rustix::io::Result<OwnedFd> {
-    let flags = flags
-        | OpenTreeFlags::OPEN_TREE_CLONE
-        | OpenTreeFlags::OPEN_TREE_CLOEXEC
-        | OpenTreeFlags::AT_EMPTY_PATH;
-    rustix::mount::open_tree(place, "", flags)
-}
-
-/// Read-only from here on, and otherwise as it was, with all that is mounted below it.
-fn fix(path: &Path) -> io::Result<()> {
-    let Some(place) = find(path)? else { return Ok(()) };
-    let of_mount = |folder: &OwnedFd| {
-        let found = rustix::fs::statx(folder, "", AtFlags::EMPTY_PATH, StatxFlags::MNT_ID | StatxFlags::INO)?;
-        Ok::<_, io::Error>((found.stx_mnt_id, found.stx_ino))
-    };
-    let root = rustix::fs::open("/", FOLDER, Mode::empty())?;
-    if of_mount(&place)? == of_mount(&root)? {
-        // This process would stay below what is mounted over its root.
-        return sys::mount_setattr(&place, libc::MOUNT_ATTR_RDONLY, None);
-    }
-    let tree = copy_of(&place, OpenTreeFlags::AT_RECURSIVE)?;
-    // Only then is it read-only: with whom the place is shared, the mount is, too, as it was when it got there.
-    stage::mount_over(&tree, place)?;
-    sys::mount_setattr(&tree, libc::MOUNT_ATTR_RDONLY, None)
-}
-
-/// An empty folder over a folder, the null device over all else.
-fn mask(path: &Path) -> io::Result<()> {
-    let Some(place) = find(path)? else { return Ok(()) };
-    let cover = if FileType::from_raw_mode(rustix::fs::fstat(&place)?.st_mode).is_dir() {
-        stage::tmpfs(&[], MountAttrFlags::MOUNT_ATTR_RDONLY)?
-    } else {
-        let null = rustix::fs::open("/dev/null", OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
-        // What an image has there may be anything, and would be in sight at `path` (CVE-2025-31133).
-        let found = rustix::fs::fstat(&null)?;
-        let is_null = FileType::from_raw_mode(found.st_mode).is_char_device()
-            && found.st_rdev == rustix::fs::makedev(1, 3);
-        if !is_null {
-            return Err(io::Error::other("/dev/null is not the null device"));
-        }
-        copy_of(&null, OpenTreeFlags::empty())?
-    };
-    Ok(stage::mount_over(&cover, place)?)
 }
 
 /// As root of the container for the files' owners: a folder may be closed to a user whatever he is capable of, where its

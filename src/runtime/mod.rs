@@ -35,6 +35,7 @@ mod inside;
 pub mod launch;
 pub mod logs;
 pub mod manager;
+mod masks;
 mod mounts;
 mod nameservers;
 pub mod network;

@@ -14,31 +14,35 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
+use std::time::Duration;
 
 fn rounds() -> usize {
-    std::env::var("NODECTL_RACES").ok().and_then(|text| text.parse().ok()).unwrap_or(10)
+    std::env::var("NODECTL_RACES").ok().and_then(|text| text.parse().ok()).unwrap_or(24)
 }
 
-/// Swaps two names for each other, as fast as it can, until it is dropped.
+/// Swaps two names for each other, until it is dropped.
 struct Swapper {
     is_over: Arc<AtomicBool>,
     swaps: Arc<AtomicU64>,
+    pause_us: Arc<AtomicU64>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl Swapper {
     fn start(one: PathBuf, other: PathBuf) -> Self {
         let (is_over, swaps) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
-        let (over, count) = (is_over.clone(), swaps.clone());
+        let pause_us = Arc::new(AtomicU64::new(0));
+        let (over, count, pause) = (is_over.clone(), swaps.clone(), pause_us.clone());
         let thread = std::thread::spawn(move || {
             while !over.load(Ordering::Relaxed) {
                 // While something is mounted there for a moment it may be refused.
                 if renameat_with(CWD, &one, CWD, &other, RenameFlags::EXCHANGE).is_ok() {
                     count.fetch_add(1, Ordering::Relaxed);
                 }
+                std::thread::sleep(Duration::from_micros(pause.load(Ordering::Relaxed)));
             }
         });
-        Self { is_over, swaps, thread: Some(thread) }
+        Self { is_over, swaps, pause_us, thread: Some(thread) }
     }
 }
 
@@ -56,7 +60,9 @@ fn race(scene: &Scene, real: &Path, target: &Path) -> Vec<String> {
     symlink(target, &link).expect("a link");
     let swapper = Swapper::start(real.to_owned(), link);
     let mut said = Vec::new();
-    for _ in 0..rounds() {
+    // Quick swaps get between two system calls; slow ones get past the first checks, to the later steps.
+    for pause_us in [0, 300, 3_000, 30_000].into_iter().cycle().take(rounds()) {
+        swapper.pause_us.store(pause_us, Ordering::Relaxed);
         if scene.create().is_ok {
             scene.start().ok();
             scene.wait_until("stopped");
@@ -66,7 +72,7 @@ fn race(scene: &Scene, real: &Path, target: &Path) -> Vec<String> {
     }
     let swaps = swapper.swaps.load(Ordering::Relaxed);
     drop(swapper);
-    assert!(swaps > 100, "the swapper hardly ran: {swaps}");
+    assert!(swaps > 20, "the swapper hardly ran: {swaps}");
     eprintln!("{} of {} came to be, {swaps} swaps", said.len(), rounds());
     scene.has_left_nothing();
     said
@@ -96,6 +102,52 @@ fn a_mount_point_that_turns_into_a_link_leads_nowhere() {
     let said = race(&scene, &folder.join("inner"), witness.path());
     assert!(!said.is_empty(), "none came to be");
     witness.is_unharmed();
+}
+
+/// The root itself is shared, with another container for one. Devices and links would be made where the link leads.
+#[test]
+fn a_dev_that_turns_into_a_link_leads_nowhere() {
+    if cannot_run() {
+        return;
+    }
+    let witness = Witness::new();
+    for has_own_dev in [false, true] {
+        let mut scene = Scene::running("true");
+        if has_own_dev {
+            scene.mount_nothing_at_dev();
+        }
+        // The link leads to a folder whether it is followed in the root or on the host.
+        let target = witness.path().join("pts");
+        let twin = scene.rootfs().join(target.strip_prefix("/").expect("absolute"));
+        fs::create_dir_all(twin).expect("a folder");
+        race(&scene, &scene.rootfs().join("dev"), &target);
+        witness.is_unharmed();
+    }
+}
+
+/// What is mounted moves with its folder. At its old place nothing is found to mask or to make read-only, and at the new
+/// one the kernel's switches would be open. A hook stands for who hits the right moment.
+#[test]
+fn a_proc_that_is_moved_away_keeps_no_path_from_its_mask() {
+    if is_other_runtime() {
+        return;
+    }
+    for (folder, list, path) in [
+        ("proc", "readonlyPaths", "/proc/sys"),
+        ("proc", "maskedPaths", "/proc/timer_list"),
+        ("sys", "maskedPaths", "/sys/firmware"),
+    ] {
+        for instead in ["true", "mkdir $0", "ln -s moved/fs $0"] {
+            let mut scene = Scene::running("true");
+            scene.config["linux"][list] = json!([path]);
+            let script = format!("cd rootfs && mv $0 moved && {instead}");
+            let hook = json!({"path": "/bin/sh", "args": ["sh", "-c", script, folder], "env": ["PATH=/bin"]});
+            scene.config["hooks"] = json!({"createRuntime": [hook]});
+            let why = scene.create().refused();
+            assert!(why.contains(&format!("/{folder} is not what was mounted there")), "{why}");
+            scene.has_left_nothing();
+        }
+    }
 }
 
 /// What masks a path is /dev/null, and here others may put something else in its place.

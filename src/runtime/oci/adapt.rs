@@ -19,6 +19,7 @@ use oci_spec::runtime::{
     Hook, HookBuilder, Hooks, HooksBuilder, Linux, LinuxDevice, LinuxNamespaceBuilder, LinuxNamespaceType,
     Mount, MountBuilder, Process, Spec, UserBuilder,
 };
+use rustix::fs::FsWord;
 use rustix::mount::{MountFlags, MountPropagationFlags as Propagation};
 use serde_json::{Value, json};
 use std::os::fd::RawFd;
@@ -55,6 +56,7 @@ pub(super) fn adapt(
     let mounts: Result<Vec<Vec<Mount>>, _> =
         mounts.into_iter().map(|m| adapt_mount(m, record, &mut inside, &mut covered)).collect();
     let mounts = mounts?.concat();
+    inside.masks.kernel_folders = kernel_folders(&mounts);
     let bound: Vec<(PathBuf, PathBuf)> = mounts.iter().filter_map(bound_folder).collect();
     let (mut mounts, aside) = put_aside(mounts, inside.terminal_owner.is_some(), devices::has_own(spec))?;
     mounts.extend(devices::scaffold()?);
@@ -74,8 +76,8 @@ pub(super) fn adapt(
         let from_root = |paths: &Option<Vec<String>>| {
             paths.iter().flatten().map(|path| Path::new("/").join(path)).collect()
         };
-        inside.read_only = from_root(linux.readonly_paths());
-        inside.masked = from_root(linux.masked_paths());
+        inside.masks.read_only = from_root(linux.readonly_paths());
+        inside.masks.masked = from_root(linux.masked_paths());
         linux.set_readonly_paths(None).set_masked_paths(None);
     }
     Ok(inside)
@@ -298,6 +300,18 @@ pub(super) fn hooks_to_tell(spec: &Spec, container: &Container) -> Value {
         DEVICES: (&container.record.rootfs, has_terminal && devices::has_own(spec)),
         "state": container.state_as(super::record::Status::Created, 0),
     })
+}
+
+/// /proc and /sys, where what is mounted there last is the kernel's: anew, or bound from the host.
+fn kernel_folders(mounts: &[Mount]) -> Vec<(PathBuf, FsWord)> {
+    let known = [("/proc", "proc", libc::PROC_SUPER_MAGIC), ("/sys", "sysfs", libc::SYSFS_MAGIC)];
+    let mounted = known.into_iter().filter_map(|(folder, kind, magic)| {
+        let folder = PathBuf::from(folder);
+        let last = mounts.iter().rfind(|mount| folder.starts_with(mount.destination()))?;
+        let is_kernels = last.typ().as_deref() == Some(kind) || last.source().as_ref() == Some(&folder);
+        is_kernels.then_some((folder, magic))
+    });
+    mounted.collect()
 }
 
 /// Where a folder is bound below /dev, and which.
