@@ -91,6 +91,16 @@ pub(crate) struct Finish {
     pub writes: Option<Writes>,
     /// From then on.
     pub is_read_only: bool,
+    pub allows: Option<Allows>,
+}
+
+/// What a bind mount allows though the mount of its source may not.
+#[derive(Clone, Debug)]
+pub(crate) struct Allows {
+    /// Attributes of mount_setattr(2) that it loses.
+    pub cleared: u64,
+    /// Device and inode of its source: whatever else is at its path by then stays as it is.
+    pub source: (u64, u64),
 }
 
 #[derive(Clone, Debug)]
@@ -101,15 +111,16 @@ pub(crate) struct Writes {
 }
 
 impl Finish {
-    /// With nothing left to do.
-    pub(crate) fn of(path: &Path) -> Self {
-        let path = path.to_owned();
-        Self { path, propagation: Vec::new(), copy_up: false, writes: None, is_read_only: false }
-    }
-
     fn finish(&self) -> io::Result<()> {
         if let Some(writes) = &self.writes {
             write_so(&self.path, writes)?;
+        }
+        if let Some(allows) = &self.allows {
+            let mount = rustix::fs::open(&self.path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
+            let found = rustix::fs::fstat(&mount)?;
+            if (found.st_dev, found.st_ino) == allows.source {
+                sys::mount_clearattr(&mount, allows.cleared)?;
+            }
         }
         if self.copy_up {
             copy_up(&self.path)?;

@@ -160,6 +160,15 @@ pub(crate) fn mount_setattr(tree: &OwnedFd, attr_set: u64, userns: Option<&Owned
         userns_fd: userns.map_or(0, |fd| fd.as_raw_fd() as u64),
         ..MountAttr::default()
     };
+    change_mount(tree, attr)
+}
+
+/// Takes attributes from one mount.
+pub(crate) fn mount_clearattr(mount: &OwnedFd, attr_clr: u64) -> io::Result<()> {
+    change_mount(mount, MountAttr { attr_clr, ..MountAttr::default() })
+}
+
+fn change_mount(tree: &OwnedFd, attr: MountAttr) -> io::Result<()> {
     // SAFETY: `attr` is a whole struct mount_attr and its true size is passed.
     check(unsafe {
         libc::syscall(

@@ -248,6 +248,39 @@ fn mounts_are_made_in_order_and_with_their_options() {
     assert_eq!(lines[5..], ["content", "inside", "refused", "711"]);
 }
 
+/// config.md, "Linux mount options": `exec`, `suid` and `dev` MUST be implemented, so they hold for what is bound from a
+/// mount that has the opposite. In a mount namespace of this thread's own.
+#[test]
+fn a_bind_mount_allows_what_it_is_told_to() {
+    if is_other_runtime() {
+        return;
+    }
+    std::thread::spawn(|| {
+        use nix::mount::{MsFlags, mount, umount};
+        let mut scene = Scene::running("grep ' /at/' /proc/self/mountinfo | cut -d ' ' -f 6");
+        let source = scene.path("strict");
+        fs::create_dir(&source).expect("a folder");
+        nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNS).expect("root may");
+        let none = None::<&str>;
+        mount(none, "/", none, MsFlags::MS_PRIVATE | MsFlags::MS_REC, none).expect("root may");
+        let strict = MsFlags::MS_NOEXEC | MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
+        mount(Some("tmpfs"), &source, Some("tmpfs"), strict, none).expect("root may");
+        let table = [
+            (json!(["rbind"]), "rw,nosuid,nodev,noexec,relatime"),
+            (json!(["rbind", "exec"]), "rw,nosuid,nodev,relatime"),
+            (json!(["bind", "suid", "dev", "exec", "noexec"]), "rw,noexec,relatime"),
+        ];
+        for (n, (options, _)) in table.iter().enumerate() {
+            scene.mount(json!({"destination": format!("/at/{n}"), "source": source, "options": options}));
+        }
+        let said = scene.run();
+        umount(&source).expect("root may");
+        assert_eq!(said.lines().collect::<Vec<_>>(), table.map(|(_, flags)| flags));
+    })
+    .join()
+    .expect("it holds");
+}
+
 /// config.md, "Mounts": "Path values for bind mounts are either absolute or relative to the bundle", whoever
 /// calls from wherever; the source is OPTIONAL.
 #[test]

@@ -11,7 +11,7 @@ use super::aside::put_aside;
 use super::record::Container;
 use super::{device_rules, devices};
 use crate::runtime::cgroup::{Layout, Place};
-use crate::runtime::inside::{Finish, Inside, Writes};
+use crate::runtime::inside::{Allows, Finish, Inside, Writes};
 use crate::runtime::rootdir::Root;
 use crate::runtime::users;
 use oci_spec::OciSpecError;
@@ -175,13 +175,32 @@ fn adapt_mount(
     covered.push(path.clone());
     // libcontainer forgets it of /dev, where it has devices to make.
     let is_read_only = is_read_only && (copy_up || path == Path::new("/dev") && !is_bind);
-    if copy_up || is_read_only || !propagation.is_empty() || writes.is_some() {
-        inside.mounts.push(Finish { propagation, copy_up, writes, is_read_only, ..Finish::of(&path) });
+    let allows = is_bind.then(|| allows(&mount)).flatten();
+    if copy_up || is_read_only || allows.is_some() || !propagation.is_empty() || writes.is_some() {
+        inside.mounts.push(Finish { propagation, copy_up, writes, is_read_only, allows, path });
     }
     if mount.typ().as_deref() == Some("cgroup") && record.cgroup.layout == Layout::V1 {
         return cgroup_mounts(&mount, &record.cgroup);
     }
     Ok(vec![mount])
+}
+
+/// libcontainer only adds to what the source of a bind mount forbids. Of two opposite options the later counts.
+fn allows(mount: &Mount) -> Option<Allows> {
+    let options = mount.options().as_ref()?;
+    let is_said = |name: &str| {
+        let plain = options.iter().map(|option| option.strip_prefix('r').unwrap_or(option));
+        plain.rev().find(|option| option.trim_start_matches("no") == name) == Some(name)
+    };
+    let known = [
+        ("exec", libc::MOUNT_ATTR_NOEXEC),
+        ("suid", libc::MOUNT_ATTR_NOSUID),
+        ("dev", libc::MOUNT_ATTR_NODEV),
+    ];
+    let cleared =
+        known.into_iter().filter(|(name, _)| is_said(name)).map(|(_, it)| it).reduce(|all, it| all | it)?;
+    let source = rustix::fs::stat(mount.source().as_ref()?).ok()?;
+    Some(Allows { cleared, source: (source.st_dev, source.st_ino) })
 }
 
 /// The mode of the folder that the root has at `path`: what is mounted over it has the same.
