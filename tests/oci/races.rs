@@ -6,7 +6,7 @@
 
 use crate::support::{Scene, cannot_run, is_other_runtime};
 use crate::witness::Witness;
-use rustix::fs::{CWD, RenameFlags, renameat_with};
+use rustix::fs::{CWD, FileType, Mode, RenameFlags, makedev, mknodat, renameat_with};
 use serde_json::json;
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -157,7 +157,7 @@ fn a_mask_that_turns_into_a_link_uncovers_nothing() {
         return;
     }
     let witness = Witness::new();
-    let mut scene = Scene::running("cat /secret; (echo x > /secret) 2>/dev/null; cat /secret; echo seen");
+    let mut scene = Scene::running("cat /secret; echo x > /secret; cat /secret; echo seen");
     scene.config["linux"]["maskedPaths"] = json!(["/secret"]);
     fs::write(scene.rootfs().join("secret"), "secret\n").expect("a file");
     // In a user namespace devices are mounted over files, which may be there.
@@ -169,10 +169,12 @@ fn a_mask_that_turns_into_a_link_uncovers_nothing() {
         !mount["destination"].as_str().is_some_and(|destination| destination.starts_with("/dev"))
     });
     let folder = shared(&mut scene, "/dev");
-    fs::write(folder.join("null"), "").expect("a file");
-    for said in race(&scene, &folder.join("null"), &witness.path().join("null")) {
-        assert_eq!(said, "seen\n");
-    }
+    let (kind, mode) = (FileType::CharacterDevice, Mode::from_raw_mode(0o666));
+    mknodat(CWD, folder.join("null"), kind, mode, makedev(1, 3)).expect("a device");
+    // As /proc/sys: in reach, and for the container not to write to.
+    scene.mount(json!({"destination": "/host", "source": witness.path(), "options": ["bind"]}));
+    let said = race(&scene, &folder.join("null"), Path::new("/host/null"));
+    assert!(!said.is_empty() && said.iter().all(|said| said == "seen\n"), "{said:?}");
     assert_eq!(fs::read_to_string(scene.rootfs().join("secret")).expect("read"), "secret\n");
     witness.is_unharmed();
 }
