@@ -8,8 +8,9 @@ that they use and not the programs, which are in the folder `validation` of the 
 
   cargo test --test oci --no-run && bench/oci_validation.py [--runtime PATH]... [--source RUNTIME_TOOLS]
 
-Debian: crun runc busybox-static, and for the programs golang-go and
-golang-github-opencontainers-runtime-tools-dev. As root."""
+Debian: crun runc busybox-static, and for the programs golang-go, golang-github-google-uuid-dev and
+golang-github-opencontainers-runtime-tools-dev. Debian's source package has the programs, but lacks
+vendor/github.com/mndrix/tap-go. As root."""
 
 import argparse, json, os, pathlib, re, shutil, subprocess, sys, tempfile
 
@@ -64,8 +65,9 @@ def build_programs(source, folder):
 
 
 def programs(made, runtime, folder):
-    """A program passes when it ends with 0 and nothing it says is `not ok`: some say nothing. Each has mounts of its own,
-    since a container without a mount namespace leaves its own behind."""
+    """A program passes when it ends with 0 and nothing it says is `not ok`. Those about hooks have no such lines: they
+    say an error, or nothing. Each has mounts of its own, since a container without a mount namespace leaves
+    its own behind."""
     apart = ["unshare", "--mount", "--ipc", "--propagation", "private"]
     verdicts = {}
     for name, program in made.items():
@@ -74,6 +76,8 @@ def programs(made, runtime, folder):
                                   stdout=subprocess.PIPE, stderr=subprocess.STDOUT, timeout=PATIENCE_S)
             lines = done.stdout.splitlines()
             bad = [line for line in lines if re.match(r"\s*not ok", line) and "# SKIP" not in line.upper()]
+            if "1..0" in lines:
+                bad += [line for line in lines if re.match(r'\s*"?error"?: ', line) and line[0] == " "]
             verdicts[name] = "ok" if done.returncode == 0 and not bad else "FAILED"
         except subprocess.TimeoutExpired:
             verdicts[name] = "hung"

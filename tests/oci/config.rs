@@ -191,6 +191,11 @@ fn each_set_of_capabilities_is_as_described() {
     scene.config["process"].as_object_mut().expect("object").remove("capabilities");
     assert_eq!(scene.run(), word(0).repeat(5), "what is not asked for is not given");
     scene.config["process"]["capabilities"] = json!({"bounding": [chown, "CAP_OF_TOMORROW"]});
+    if !is_other_runtime() {
+        // In 1.0: "MUST cause an error".
+        assert!(scene.create().refused().contains("OF_TOMORROW"));
+    }
+    scene.config["ociVersion"] = json!("1.2.0");
     assert_eq!(scene.run(), [0, 0, 0, 1, 0].map(word).concat());
 }
 

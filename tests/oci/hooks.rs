@@ -128,8 +128,22 @@ fn a_failing_start_hook_keeps_the_process_from_running() {
     scene.delete();
 }
 
-/// runtime.md, "Lifecycle", step 9, as it reads after 1.2, and as runc and youki do: "If any poststart hook
-/// fails, the runtime MUST generate an error, stop the container".
+/// runtime.md, "Lifecycle", step 9: "If any poststart hook fails, the runtime MUST log a warning, but the remaining
+/// hooks and lifecycle continue as if the hook had succeeded".
+#[test]
+fn a_failing_hook_after_the_start_is_warned_of() {
+    if cannot_run() {
+        return;
+    }
+    let mut scene = Scene::running("sleep 100");
+    scene.config["ociVersion"] = json!("1.2.0");
+    scene.config["hooks"] = json!({"poststart": [failing(), told(&scene, "after")]});
+    scene.create().ok();
+    assert!(scene.start().ok().stderr.contains("warn"));
+    assert_eq!((scene.status().as_str(), points(&scene)), ("running", vec!["after".into()]));
+}
+
+/// For a configuration from before 1.2, as other runtimes do.
 #[test]
 fn a_failing_hook_after_the_start_stops_the_container() {
     if is_other_runtime() {

@@ -49,7 +49,9 @@ pub(super) fn read(path: &Path) -> Result<Config, Error> {
 fn parse(text: Vec<u8>) -> serde_json::Result<Config> {
     let mut value: Value = serde_json::from_slice(&text)?;
     let mut warnings = Vec::new();
-    drop_unknown_capabilities(&mut value, &mut warnings);
+    if value["ociVersion"].as_str().is_some_and(is_only_warned) {
+        drop_unknown_capabilities(&mut value, &mut warnings);
+    }
     drop_any_number(&mut value);
     if !Path::new(SELINUX).exists() {
         drop_label(&mut value, &mut warnings);
@@ -113,6 +115,12 @@ impl Config {
     }
 }
 
+/// Whether a configuration of this `ociVersion` goes on with a warning after a name that is no capability, and after a
+/// poststart hook that fails, as 1.2 has it. For older ones both are errors, as in youki (docs/oci.md).
+pub(super) fn is_only_warned(version: &str) -> bool {
+    version.split('.').nth(1).and_then(|minor| minor.parse::<u32>().ok()).is_some_and(|minor| minor >= 2)
+}
+
 /// "Runtimes SHOULD NOT fail if the container configuration requests capabilities that cannot be
 /// granted", and MUST warn of those that the kernel doesn't know (config.md, "Linux Process").
 fn drop_unknown_capabilities(value: &mut Value, warnings: &mut Vec<String>) {
@@ -165,6 +173,10 @@ fn check(spec: &Spec, value: &Value, layout: Layout) -> Result<(), String> {
     }
     if spec.linux().as_ref().is_some_and(|linux| linux.mount_label().is_some()) {
         return Err("linux.mountLabel is not supported: this runtime does not know SELinux".into());
+    }
+    let has_apparmor = || libcontainer::apparmor::is_enabled().unwrap_or(false);
+    if value.pointer("/process/apparmorProfile").is_some_and(is_set) && !has_apparmor() {
+        return Err("process.apparmorProfile is not supported: this host has no AppArmor".into());
     }
     if layout == Layout::V1 && value.pointer("/linux/resources/unified").is_some_and(is_set) {
         return Err(

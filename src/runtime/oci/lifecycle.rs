@@ -31,14 +31,15 @@ use std::time::{Duration, Instant};
 /// How long a killed process may take to be gone: it may be stuck in the kernel.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-pub(super) fn start(root: &Path, id: &str) -> Result<(), Error> {
+pub(super) fn start(root: &Path, id: &str, log: &Log) -> Result<(), Error> {
     let mut container = Container::load(root, id)?;
     container.lock()?;
     if container.status() != Status::Created {
         return Err(wrong_status(&container, "start", "created"));
     }
+    let spec = container.spec()?;
     // The one property that creating can do without and starting can't (config.md, "Process").
-    if container.spec()?.process().is_none() {
+    if spec.process().is_none() {
         return Err(Error::Refused(format!("container {id} has no process: its config.json names none")));
     }
     let mut why_not = pipe(&container).map_err(|error| Error::io("open the pipe for the start", error))?;
@@ -56,7 +57,10 @@ pub(super) fn start(root: &Path, id: &str) -> Result<(), Error> {
     }
     let poststart = container.hooks(oci_spec::runtime::Hooks::poststart);
     let state = container.state_as(Status::Running, container.record.pid);
-    // The specification's 1.2 has a warning here, and later texts what runtimes did: the container is stopped.
+    if config::is_only_warned(spec.version()) {
+        hooks::run_all(&poststart, &state, |error| log.warn(&chain(error)));
+        return Ok(());
+    }
     hooks::run(&poststart, &state).or_else(|error| {
         end(&container)?;
         wait_for_end(&container);
@@ -214,7 +218,7 @@ pub(super) fn run(root: &Path, args: &Run, log: &Log) -> Result<ExitCode, Error>
         shown.inspect_err(|_| drop(remove(&container, log)))?;
     }
     let id = &create_args.id;
-    if let Err(error) = start(root, id) {
+    if let Err(error) = start(root, id, log) {
         let _ = remove(&container, log);
         return Err(error);
     }

@@ -129,7 +129,7 @@ fn run(arguments: &Arguments, verb: &Verb, log: &Log) -> Result<ExitCode, Error>
     }
     match verb {
         Verb::Create(args) => create::create(root, args, None, log).map(drop)?,
-        Verb::Start(args) => lifecycle::start(root, &args.id)?,
+        Verb::Start(args) => lifecycle::start(root, &args.id, log)?,
         Verb::State(args) => lifecycle::state(root, &args.id)?,
         Verb::Kill(args) => lifecycle::kill(root, args)?,
         Verb::Delete(args) => lifecycle::delete(root, args, log)?,
@@ -165,7 +165,8 @@ pub fn hooks_main(args: &[OsString]) -> ExitCode {
 
 fn run_hooks(point: &OsStr, told: &OsStr) -> Result<(), String> {
     let point = point.to_str().unwrap_or_default();
-    let by_libcontainer: Value = serde_json::from_reader(io::stdin()).map_err(|e| e.to_string())?;
+    let by_libcontainer: Value = serde_json::from_reader(io::stdin())
+        .map_err(|e| format!("a hook was not told the container's state: {e}"))?;
     let told = told.to_str().and_then(|fd| fd.parse().ok()).unwrap_or(-1);
     let told = sys::take_inherited_text(told).map_err(|e| format!("could not read the hooks: {e}"))?;
     let mut told: Value = serde_json::from_slice(&told).map_err(|e| e.to_string())?;
