@@ -7,8 +7,9 @@
 //! the process would share the session keyring of its maker.
 
 use crate::runtime::masks::Masks;
+use crate::runtime::placed::Placed;
 use crate::runtime::rootdir::Root;
-use crate::runtime::{confine, hooks, sys, volume_content};
+use crate::runtime::{confine, hooks, stage, sys, volume_content};
 use oci_spec::runtime::{Hook, Spec};
 use rustix::fs::{Access, AtFlags, CWD, FileType, Mode, OFlags, ResolveFlags};
 use rustix::mount::{MountFlags, MountPropagationFlags, UnmountFlags};
@@ -18,9 +19,6 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-
-/// How a folder is opened to look into it.
-const FOLDER: OFlags = OFlags::PATH.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
 
 /// What is to be done; by default nothing.
 #[derive(Clone, Debug, Default)]
@@ -69,21 +67,30 @@ impl Aside {
     }
 }
 
-/// Mounts a tree at a path, which is made if it is missing.
+/// Mounts a tree at a path, which is made if it is missing; no link leads that out of the root.
 fn put(path: &Path, tree: &OwnedFd) -> io::Result<()> {
-    if path.symlink_metadata().is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
+    let open = |flags: OFlags, mode: u32| {
+        let (flags, mode) = (flags | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::from_raw_mode(mode));
+        rustix::fs::openat2(CWD, path, flags, mode, ResolveFlags::NO_MAGICLINKS)
+    };
+    if matches!(open(OFlags::PATH, 0), Err(rustix::io::Errno::NOENT)) {
         match FileType::from_raw_mode(rustix::fs::fstat(tree)?.st_mode).is_dir() {
-            true => std::fs::create_dir_all(path)?,
-            false => drop(std::fs::File::create_new(path)?),
+            true => make_folder(path)?,
+            false => drop(open(OFlags::CREATE | OFlags::EXCL | OFlags::WRONLY, 0o644)?),
         }
     }
-    sys::move_mount(tree, path)
+    Ok(stage::mount_over(tree, open(OFlags::PATH, 0)?)?)
+}
+
+fn make_folder(path: &Path) -> io::Result<()> {
+    let made = Root::open(Path::new("/"), 0).and_then(|root| root.make_folder(&path.to_string_lossy()));
+    made.map_err(|error| io::Error::other(crate::runtime::shim::chain(&error)))
 }
 
 /// What is left to do to one mount.
 #[derive(Clone, Debug)]
 pub(crate) struct Finish {
-    pub path: PathBuf,
+    pub mount: Placed,
     pub propagation: Vec<MountPropagationFlags>,
     /// It begins with a copy of what it hides.
     pub copy_up: bool,
@@ -91,16 +98,8 @@ pub(crate) struct Finish {
     pub writes: Option<Writes>,
     /// From then on.
     pub is_read_only: bool,
-    pub allows: Option<Allows>,
-}
-
-/// What a bind mount allows though the mount of its source may not.
-#[derive(Clone, Debug)]
-pub(crate) struct Allows {
-    /// Attributes of mount_setattr(2) that it loses.
+    /// Attributes of mount_setattr(2) that a bind mount has from its source, and loses.
     pub cleared: u64,
-    /// Device and inode of its source: whatever else is at its path by then stays as it is.
-    pub source: (u64, u64),
 }
 
 #[derive(Clone, Debug)]
@@ -111,27 +110,24 @@ pub(crate) struct Writes {
 }
 
 impl Finish {
+    /// One that a later mount hides needs nothing, and that one must not get it instead.
     fn finish(&self) -> io::Result<()> {
         if let Some(writes) = &self.writes {
-            write_so(&self.path, writes)?;
+            self.mount.open().map_or(Ok(()), |mount| write_so(&self.mount.path, &mount, writes))?;
         }
-        if let Some(allows) = &self.allows {
-            let mount = rustix::fs::open(&self.path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
-            let found = rustix::fs::fstat(&mount)?;
-            if (found.st_dev, found.st_ino) == allows.source {
-                sys::mount_clearattr(&mount, allows.cleared)?;
-            }
+        let Some(mount) = self.mount.open() else { return Ok(()) };
+        match sys::mount_clearattr(&mount, self.cleared) {
+            // In a user namespace it stays as strict as the host has it (mount_namespaces(7)).
+            Err(error) if error.raw_os_error() == Some(libc::EPERM) => {}
+            cleared => cleared?,
         }
         if self.copy_up {
-            copy_up(&self.path)?;
+            copy_up(&self.mount.path, &mount)?;
         }
         if self.is_read_only {
-            read_only(&self.path)?;
+            sys::mount_setattr(&mount, libc::MOUNT_ATTR_RDONLY, None)?;
         }
-        for propagation in &self.propagation {
-            rustix::mount::mount_change(&self.path, *propagation)?;
-        }
-        Ok(())
+        self.propagation.iter().try_for_each(|propagation| sys::mount_propagate(&mount, *propagation))
     }
 }
 
@@ -145,8 +141,7 @@ impl Inside {
             let Some(folder) = &self.folder else { return Ok(true) };
             // One below a mount could not be made before; where that fails, entering it says why.
             let umask = rustix::process::umask(Mode::empty());
-            let _ =
-                Root::open(Path::new("/"), 0).and_then(|root| root.make_folder(&folder.to_string_lossy()));
+            let _ = make_folder(folder);
             rustix::process::umask(umask);
             Ok(std::env::set_current_dir(folder).is_ok())
         })?;
@@ -180,8 +175,8 @@ impl Inside {
         for (path, tree) in taken?.iter().flatten() {
             put(path, tree).map_err(told("mount", path))?;
         }
-        for mount in &self.mounts {
-            mount.finish().map_err(told("mount", &mount.path))?;
+        for left in &self.mounts {
+            left.finish().map_err(told("mount", &left.mount.path))?;
         }
         self.masks.put_on()?;
         let Some((namespace, root)) = self.outside.as_deref() else { return Ok(()) };
@@ -226,7 +221,7 @@ fn named(what: &str, error: &io::Error) -> io::Error {
 }
 
 /// Copies to a mounted memory file system what the root has below it.
-fn copy_up(path: &Path) -> io::Result<()> {
+fn copy_up(path: &Path, mount: &OwnedFd) -> io::Result<()> {
     // The root's mount alone, without what is mounted on it.
     let root = sys::open_tree(Path::new("/"))?;
     let inside = path.strip_prefix("/").unwrap_or(path);
@@ -237,16 +232,14 @@ fn copy_up(path: &Path) -> io::Result<()> {
         Err(rustix::io::Errno::NOENT) => return Ok(()),
         Err(error) => return Err(error.into()),
     };
-    // All that is mounted is in sight from there.
-    let top = rustix::fs::open("/", FOLDER, Mode::empty())?;
-    let above = rustix::fs::openat2(top, path, flags, Mode::empty(), resolve)?;
+    let above = rustix::fs::openat(mount, ".", flags, Mode::empty())?;
     volume_content::copy(&below, &above, None)
 }
 
 /// What else the mount has been told stays as it is: a remount sets all of it anew.
-fn write_so(path: &Path, writes: &Writes) -> io::Result<()> {
+fn write_so(path: &Path, mount: &OwnedFd, writes: &Writes) -> io::Result<()> {
     use rustix::fs::StatVfsMountFlags as Held;
-    let held = rustix::fs::statvfs(path)?.f_flag;
+    let held = rustix::fs::fstatvfs(mount)?.f_flag;
     let mut flags = writes.flags;
     for (is, flag) in [
         (Held::RDONLY, MountFlags::RDONLY),
@@ -260,15 +253,12 @@ fn write_so(path: &Path, writes: &Writes) -> io::Result<()> {
         flags.set(flag, held.contains(is));
     }
     flags.set(MountFlags::STRICTATIME, !held.intersects(Held::NOATIME | Held::RELATIME));
-    let Some(options) = &writes.tmpfs else { return Ok(rustix::mount::mount_remount(path, flags, c"")?) };
-    rustix::mount::unmount(path, UnmountFlags::DETACH)?;
+    // These calls take no descriptor; the working folder is entered later.
+    rustix::process::fchdir(mount)?;
+    let Some(options) = &writes.tmpfs else { return Ok(rustix::mount::mount_remount(".", flags, c"")?) };
+    rustix::mount::unmount(".", UnmountFlags::DETACH)?;
     let options = std::ffi::CString::new(options.as_str())?;
     Ok(rustix::mount::mount("tmpfs", path, "tmpfs", flags, options.as_c_str())?)
-}
-
-fn read_only(path: &Path) -> io::Result<()> {
-    let mount = rustix::fs::open(path, FOLDER, Mode::empty())?;
-    sys::mount_setattr(&mount, libc::MOUNT_ATTR_RDONLY, None)
 }
 
 /// As root of the container for the files' owners: a folder may be closed to a user whatever he is capable of, where its

@@ -2,8 +2,9 @@
 //!
 //! Each is found once and then covered by its descriptor: others may change the root meanwhile.
 
+use crate::runtime::placed::Placed;
 use crate::runtime::{stage, sys};
-use rustix::fs::{AtFlags, FileType, FsWord, Mode, OFlags, StatxFlags};
+use rustix::fs::{AtFlags, FileType, Mode, OFlags, StatxFlags};
 use rustix::mount::{MountAttrFlags, OpenTreeFlags};
 use std::io;
 use std::os::fd::OwnedFd;
@@ -16,40 +17,35 @@ const PLACE: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
 pub(crate) struct Masks {
     pub read_only: Vec<PathBuf>,
     pub masked: Vec<PathBuf>,
-    /// Where the kernel's own file systems are mounted, with their numbers of statfs(2).
-    pub kernel_folders: Vec<(PathBuf, FsWord)>,
+    /// All of the container's, in the order in which they are made.
+    pub mounts: Vec<Placed>,
 }
 
 impl Masks {
     /// # Errors
-    /// The kernel refuses, or one of its folders is not where it was mounted.
+    /// The kernel refuses, or a mount with one of the paths in it is not at its destination.
     pub(crate) fn put_on(&self) -> io::Result<()> {
-        let cover = |what: &str, path: &Path, how: fn(OwnedFd) -> io::Result<()>| {
-            let done = self.find(path).and_then(|place| place.map_or(Ok(()), how));
-            done.map_err(|e| io::Error::new(e.kind(), format!("could not {what} {}: {e}", path.display())))
+        let told = |what: &str, path: &Path, error: io::Error| {
+            io::Error::new(error.kind(), format!("could not {what} {}: {error}", path.display()))
         };
         for path in &self.read_only {
-            cover("make read-only", path, fix)?;
+            let done = self.find(path).and_then(|place| place.map_or(Ok(()), fix));
+            done.map_err(|error| told("make read-only", path, error))?;
         }
-        for (at, path) in self.masked.iter().enumerate() {
-            if !self.masked[..at].iter().any(|earlier| path.starts_with(earlier)) {
-                cover("mask", path, mask)?;
-            }
+        // All are found first: a link may lead to one through another.
+        let found: Vec<_> = self.masked.iter().map(|path| (path, self.find(path))).collect();
+        for (path, place) in found {
+            place.and_then(|place| place.map_or(Ok(()), mask)).map_err(|error| told("mask", path, error))?;
         }
         Ok(())
     }
 
     /// What is at a path now, wherever links lead; `None`: nothing.
     fn find(&self, path: &Path) -> io::Result<Option<OwnedFd>> {
-        let mut folders = self.kernel_folders.iter();
         let found =
-            match folders.find_map(|(folder, kind)| Some((folder, kind, path.strip_prefix(folder).ok()?))) {
-                Some((folder, kind, below)) => rustix::fs::openat(
-                    kernel_folder(folder, *kind)?,
-                    Path::new(".").join(below),
-                    PLACE,
-                    Mode::empty(),
-                ),
+            match self.mounts.iter().rev().find_map(|it| Some((it, path.strip_prefix(&it.path).ok()?))) {
+                Some((mount, below)) if below.as_os_str().is_empty() => Ok(in_its_place(mount)?),
+                Some((mount, below)) => rustix::fs::openat(in_its_place(mount)?, below, PLACE, Mode::empty()),
                 None => rustix::fs::open(path, PLACE, Mode::empty()),
             };
         match found {
@@ -59,17 +55,11 @@ impl Masks {
     }
 }
 
-/// A mount moves with its folder, which whoever shares the root can rename: at its old place all would seem to be
-/// missing, and at the new one it would lie open.
-fn kernel_folder(path: &Path, kind: FsWord) -> io::Result<OwnedFd> {
-    let is_it = |folder: &OwnedFd| rustix::fs::fstatfs(folder).is_ok_and(|found| found.f_type == kind);
-    let found = rustix::fs::open(path, PLACE | OFlags::NOFOLLOW, Mode::empty()).ok().filter(is_it);
-    found.ok_or_else(|| {
-        io::Error::other(format!(
-            "{} is not what was mounted there: somebody changes the root",
-            path.display()
-        ))
-    })
+/// Where it has gone all would lie open, and at its destination seem to be missing.
+fn in_its_place(mount: &Placed) -> io::Result<OwnedFd> {
+    let why =
+        "is not what was mounted there: a link of the image leads elsewhere, or somebody changes the root";
+    mount.open().ok_or_else(|| io::Error::other(format!("{} {why}", mount.path.display())))
 }
 
 /// A detached copy of the mount that something is on, from there on.

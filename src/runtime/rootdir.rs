@@ -267,6 +267,10 @@ impl Root {
                 b".." => drop(found.pop()),
                 _ => {
                     let here = found.join(part);
+                    // What the image has in these will be hidden, so it does not say where the way goes on.
+                    if found == Path::new("/proc") || found == Path::new("/sys") {
+                        return left.into_iter().rev().fold(here, |path, part| path.join(part));
+                    }
                     let inside = here.strip_prefix("/").unwrap_or(&here);
                     match rustix::fs::readlinkat(&self.dir, inside, Vec::new()) {
                         Ok(target) if links > 0 => {

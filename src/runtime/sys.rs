@@ -160,22 +160,29 @@ pub(crate) fn mount_setattr(tree: &OwnedFd, attr_set: u64, userns: Option<&Owned
         userns_fd: userns.map_or(0, |fd| fd.as_raw_fd() as u64),
         ..MountAttr::default()
     };
-    change_mount(tree, attr)
+    change_mount(tree, attr, 0)
 }
 
 /// Takes attributes from one mount.
 pub(crate) fn mount_clearattr(mount: &OwnedFd, attr_clr: u64) -> io::Result<()> {
-    change_mount(mount, MountAttr { attr_clr, ..MountAttr::default() })
+    change_mount(mount, MountAttr { attr_clr, ..MountAttr::default() }, 0)
 }
 
-fn change_mount(tree: &OwnedFd, attr: MountAttr) -> io::Result<()> {
+/// Sets the propagation of one mount, or with `REC` of all below it, too.
+pub(crate) fn mount_propagate(mount: &OwnedFd, how: rustix::mount::MountPropagationFlags) -> io::Result<()> {
+    let how = u64::from(how.bits());
+    let flags = if how & libc::MS_REC == 0 { 0 } else { libc::AT_RECURSIVE };
+    change_mount(mount, MountAttr { propagation: how & !libc::MS_REC, ..MountAttr::default() }, flags)
+}
+
+fn change_mount(tree: &OwnedFd, attr: MountAttr, flags: libc::c_int) -> io::Result<()> {
     // SAFETY: `attr` is a whole struct mount_attr and its true size is passed.
     check(unsafe {
         libc::syscall(
             libc::SYS_mount_setattr,
             tree.as_raw_fd(),
             c"".as_ptr(),
-            libc::AT_EMPTY_PATH,
+            libc::AT_EMPTY_PATH | flags,
             &raw const attr,
             size_of::<MountAttr>(),
         )

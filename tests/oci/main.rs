@@ -12,6 +12,7 @@ mod config;
 mod devices;
 mod hooks;
 mod lifecycle;
+mod links;
 mod linux;
 mod own_dev;
 mod process;

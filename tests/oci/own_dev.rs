@@ -112,7 +112,7 @@ fn its_links_lead_nowhere_on_the_host() {
 }
 
 /// config-linux.md, "Rootfs Mount Propagation": where what is mounted in the root is to be on the host, too, the host's
-/// own /dev must stay in sight. In a mount namespace of this thread's own.
+/// own /dev would be mounted in. In a mount namespace of this thread's own.
 #[test]
 fn the_hosts_is_not_covered() {
     if is_other_runtime() {
@@ -133,6 +133,9 @@ fn the_hosts_is_not_covered() {
         change(None, Path::new("/"), MsFlags::MS_PRIVATE | MsFlags::MS_REC);
         change(Some(&host), &dev, MsFlags::MS_BIND);
         change(None, &dev, MsFlags::MS_SHARED);
+        let why = scene.create().refused();
+        assert!(why.contains("add a mount with the destination /dev"), "{why}");
+        change(None, &dev, MsFlags::MS_PRIVATE);
         assert_eq!(scene.run(), "", "{}", scene.errors());
         assert!(dev.join("mark").exists());
     })

@@ -128,7 +128,7 @@ fn a_dev_that_turns_into_a_link_leads_nowhere() {
 /// What is mounted moves with its folder. At its old place nothing is found to mask or to make read-only, and at the new
 /// one the kernel's switches would be open. A hook stands for who hits the right moment.
 #[test]
-fn a_proc_that_is_moved_away_keeps_no_path_from_its_mask() {
+fn a_mount_that_is_moved_away_keeps_no_path_from_its_mask() {
     if is_other_runtime() {
         return;
     }
@@ -136,9 +136,13 @@ fn a_proc_that_is_moved_away_keeps_no_path_from_its_mask() {
         ("proc", "readonlyPaths", "/proc/sys"),
         ("proc", "maskedPaths", "/proc/timer_list"),
         ("sys", "maskedPaths", "/sys/firmware"),
+        ("volume", "readonlyPaths", "/volume"),
     ] {
-        for instead in ["true", "mkdir $0", "ln -s moved/fs $0"] {
+        for instead in ["true", "mkdir $0", "ln -s moved/fs $0", "mv twin $0"] {
             let mut scene = Scene::running("true");
+            shared(&mut scene, "/volume");
+            let twin = if folder == "proc" { "/proc" } else { "/sys/class" };
+            scene.mount(json!({"destination": "/twin", "source": twin, "options": ["bind", "ro"]}));
             scene.config["linux"][list] = json!([path]);
             let script = format!("cd rootfs && mv $0 moved && {instead}");
             let hook = json!({"path": "/bin/sh", "args": ["sh", "-c", script, folder], "env": ["PATH=/bin"]});

@@ -8,10 +8,12 @@
 //! container).
 
 use super::aside::put_aside;
+use super::config::is_bind;
+use super::host_mounts::HostMounts;
 use super::record::Container;
 use super::{device_rules, devices};
 use crate::runtime::cgroup::{Layout, Place};
-use crate::runtime::inside::{Allows, Finish, Inside, Writes};
+use crate::runtime::inside::{Finish, Inside, Writes};
 use crate::runtime::rootdir::Root;
 use crate::runtime::users;
 use oci_spec::OciSpecError;
@@ -19,7 +21,6 @@ use oci_spec::runtime::{
     Hook, HookBuilder, Hooks, HooksBuilder, Linux, LinuxDevice, LinuxNamespaceBuilder, LinuxNamespaceType,
     Mount, MountBuilder, Process, Spec, UserBuilder,
 };
-use rustix::fs::FsWord;
 use rustix::mount::{MountFlags, MountPropagationFlags as Propagation};
 use serde_json::{Value, json};
 use std::os::fd::RawFd;
@@ -51,12 +52,16 @@ pub(super) fn adapt(
     let mut process = spec.process().clone().unwrap_or_else(never_executed);
     adapt_process(&mut process, &mut inside, &record.rootfs);
     spec.set_process(Some(process));
-    let mut covered = Vec::new();
-    let mounts = spec.mounts().clone().unwrap_or_default();
+    let mut mounts = spec.mounts().clone().unwrap_or_default();
+    // "Path values for bind mounts are either absolute or relative to the bundle" (config.md, "Mounts").
+    for mount in mounts.iter_mut().filter(|mount| is_bind(mount)) {
+        mount.set_source(mount.source().as_ref().map(|source| record.bundle.join(source)));
+    }
+    let host = HostMounts::read(&record.rootfs, &mounts)?;
+    devices::refuse_shared(spec, &host).map_err(OciSpecError::Other)?;
     let mounts: Result<Vec<Vec<Mount>>, _> =
-        mounts.into_iter().map(|m| adapt_mount(m, record, &mut inside, &mut covered)).collect();
+        mounts.into_iter().map(|m| adapt_mount(m, record, &host, &mut inside)).collect();
     let mounts = mounts?.concat();
-    inside.masks.kernel_folders = kernel_folders(&mounts);
     let bound: Vec<(PathBuf, PathBuf)> = mounts.iter().filter_map(bound_folder).collect();
     let (mut mounts, aside) = put_aside(mounts, inside.terminal_owner.is_some(), devices::has_own(spec))?;
     mounts.extend(devices::scaffold()?);
@@ -121,18 +126,17 @@ pub(super) fn home(rootfs: &Path, uid: u32) -> String {
 /// runtimes take them.
 const WITHOUT_EFFECT: [&str; 6] = ["silent", "loud", "iversion", "noiversion", "acl", "noacl"];
 
-/// `covered`: where something was mounted before this one.
 fn adapt_mount(
     mut mount: Mount,
     record: &super::record::Record,
+    host: &HostMounts,
     inside: &mut Inside,
-    covered: &mut Vec<PathBuf>,
 ) -> oci_spec::Result<Vec<Mount>> {
     let path = mount.destination().clone();
     let mut options = mount.options().clone().unwrap_or_default();
     let propagation: Vec<Propagation> = options.iter().filter_map(|option| propagation(option)).collect();
     let has = |name: &str| options.iter().any(|option| option == name);
-    let (wants_copy, is_bind) = (has("tmpcopyup"), has("bind") || has("rbind"));
+    let (wants_copy, is_bind) = (has("tmpcopyup"), is_bind(&mount));
     let is_read_only = options.iter().rev().find(|option| ["ro", "rw"].contains(&option.as_str()));
     let is_read_only = is_read_only.is_some_and(|option| option == "ro");
     options.retain(|option| {
@@ -147,8 +151,8 @@ fn adapt_mount(
     writes.set(MountFlags::SYNCHRONOUS, !is_bind && last.is_some_and(|option| option == "sync"));
     writes.set(MountFlags::DIRSYNC, !is_bind && options.iter().any(|option| option == "dirsync"));
     options.retain(|option| !["sync", "async", "dirsync"].contains(&option.as_str()));
-    let is_tmpfs = mount.typ().as_deref() == Some("tmpfs");
-    let hidden = match is_tmpfs && !covered.iter().any(|above| path.starts_with(above)) {
+    let is_tmpfs = !is_bind && mount.typ().as_deref() == Some("tmpfs");
+    let hidden = match is_tmpfs && !inside.masks.mounts.iter().any(|above| path.starts_with(&above.path)) {
         true => mode_in(&record.rootfs, &path),
         false => None,
     };
@@ -166,18 +170,16 @@ fn adapt_mount(
     // What is read-only for its files is so only once it has them.
     options.retain(|option| !(copy_up && option == "ro"));
     mount.set_options(Some(options));
-    match mount.source() {
-        // "Path values for bind mounts are either absolute or relative to the bundle" (config.md, "Mounts").
-        Some(source) if is_bind => drop(mount.set_source(Some(record.bundle.join(source)))),
-        None if !is_bind => drop(mount.set_source(mount.typ().clone().map(PathBuf::from))),
-        _ => {}
+    if !is_bind && mount.source().is_none() {
+        mount.set_source(mount.typ().clone().map(PathBuf::from));
     }
-    covered.push(path.clone());
+    let placed = host.placed(&mount);
+    inside.masks.mounts.push(placed.clone());
     // libcontainer forgets it of /dev, where it has devices to make.
     let is_read_only = is_read_only && (copy_up || path == Path::new("/dev") && !is_bind);
-    let allows = is_bind.then(|| allows(&mount)).flatten();
-    if copy_up || is_read_only || allows.is_some() || !propagation.is_empty() || writes.is_some() {
-        inside.mounts.push(Finish { propagation, copy_up, writes, is_read_only, allows, path });
+    let cleared = if is_bind { cleared(&mount) } else { 0 };
+    if copy_up || is_read_only || cleared != 0 || !propagation.is_empty() || writes.is_some() {
+        inside.mounts.push(Finish { propagation, copy_up, writes, is_read_only, cleared, mount: placed });
     }
     if mount.typ().as_deref() == Some("cgroup") && record.cgroup.layout == Layout::V1 {
         return cgroup_mounts(&mount, &record.cgroup);
@@ -186,10 +188,9 @@ fn adapt_mount(
 }
 
 /// libcontainer only adds to what the source of a bind mount forbids. Of two opposite options the later counts.
-fn allows(mount: &Mount) -> Option<Allows> {
-    let options = mount.options().as_ref()?;
+fn cleared(mount: &Mount) -> u64 {
     let is_said = |name: &str| {
-        let plain = options.iter().map(|option| option.strip_prefix('r').unwrap_or(option));
+        let plain = mount.options().iter().flatten().map(|option| option.strip_prefix('r').unwrap_or(option));
         plain.rev().find(|option| option.trim_start_matches("no") == name) == Some(name)
     };
     let known = [
@@ -197,10 +198,7 @@ fn allows(mount: &Mount) -> Option<Allows> {
         ("suid", libc::MOUNT_ATTR_NOSUID),
         ("dev", libc::MOUNT_ATTR_NODEV),
     ];
-    let cleared =
-        known.into_iter().filter(|(name, _)| is_said(name)).map(|(_, it)| it).reduce(|all, it| all | it)?;
-    let source = rustix::fs::stat(mount.source().as_ref()?).ok()?;
-    Some(Allows { cleared, source: (source.st_dev, source.st_ino) })
+    known.into_iter().filter(|(name, _)| is_said(name)).fold(0, |all, (_, attribute)| all | attribute)
 }
 
 /// The mode of the folder that the root has at `path`: what is mounted over it has the same.
@@ -321,23 +319,10 @@ pub(super) fn hooks_to_tell(spec: &Spec, container: &Container) -> Value {
     })
 }
 
-/// /proc and /sys, where what is mounted there last is the kernel's: anew, or bound from the host.
-fn kernel_folders(mounts: &[Mount]) -> Vec<(PathBuf, FsWord)> {
-    let known = [("/proc", "proc", libc::PROC_SUPER_MAGIC), ("/sys", "sysfs", libc::SYSFS_MAGIC)];
-    let mounted = known.into_iter().filter_map(|(folder, kind, magic)| {
-        let folder = PathBuf::from(folder);
-        let last = mounts.iter().rfind(|mount| folder.starts_with(mount.destination()))?;
-        let is_kernels = last.typ().as_deref() == Some(kind) || last.source().as_ref() == Some(&folder);
-        is_kernels.then_some((folder, magic))
-    });
-    mounted.collect()
-}
-
 /// Where a folder is bound below /dev, and which.
 fn bound_folder(mount: &Mount) -> Option<(PathBuf, PathBuf)> {
-    let is_bind = mount.options().iter().flatten().any(|option| option == "bind" || option == "rbind");
     let (place, source) = (mount.destination(), mount.source().as_ref()?);
-    (is_bind && place.starts_with("/dev") && source.is_dir()).then(|| (place.clone(), source.clone()))
+    (is_bind(mount) && place.starts_with("/dev") && source.is_dir()).then(|| (place.clone(), source.clone()))
 }
 
 /// `bound`: folders below /dev that may have some of the devices.
@@ -360,7 +345,10 @@ fn adapt_linux(
         };
         bound.iter().any(in_folder)
     };
-    let is_made = |at: &usize| is_last(*at) && !is_there(&devices[*at]);
+    // /dev/ptmx is always a link to the container's own, though `podman --privileged` names the host's.
+    let is_made = |at: &usize| {
+        is_last(*at) && devices[*at].path() != Path::new("/dev/ptmx") && !is_there(&devices[*at])
+    };
     let kept = (0..devices.len()).filter(is_made).map(|at| devices[at].clone()).collect();
     linux.set_devices(Some(kept));
     if let Some(resources) = linux.resources_mut().as_mut().filter(|_| record.cgroup.layout == Layout::V1) {

@@ -3,6 +3,7 @@
 //! Devices would be made in a folder of the host, and libcontainer 0.7 insists on a null device. So it is given the mount
 //! beside its place, and the container's process puts it there ([`Aside`]).
 
+use super::config::is_bind;
 use super::devices::cover;
 use crate::runtime::inside::Aside;
 use oci_spec::runtime::{Mount, MountBuilder};
@@ -10,8 +11,9 @@ use std::path::Path;
 
 /// A root's own /dev has no room beside a place: others may share it.
 fn is_aside(mount: &Mount, has_own_dev: bool) -> bool {
-    let is_bind = mount.options().iter().flatten().any(|option| option == "bind" || option == "rbind");
-    is_bind && !has_own_dev && ["/dev", "/dev/null"].map(Path::new).contains(&mount.destination().as_path())
+    is_bind(mount)
+        && !has_own_dev
+        && ["/dev", "/dev/null"].map(Path::new).contains(&mount.destination().as_path())
 }
 
 /// The mounts for libcontainer, and those of them that wait. Of mounts at one path the last counts.

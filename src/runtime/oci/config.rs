@@ -88,6 +88,13 @@ pub(super) fn load(bundle: &Path, layout: Layout, log: &Log) -> Result<Config, E
     Ok(config)
 }
 
+/// "A mount is a bind mount if it has either bind or rbind in the options" (config.md, "Mounts"); to libcontainer
+/// also by its type.
+pub(super) fn is_bind(mount: &oci_spec::runtime::Mount) -> bool {
+    mount.typ().as_deref() == Some("bind")
+        || mount.options().iter().flatten().any(|option| option == "bind" || option == "rbind")
+}
+
 /// What nobody can read wants none: `load` says why.
 pub(super) fn wants_terminal(bundle: &Path) -> bool {
     let config = read(&bundle.join("config.json"));
@@ -335,9 +342,8 @@ fn check_mounts(spec: &Spec) -> Result<(), String> {
     for mount in spec.mounts().iter().flatten() {
         let options = mount.options().as_ref().map_or(&[][..], Vec::as_slice);
         // The kernel takes `dirsync` with a mount alone, and what is mounted here by a device is mounted before.
-        let is_bind = options.iter().any(|option| option == "bind" || option == "rbind");
         let is_dev = mount.destination() == Path::new("/dev");
-        let takes_dirsync = is_bind || mount.typ().as_deref() == Some("tmpfs") && !is_dev;
+        let takes_dirsync = is_bind(mount) || mount.typ().as_deref() == Some("tmpfs") && !is_dev;
         let is_lost =
             |option: &str| ["remount", "mand"].contains(&option) || option == "dirsync" && !takes_dirsync;
         if let Some(option) = options.iter().find(|option| is_lost(option)) {

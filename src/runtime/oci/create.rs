@@ -290,10 +290,8 @@ fn make_folders(spec: &Spec, record: &Record) {
         let mut above: Vec<&PathBuf> = Vec::new();
         for mount in spec.mounts().iter().flatten() {
             let place = mount.destination();
-            let is_bind =
-                mount.options().iter().flatten().any(|option| option == "bind" || option == "rbind");
             let is_folder = |source: &PathBuf| record.bundle.join(source).is_dir();
-            let is_file = is_bind && !mount.source().as_ref().is_some_and(is_folder);
+            let is_file = config::is_bind(mount) && !mount.source().as_ref().is_some_and(is_folder);
             let is_hidden = above.iter().any(|above| place.starts_with(above));
             if let Some(path) = place.to_str().filter(|_| !is_file && !is_hidden) {
                 make(path);
@@ -402,6 +400,7 @@ fn plain(why: &str) -> String {
     let noise = [
         "could not create the container: ",
         "failed to create container: ",
+        "received unexpected message: ExecFailed(\"failed to prepare rootfs\"), expected: HookRequest: ",
         "exec process failed with error error in executing process : ",
     ];
     noise.iter().fold(why.to_owned(), |text, part| text.replacen(part, "", 1))

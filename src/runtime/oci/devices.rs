@@ -7,6 +7,7 @@
 //!
 //! Paths of the root are followed inside it only: its links are an image's.
 
+use super::host_mounts::HostMounts;
 use crate::runtime::exec::enter::enter_mounts;
 use crate::runtime::rootdir::Root;
 use crate::runtime::stage::mount_over;
@@ -30,6 +31,18 @@ const CONSOLE: &str = "console";
 /// Whether nothing is mounted at its /dev.
 pub(super) fn has_own(spec: &Spec) -> bool {
     !spec.mounts().iter().flatten().any(|mount| mount.destination() == Path::new(DEV))
+}
+
+/// Refuses a root's own /dev that is a shared mount, where those of the root stay shared: what is mounted in it would be
+/// on the host, too, and stay there.
+pub(super) fn refuse_shared(spec: &Spec, host: &HostMounts) -> Result<(), String> {
+    let propagation = spec.linux().as_ref().and_then(|linux| linux.rootfs_propagation().as_deref());
+    if has_own(spec) && propagation.is_some_and(|it| it.ends_with("shared")) && host.shares_dev() {
+        let why = "linux.rootfsPropagation: the root's /dev is a mount of the host, which would be changed; \
+                   add a mount with the destination /dev";
+        return Err(why.into());
+    }
+    Ok(())
 }
 
 /// An empty folder of the container's own at `place`, for devices.

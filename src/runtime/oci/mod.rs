@@ -21,6 +21,7 @@ mod devices;
 mod exec;
 mod features;
 mod foreground;
+mod host_mounts;
 mod lifecycle;
 mod log;
 mod record;
