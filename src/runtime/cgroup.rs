@@ -74,7 +74,7 @@ impl Place {
             }
         }
         .into_iter()
-        .filter(|dir| dir.is_dir())
+        .filter(|dir| dir.is_dir() && is_group(dir))
         .collect()
     }
 
@@ -306,6 +306,12 @@ impl Door {
     pub fn enter(&self) -> io::Result<()> {
         self.0.iter().try_for_each(|mut file| file.write_all(b"0"))
     }
+}
+
+/// Where a hierarchy is unmounted crun writes plain folders and files: the pids in them are anybody's by now.
+fn is_group(dir: &Path) -> bool {
+    let kinds = [libc::CGROUP_SUPER_MAGIC, libc::CGROUP2_SUPER_MAGIC];
+    rustix::fs::statfs(dir).is_ok_and(|found| kinds.contains(&found.f_type))
 }
 
 fn add_processes(dir: &Path, pids: &mut Vec<i32>) {

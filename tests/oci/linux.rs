@@ -585,3 +585,18 @@ fn links_in_the_root_lead_nowhere() {
         scene.has_left_nothing();
     }
 }
+
+/// What another runtime wrote where a hierarchy was unmounted. In a mount namespace of the runtime's own.
+#[test]
+fn a_plain_folder_among_the_hierarchies_is_no_control_group() {
+    if is_other_runtime() || !std::path::Path::new("/sys/fs/cgroup/systemd/tasks").exists() {
+        return;
+    }
+    let scene = Scene::running("echo ran");
+    let script = "cd /sys/fs/cgroup && umount systemd && mount -t tmpfs plain systemd && mkdir systemd/$0 && \
+                  echo 99999999 > systemd/$0/cgroup.procs && exec \"$@\"";
+    assert_eq!(
+        scene.run_through(&["unshare", "--mount", "sh", "-c", script, &scene.id]).ok().stdout,
+        "ran\n"
+    );
+}
