@@ -40,6 +40,7 @@ mod mounts;
 mod nameservers;
 pub mod network;
 pub mod oci;
+mod pace;
 mod placed;
 pub mod protocol;
 mod reclaim;

@@ -11,7 +11,7 @@
 //! not come out of what an app reserved.
 //!
 //! Whoever is let in runs until the kernel looks again, at its next tick. Where no processor is idle there are some
-//! more looks: [`Beat`].
+//! more looks: [`Beat`]. What the kernel does for one that floods the disk takes no turns: [`Pace`].
 //!
 //! What one takes does not say what it wants: it may be held back by others. Once preferred, such a one takes all
 //! that it can get, for a moment at the others' cost. It has to wait twice as long for the next time.
@@ -19,6 +19,7 @@
 use crate::runtime::beat::{Beat, Load};
 use crate::runtime::cgroup::{Layout, Place};
 use crate::runtime::launch::Order;
+use crate::runtime::pace::{Pace, Seen};
 use crate::runtime::{shim, sys};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -75,11 +76,12 @@ struct Known {
     modest: u32,
     wait: u32,
     habit: Habit,
+    pace: Option<Pace>,
 }
 
 impl Known {
     fn new(weight: u32, reserved: u64, used_us: u64) -> Self {
-        Self { weight, reserved, used_us, modest: 0, wait: KNOWN_AFTER, habit: Habit::Unknown }
+        Self { weight, reserved, used_us, modest: 0, wait: KNOWN_AFTER, habit: Habit::Unknown, pace: None }
     }
 
     /// Whether what it took since the last look is little.
@@ -149,7 +151,12 @@ impl Turns {
         let used: BTreeMap<String, u64> =
             names.filter_map(|name| Some((name.clone(), self.base.child(&name).cpu_us()?))).collect();
         self.known.retain(|name, _| used.contains_key(name));
-        let taken = self.taken(&used, since);
+        let since_us = u64::try_from(since.as_micros()).unwrap_or(u64::MAX).max(1);
+        let taken = self.taken(&used, since_us);
+        let idle = Load::read().map_or(u64::MAX, |load| {
+            load.idle_since(std::mem::replace(&mut self.load, load), self.processors)
+        });
+        self.keep_pace(&used, &taken, since_us, idle);
         let little = little(&taken, self.processors);
         for (name, used_us) in used {
             let group = self.base.child(&name);
@@ -162,23 +169,50 @@ impl Turns {
             };
             let before = known.habit;
             known.used_us = used_us;
-            known.learn(little.contains(&name));
+            known.learn(little.contains(&name) && !known.pace.as_ref().is_some_and(Pace::is_held));
             // Each time for those that take much: what was started from outside since has usual slices.
             if known.habit != before || known.habit == Habit::Much {
                 set(&name, &group, known);
             }
         }
-        self.keep_beat(&taken);
+        self.keep_beat(&taken, idle);
         // Without containers there is nobody to be beside.
         if proxy != self.proxy && !self.known.is_empty() {
             self.proxy = proxy.filter(|pid| self.take_in(*pid).is_ok());
         }
     }
 
+    /// Only who has run can have written.
+    fn keep_pace(
+        &mut self,
+        used: &BTreeMap<String, u64>,
+        taken: &BTreeMap<String, Taken>,
+        since_us: u64,
+        idle: u64,
+    ) {
+        let answers = |(name, taken): &(&String, &Taken)| {
+            *name != PROXY
+                && taken.milli >= NOTHING
+                && self.known.get(*name).is_some_and(|it| it.habit != Habit::Much)
+        };
+        let answering: Vec<&String> = taken.iter().filter(answers).map(|(name, _)| name).collect();
+        for (name, known) in &mut self.known {
+            let (Some(pace), Some(taken)) = (&mut known.pace, taken.get(name)) else { continue };
+            if pace.is_held() || used.get(name) != Some(&known.used_us) {
+                let seen = Seen {
+                    since_us,
+                    taken: taken.milli,
+                    reserved: taken.reserved,
+                    has_busy_neighbour: answering.iter().any(|other| *other != name),
+                    is_crowded: idle <= ENOUGH_IDLE,
+                };
+                pace.look(&self.base.child(name), seen);
+            }
+        }
+    }
+
     /// As long as somebody answers beside one that takes much, and there is hardly a processor to wake on.
-    fn keep_beat(&mut self, taken: &BTreeMap<String, Taken>) {
-        let Some(load) = Load::read() else { return };
-        let idle = load.idle_since(std::mem::replace(&mut self.load, load), self.processors);
+    fn keep_beat(&mut self, taken: &BTreeMap<String, Taken>, idle: u64) {
         let active = taken.iter().filter(|(_, taken)| taken.milli >= NOTHING);
         let habits: Vec<_> = active.filter_map(|(name, _)| Some(self.known.get(name)?.habit)).collect();
         self.beat_unasked =
@@ -191,8 +225,7 @@ impl Turns {
     }
 
     /// What those that are known took.
-    fn taken(&self, used: &BTreeMap<String, u64>, since: Duration) -> BTreeMap<String, Taken> {
-        let since_us = u64::try_from(since.as_micros()).unwrap_or(u64::MAX).max(1);
+    fn taken(&self, used: &BTreeMap<String, u64>, since_us: u64) -> BTreeMap<String, Taken> {
         let taken = |(name, known): (&String, &Known)| {
             let milli = used.get(name)?.saturating_sub(known.used_us).saturating_mul(1000) / since_us;
             Some((name.clone(), Taken { milli, reserved: known.reserved }))
@@ -207,11 +240,12 @@ impl Turns {
         }
         let order = fs::read(self.run_dir.join(name).join(shim::ORDER)).ok()?;
         let order: Order = serde_json::from_slice(&order).ok()?;
-        Some(match order.resources.cpu_milli {
+        let known = match order.resources.cpu_milli {
             Some(milli) => Known::new(milli, milli.into(), used_us),
             // The kernel's own.
             None => Known::new(1000, 0, used_us),
-        })
+        };
+        Some(Known { pace: Pace::of(&order, &self.base.child(name)), ..known })
     }
 
     /// Moves the proxy into its group. The groups that limit a container are none of its concern.
