@@ -14,7 +14,7 @@ remove containers of the same image, 16 at a time, without a cluster; podman wit
 
 Debian: busybox-static nftables; crun and podman for the comparison. Exits with 1 when something leaks."""
 
-import argparse, concurrent.futures, glob, itertools, json, os, pathlib, random, re, shutil, signal, subprocess, sys, tempfile, time
+import argparse, collections, concurrent.futures, glob, itertools, json, os, pathlib, random, re, shutil, signal, subprocess, sys, tempfile, time
 from common import *
 
 AT_ONCE = 16
@@ -92,9 +92,15 @@ class Node:
             "id ranges": len(os.listdir("/run/nodectl/ids")) if os.path.isdir("/run/nodectl/ids") else 0,
             "writable layers": len(os.listdir(f"{self.data}/scratch")),
             "log folders": len(glob.glob(f"{self.data}/logs/*/*")),
-            "open files of the node": len(os.listdir(f"/proc/{self.process.pid}/fd")),
+            **self.open_files(),
             "threads of the node": len(os.listdir(f"/proc/{self.process.pid}/task")),
         }
+
+    def open_files(self):
+        """Counted by what they are: their names without numbers. Segments of Raft's log are data that is kept."""
+        names = filter(None, map(namespace, glob.glob(f"/proc/{self.process.pid}/fd/*")))
+        names = (name for name in names if not name.endswith(".wal"))
+        return collections.Counter("open " + re.sub(r"\d+", "N", name.removeprefix(self.data)) for name in names)
 
     def memory_mb(self):
         """Anonymous memory of the node process, which is what it keeps."""
@@ -151,7 +157,7 @@ def settle(node, wanted):
     """The footprint once it is as `wanted`, or as it is after a while."""
     for _ in range(100):
         now = node.footprint()
-        if wanted is not None and all(now[kind] <= wanted[kind] for kind in wanted):
+        if wanted is not None and all(now[kind] <= wanted.get(kind, 0) for kind in now):
             break
         time.sleep(0.1)
     return now
@@ -207,7 +213,7 @@ try:
     print(machine())
     made, seconds, shims, nodes, lives, first = churn(node)
     last = settle(node, first)
-    leaks = {kind: (first[kind], last[kind]) for kind in first if last[kind] > first[kind]}
+    leaks = {kind: (first.get(kind, 0), last[kind]) for kind in last if last[kind] > first.get(kind, 0)}
     print(f"{made} containers in {seconds:.0f} s: {made / seconds:.1f}/s; killed {shims} shims and the node {nodes} times")
     # A node that was started again has read its log: each life is compared with itself.
     longest = max(lives, key=len)
