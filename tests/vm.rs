@@ -112,10 +112,12 @@ fn run_on_disk(program: &str, choice: &str, least: usize) -> io::Result<()> {
     let vm = vm
         .program_as(&stripped(nodectl, folder.path()), "nodectl")?
         .program_as(&stripped(&tests(&["--test", program], program), folder.path()), "chosen-tests")?
+        // Busybox's lack options that tests use.
+        .programs_in_path(&["env", "setpriv"])?
         .folder(&Path::new(env!("CARGO_MANIFEST_DIR")).join("examples/site"))?
         .disk(&folder.path().join("disk"), 2 << 30)?
         .memory_mb(3072)
-        .time_limit(Duration::from_secs(1500));
+        .time_limit(Duration::from_secs(2400));
     // The tests know the binary by the path that it was built at.
     let place = nodectl.parent().expect("it is in a folder").display();
     let output = run(

@@ -193,7 +193,8 @@ fn hooks_have_their_own_environment_name_and_time() {
     let mut scene = Scene::new();
     let out = scene.path("environment");
     let script = format!("echo $0 $A $HOME $(pwd) > {}", out.display());
-    let hook = json!({"path": "/bin/sh", "args": ["name", "-c", script, "zero"], "env": ["A=b"]});
+    // A name that a busybox, too, takes for a shell's.
+    let hook = json!({"path": "/bin/sh", "args": ["ash", "-c", script, "zero"], "env": ["A=b"]});
     scene.config["hooks"] = json!({"createRuntime": [hook]});
     scene.create().ok();
     assert_eq!(
