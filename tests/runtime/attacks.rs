@@ -152,7 +152,7 @@ async fn no_descriptor_of_ours_is_inherited() {
     }
     let host = Host::new().await;
     // One that the node opened without close-on-exec, as a library of it might.
-    let leaky = fs::File::open("/etc/hostname").expect("open");
+    let leaky = tempfile::tempfile().expect("a file");
     rustix::io::fcntl_setfd(&leaky, rustix::io::FdFlags::empty()).expect("flags");
     let list =
         "ls -l /proc/self/fd | sed 's/.* \\([0-9]* -> \\)/fd \\1/'; tr '\\0' '\\n' < /proc/self/environ";
