@@ -25,6 +25,7 @@ parser.add_argument("--rounds", type=int, default=3)
 parser.add_argument("--only", help="some of the bombs")
 parser.add_argument("--no-podman", action="store_true")
 parser.add_argument("--console", action="store_true", help="leave the kernel's messages on the console")
+parser.add_argument("--volume", action="store_true", help="the bomb has a volume, and is measured once its burst is used up")
 options = parser.parse_args()
 own_network()
 
@@ -39,11 +40,14 @@ memory = "64MB"
 pids = 64
 stop = {{ signal = "KILL" }}
 """
+if options.volume:
+    BOMB += 'volumes = [{ name = "data", path = "/data", size = "1GB" }]\n'
+BIG = "/data/big" if options.volume else "/big"
 BOMBS = {
     "processes": "while :; do sleep 1 & done 2>/dev/null",
     "processors": "i=0; while [ $i -lt 40 ]; do while :; do :; done & i=$((i+1)); done; sleep 1000",
     "memory": "while :; do busybox dd if=/dev/zero of=/dev/null bs=500M count=1; done",
-    "disk": "while :; do busybox dd if=/dev/zero of=/big bs=1M count=500 conv=fsync; done",
+    "disk": f"busybox mkdir -p /data; while :; do busybox dd if=/dev/zero of={BIG} bs=1M count=500 conv=fsync; done",
     "inodes": "while :; do busybox mkdir -p /f; busybox seq 1 20000 | busybox sed 's,^,/f/,' | busybox xargs busybox touch; busybox rm -r /f; done",
     "descriptors": "busybox mkdir -p /f; busybox seq 1 1000 | busybox sed 's,^,/f/,' | busybox xargs busybox touch; "
                    "i=0; while [ $i -lt 50 ]; do busybox tail -f /f/* & i=$((i+1)); done; sleep 1000",
@@ -154,7 +158,7 @@ def measure(side, script):
     quiet = latencies(side.address)
     nothing = subprocess.DEVNULL
     bomb = subprocess.Popen([*side.exec, "sh", "-c", script], stdin=nothing, stdout=nothing, stderr=nothing, start_new_session=True)
-    time.sleep(1)
+    time.sleep(15 if options.volume else 1)
     loud = latencies(side.address)
     os.killpg(bomb.pid, signal.SIGKILL)
     bomb.wait()

@@ -4,8 +4,8 @@
 //! them for nobody: each holds a processor for a millisecond at a time. Control groups v1 don't know whose buffered
 //! writes are, so the writer is held back where both kinds can: at the processor, and never below what it reserved.
 //!
-//! Who has a volume to write to is left alone, since a database must not be held in a checkpoint; so is who names its
-//! own `cpu_max`.
+//! Who has a volume to write to may flood for a while, since a database must not be held in a checkpoint. Who names its
+//! own `cpu_max` is left alone.
 
 use crate::runtime::cgroup::Place;
 use crate::runtime::launch::{MountSource, Order};
@@ -13,10 +13,15 @@ use std::fs;
 
 /// Bytes a second: more than a line of 1 Gbit/s brings, and so little that under 1 % of answers meet those threads.
 const MOST: u64 = 150_000_000;
+/// For how long who has a volume may flood. It earns that again by as long without.
+const BURST_US: u64 = 10_000_000;
 
 /// What is known of one container's writing.
 pub(crate) struct Pace {
-    written_bytes: u64,
+    written_bytes: i64,
+    /// For how long it may flood, and how much of that is used up.
+    burst_us: u64,
+    flooded_us: u64,
     /// In thousandths of a processor.
     cap: Option<u64>,
 }
@@ -30,6 +35,8 @@ pub(crate) struct Seen {
     pub has_busy_neighbour: bool,
     /// Who wakes finds hardly an idle processor.
     pub is_crowded: bool,
+    /// What all disks were given, in bytes a second. A container's own count leaps when it waits for an old child.
+    pub disks_rate: u64,
 }
 
 impl Pace {
@@ -37,22 +44,39 @@ impl Pace {
     pub(crate) fn of(order: &Order, group: &Place) -> Option<Self> {
         let mut writable = order.mounts.iter().filter(|mount| !mount.read_only);
         let has_volume = writable.any(|mount| matches!(mount.source, MountSource::Volume { .. }));
-        if has_volume || order.resources.cpu_max_milli.is_some() {
+        if order.resources.cpu_max_milli.is_some() {
             return None;
         }
         let _ = group.cap_cpu(None);
-        Some(Self { written_bytes: written_bytes(group), cap: None })
+        let burst_us = if has_volume { BURST_US } else { 0 };
+        Some(Self { written_bytes: written_bytes(group), burst_us, flooded_us: 0, cap: None })
     }
 
     pub(crate) fn is_held(&self) -> bool {
         self.cap.is_some()
     }
 
+    /// Whether a look would change nothing as long as it does not run.
+    pub(crate) fn is_at_rest(&self) -> bool {
+        !self.is_held() && self.flooded_us == 0
+    }
+
+    /// Whether it floods, and has done so for longer than it may.
+    fn exceeds_burst(&mut self, floods: bool, since_us: u64) -> bool {
+        self.flooded_us = match floods {
+            true => self.flooded_us.saturating_add(since_us).min(self.burst_us),
+            false => self.flooded_us.saturating_sub(since_us),
+        };
+        floods && self.flooded_us == self.burst_us
+    }
+
     /// A kernel that refuses leaves things as they are.
     pub(crate) fn look(&mut self, group: &Place, seen: Seen) {
         let before = std::mem::replace(&mut self.written_bytes, written_bytes(group));
-        let rate = self.written_bytes.saturating_sub(before).saturating_mul(1_000_000) / seen.since_us;
-        let cap = plan_cap(self.is_held(), rate, seen);
+        let more = u64::try_from(self.written_bytes.saturating_sub(before)).unwrap_or(0);
+        let rate = more.saturating_mul(1_000_000) / seen.since_us;
+        let planned = plan_cap(self.is_held(), rate, seen);
+        let cap = if self.exceeds_burst(planned.is_some(), seen.since_us) { planned } else { None };
         if cap == self.cap || group.cap_cpu(cap).is_err() {
             return;
         }
@@ -70,17 +94,27 @@ impl Pace {
 /// With how much of a processor it would write [`MOST`]; `rate` in bytes a second.
 fn plan_cap(is_held: bool, rate: u64, seen: Seen) -> Option<u64> {
     // Once it is held it writes less, and processors are idle: neither says that it has ended.
-    let floods = if is_held { rate > MOST / 4 } else { rate > MOST && seen.is_crowded };
+    let floods = if is_held { rate > MOST / 4 } else { rate.min(seen.disks_rate) > MOST && seen.is_crowded };
     (floods && seen.has_busy_neighbour).then(|| (seen.taken * MOST / rate).max(seen.reserved))
 }
 
-/// What its processes, and the children that they have waited for, gave to disks: proc_pid_io(5).
-fn written_bytes(group: &Place) -> u64 {
+/// What its processes, and the children that they have waited for, gave to disks: proc_pid_io(5). A file that is
+/// removed before it is written out does not count.
+fn written_bytes(group: &Place) -> i64 {
     let of = |pid: &str| {
         let text = fs::read_to_string(format!("/proc/{pid}/io")).ok()?;
-        text.lines().find_map(|line| line.strip_prefix("write_bytes: ")?.parse::<u64>().ok())
+        number::<i64>(&text, "write_bytes: ")?.checked_sub(number(&text, "cancelled_write_bytes: ")?)
     };
     fs::read_to_string(group.file("cpu", "cgroup.procs")).unwrap_or_default().lines().filter_map(of).sum()
+}
+
+/// What all disks were given since the host started: proc_vmstat(5), where it is in KiB.
+pub(crate) fn disks_bytes() -> u64 {
+    number(&fs::read_to_string("/proc/vmstat").unwrap_or_default(), "pgpgout ").unwrap_or(0) * 1024
+}
+
+fn number<T: std::str::FromStr>(text: &str, name: &str) -> Option<T> {
+    text.lines().find_map(|line| line.strip_prefix(name)?.parse().ok())
 }
 
 #[cfg(test)]
@@ -89,8 +123,14 @@ mod tests {
 
     #[test]
     fn only_a_flood_that_is_in_somebodys_way_is_held_and_keeps_what_it_reserved() {
-        let seen =
-            Seen { since_us: 1, taken: 600, reserved: 100, has_busy_neighbour: true, is_crowded: true };
+        let seen = Seen {
+            since_us: 1,
+            taken: 600,
+            reserved: 100,
+            has_busy_neighbour: true,
+            is_crowded: true,
+            disks_rate: 3 * MOST,
+        };
         let roomy = Seen { is_crowded: false, ..seen };
         assert_eq!(plan_cap(false, 3 * MOST, seen), Some(200));
         assert_eq!(plan_cap(false, 30 * MOST, seen), Some(100));
@@ -99,6 +139,17 @@ mod tests {
         assert_eq!(plan_cap(true, 3 * MOST, Seen { has_busy_neighbour: false, ..seen }), None);
         assert_eq!(plan_cap(true, MOST / 2, Seen { taken: 200, ..roomy }), Some(400));
         assert_eq!(plan_cap(true, 0, seen), None);
+        assert_eq!(plan_cap(false, 3 * MOST, Seen { disks_rate: 0, ..seen }), None);
+    }
+
+    #[test]
+    fn a_burst_is_let_through_and_a_short_pause_earns_no_new_one() {
+        let mut pace = Pace { written_bytes: 0, burst_us: 3, flooded_us: 0, cap: None };
+        let held: String = "ffff.f...ff"
+            .chars()
+            .map(|it| if pace.exceeds_burst(it == 'f', 1) { 'h' } else { '.' })
+            .collect();
+        assert_eq!(held, "..hh.h.....");
     }
 
     /// A shell writes, in a group of its own, and is said to have done so in a millisecond.
@@ -117,21 +168,30 @@ mod tests {
         // Beside this program is a disk; /tmp may be memory.
         let beside = std::env::current_exe().expect("a path").with_file_name("");
         let flood = tempfile::NamedTempFile::new_in(beside).expect("a file");
+        let script = "echo $$ > $0; head -c 4000000 /dev/zero > $1; \
+                      for i in $(seq 20); do head -c 1000000 /dev/zero > $1.gone; rm $1.gone; done; exec sleep 100 >&-";
         let mut writer = std::process::Command::new("sh")
-            .args(["-c", "echo $$ > $0; head -c 4000000 /dev/zero > $1; exec sleep 100 >&-"])
+            .args(["-c", script])
             .args([&group.file("cpu", "cgroup.procs"), flood.path()])
             .stdout(std::process::Stdio::piped())
             .spawn()
             .expect("a shell");
         let _ = writer.stdout.take().map(std::io::read_to_string);
-        let seen =
-            Seen { since_us: 1000, taken: 600, reserved: 100, has_busy_neighbour: true, is_crowded: true };
-        let mut pace = Pace { written_bytes: 0, cap: None };
+        let seen = Seen {
+            since_us: 1000,
+            taken: 600,
+            reserved: 100,
+            has_busy_neighbour: true,
+            is_crowded: true,
+            disks_rate: 3 * MOST,
+        };
+        let mut pace = Pace { written_bytes: 0, burst_us: 0, flooded_us: 0, cap: None };
         let [held, free] = [(); 2].map(|()| {
             pace.look(&group, seen);
             fs::read_to_string(&file).unwrap_or_default()
         });
         group.destroy(std::time::Duration::from_secs(10)).and_then(|()| writer.wait()).expect("it ends");
+        assert!(pace.written_bytes < 20_000_000, "what was removed at once counts: {}", pace.written_bytes);
         assert_eq!(held.split_whitespace().next(), Some("2000"));
         assert!(free.starts_with("-1") || free.starts_with("max"), "{free}");
     }

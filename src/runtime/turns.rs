@@ -19,7 +19,7 @@
 use crate::runtime::beat::{Beat, Load};
 use crate::runtime::cgroup::{Layout, Place};
 use crate::runtime::launch::Order;
-use crate::runtime::pace::{Pace, Seen};
+use crate::runtime::pace::{self, Pace, Seen};
 use crate::runtime::{shim, sys};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -121,6 +121,7 @@ pub struct Turns {
     known: BTreeMap<String, Known>,
     proxy: Option<u32>,
     load: Load,
+    disks_bytes: u64,
     beat: Option<Beat>,
     /// Looks since the last one that asked for it.
     beat_unasked: u32,
@@ -137,6 +138,7 @@ impl Turns {
             known: BTreeMap::new(),
             proxy: None,
             load: Load::default(),
+            disks_bytes: pace::disks_bytes(),
             beat: None,
             beat_unasked: 0,
         }
@@ -190,6 +192,8 @@ impl Turns {
         since_us: u64,
         idle: u64,
     ) {
+        let before = std::mem::replace(&mut self.disks_bytes, pace::disks_bytes());
+        let disks_rate = self.disks_bytes.saturating_sub(before).saturating_mul(1_000_000) / since_us;
         let answers = |(name, taken): &(&String, &Taken)| {
             *name != PROXY
                 && taken.milli >= NOTHING
@@ -198,13 +202,14 @@ impl Turns {
         let answering: Vec<&String> = taken.iter().filter(answers).map(|(name, _)| name).collect();
         for (name, known) in &mut self.known {
             let (Some(pace), Some(taken)) = (&mut known.pace, taken.get(name)) else { continue };
-            if pace.is_held() || used.get(name) != Some(&known.used_us) {
+            if !pace.is_at_rest() || used.get(name) != Some(&known.used_us) {
                 let seen = Seen {
                     since_us,
                     taken: taken.milli,
                     reserved: taken.reserved,
                     has_busy_neighbour: answering.iter().any(|other| *other != name),
                     is_crowded: idle <= ENOUGH_IDLE,
+                    disks_rate,
                 };
                 pace.look(&self.base.child(name), seen);
             }
@@ -261,6 +266,14 @@ impl Turns {
         entered?;
         set_slices(&group, SHORT);
         Ok(())
+    }
+}
+
+/// Containers outlive their node, and nobody would let go of them.
+impl Drop for Turns {
+    fn drop(&mut self) {
+        let held = self.known.iter().filter(|(_, known)| known.pace.as_ref().is_some_and(Pace::is_held));
+        held.for_each(|(name, _)| drop(self.base.child(name).cap_cpu(None)));
     }
 }
 
