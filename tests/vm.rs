@@ -96,6 +96,22 @@ fn the_container_network_holds_on_debians_kernel() -> io::Result<()> {
     Ok(())
 }
 
+#[test]
+fn a_flood_is_held_on_pure_cgroup_v2() -> io::Result<()> {
+    let Some(vm) = machine() else { return Ok(()) };
+    let folder = tempfile::tempdir()?;
+    let vm = vm
+        .program_as(&stripped(&tests(&["--lib"], "nodectl"), folder.path()), "unit-tests")?
+        .disk(&folder.path().join("disk"), 1 << 30)?
+        .time_limit(Duration::from_secs(900));
+    // It writes beside its program.
+    let script = "echo +cpu >/sys/fs/cgroup/cgroup.subtree_control && cp /bin/unit-tests /disk && sync && \
+                  /disk/unit-tests --nocapture the_kernel_is_told_when_a_flood";
+    let output = run(vm, script).to_string();
+    assert!(output.contains("ok. 1 passed") && !output.contains("skipped: needs"), "{output}");
+    Ok(())
+}
+
 /// Without its symbols: the machine has to take it apart with an emulated processor.
 fn stripped(program: &Path, folder: &Path) -> PathBuf {
     let to = folder.join(program.file_name().expect("a program has a name"));
@@ -146,11 +162,10 @@ fn containers_hold_on_pure_cgroup_v2() -> io::Result<()> {
 /// takes seconds for each. `NODECTL_VM_OCI=` runs all of them, or those that it names.
 #[test]
 fn the_oci_command_line_holds_on_pure_cgroup_v2() -> io::Result<()> {
-    let most_telling =
-        "limits_are_set device_rules users_are_mapped paths_are_masked calls_answer exec_gains";
+    let most_telling = "limits_are_set device_rules users_are_mapped paths_are_masked calls_answer exec_gains volumes_of_one";
     match std::env::var("NODECTL_VM_OCI") {
         Ok(choice) => run_on_disk("oci", &choice, 1),
-        Err(_) => run_on_disk("oci", most_telling, 6),
+        Err(_) => run_on_disk("oci", most_telling, 7),
     }
 }
 

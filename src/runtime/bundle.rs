@@ -261,7 +261,9 @@ impl Confined {
         // Before the hooks, whose programs are the image's, too.
         let spared: Vec<&OwnedFd> = self.watch.as_deref().into_iter().chain([&*self.errors]).collect();
         // SAFETY: `exec` uses no others, and never returns to libcontainer.
-        unsafe { sys::close_all_but(3 + self.keep_fds, &spared) }?;
+        unsafe { sys::close_all_but(3 + self.keep_fds, &spared) }.map_err(|error| {
+            io::Error::other(format!("close_range: {error}; a profile with SCMP_ACT_NOTIFY has to allow it"))
+        })?;
         self.inside.run_start_hooks()?;
         // Again: the change of the user ids since has undone it. Without its supervisor nobody
         // would hold the app to a deadline, nor hear of its end, and its node may stand still.

@@ -115,7 +115,11 @@ impl Finish {
         if let Some(writes) = &self.writes {
             self.mount.open().map_or(Ok(()), |mount| write_so(&self.mount.path, &mount, writes))?;
         }
-        let Some(mount) = self.mount.open() else { return Ok(()) };
+        let mount = match self.mount.require() {
+            // A read-only copy is still writable, and may be in sight elsewhere.
+            Err(_) if !(self.copy_up && self.is_read_only) => return Ok(()),
+            mount => mount?,
+        };
         match sys::mount_clearattr(&mount, self.cleared) {
             // In a user namespace it stays as strict as the host has it (mount_namespaces(7)).
             Err(error) if error.raw_os_error() == Some(libc::EPERM) => {}
@@ -276,6 +280,8 @@ fn as_root<T>(act: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
 /// then nothing was changed in it, as by whoever prepares a root in it.
 fn go_outside(namespace: &OwnedFd, root: &Path) -> io::Result<()> {
     let tree = sys::open_whole_tree(Path::new("/"))?;
+    // It will be unmounted, and with it what the host has in a shared volume.
+    sys::mount_propagate(&tree, MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC)?;
     nix::sched::setns(namespace, nix::sched::CloneFlags::CLONE_NEWNS)?;
     sys::move_mount(&tree, root)?;
     std::env::set_current_dir(root)?;

@@ -40,12 +40,13 @@ impl Masks {
         Ok(())
     }
 
-    /// What is at a path now, wherever links lead; `None`: nothing.
+    /// What is at a path now, wherever links lead; `None`: nothing. Where a mount has gone all of it would lie open,
+    /// and at its destination seem to be missing: that is an error.
     fn find(&self, path: &Path) -> io::Result<Option<OwnedFd>> {
         let found =
             match self.mounts.iter().rev().find_map(|it| Some((it, path.strip_prefix(&it.path).ok()?))) {
-                Some((mount, below)) if below.as_os_str().is_empty() => Ok(in_its_place(mount)?),
-                Some((mount, below)) => rustix::fs::openat(in_its_place(mount)?, below, PLACE, Mode::empty()),
+                Some((mount, below)) if below.as_os_str().is_empty() => Ok(mount.require()?),
+                Some((mount, below)) => rustix::fs::openat(mount.require()?, below, PLACE, Mode::empty()),
                 None => rustix::fs::open(path, PLACE, Mode::empty()),
             };
         match found {
@@ -53,13 +54,6 @@ impl Masks {
             place => Ok(Some(place?)),
         }
     }
-}
-
-/// Where it has gone all would lie open, and at its destination seem to be missing.
-fn in_its_place(mount: &Placed) -> io::Result<OwnedFd> {
-    let why =
-        "is not what was mounted there: a link of the image leads elsewhere, or somebody changes the root";
-    mount.open().ok_or_else(|| io::Error::other(format!("{} {why}", mount.path.display())))
 }
 
 /// A detached copy of the mount that something is on, from there on.

@@ -5,6 +5,7 @@
 //! copied to it, or masked in it, is therefore done by [`Placed::open`] (docs/design/0010).
 
 use rustix::fs::{AtFlags, CWD, FsWord, Mode, OFlags, ResolveFlags, StatxAttributes, StatxFlags};
+use std::io;
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 
@@ -30,6 +31,15 @@ pub(crate) enum Mark {
 }
 
 impl Placed {
+    /// [`Self::open`], for what must not be left undone.
+    ///
+    /// # Errors
+    /// It is not at its destination.
+    pub(crate) fn require(&self) -> io::Result<OwnedFd> {
+        let why = "is not what was mounted there: a link of the image leads elsewhere, or somebody changes the root";
+        self.open().ok_or_else(|| io::Error::other(format!("{} {why}", self.path.display())))
+    }
+
     /// Inside the container's root. `None`: its path leads to something else, or to nothing.
     pub(crate) fn open(&self) -> Option<OwnedFd> {
         let flags = OFlags::PATH | OFlags::CLOEXEC;

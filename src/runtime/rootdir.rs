@@ -196,6 +196,13 @@ pub(crate) fn mount_overlay(stage: &Path, layers: &Layers, scratch: &Scratch) ->
     Ok(rootfs)
 }
 
+/// Whether it is a place that no link may lead a mount to.
+fn is_kept(path: &Path) -> bool {
+    path.starts_with("/proc")
+        || path.starts_with("/sys")
+        || [Path::new("/dev"), Path::new("/")].contains(&path)
+}
+
 /// An open root directory of a container that nothing runs in yet.
 pub(crate) struct Root {
     dir: OwnedFd,
@@ -228,22 +235,18 @@ impl Root {
     }
 
     /// Refuses a root where a file system or device would be mounted through a symbolic link, and
-    /// makes nothing: a bundle's root is its owner's.
-    pub(crate) fn refuse_links(&self) -> Result<(), Error> {
+    /// makes nothing: a bundle's root is its owner's. `shows_dev`: what it has in /dev is not hidden by then.
+    pub(crate) fn refuse_links(&self, shows_dev: bool) -> Result<(), Error> {
         let paths = ["proc", "sys", "dev", "dev/pts", "dev/shm", "dev/mqueue", "sys/fs", "sys/fs/cgroup"];
-        paths.iter().try_for_each(|path| self.plain_folder(path, false).map(drop))
+        let mut in_sight = paths.iter().filter(|path| shows_dev || !path.starts_with("dev/"));
+        in_sight.try_for_each(|path| self.plain_folder(path, false).map(drop))
     }
 
     /// Refuses a place for a mount that an image's links lead into /proc or /sys, where what is written would go to what
     /// was mounted, or to /dev, which would have its devices made in it. Whoever names those himself means them.
-    pub(crate) fn refuse_detour(&self, path: &Path) -> Result<(), Error> {
+    pub(crate) fn refuse_detour(&self, path: &Path, shows_dev: bool) -> Result<(), Error> {
         let path = &Path::new("/").join(path);
-        let leads_to = self.follow(path);
-        let is_kept = |path: &Path| {
-            path.starts_with("/proc")
-                || path.starts_with("/sys")
-                || [Path::new("/dev"), Path::new("/")].contains(&path)
-        };
+        let leads_to = self.follow(path, |folder| shows_dev || !folder.starts_with("/dev"));
         match is_kept(&leads_to) && !is_kept(path) {
             true => Err(Error::MountPoint {
                 path: path.display().to_string(),
@@ -253,8 +256,14 @@ impl Root {
         }
     }
 
-    /// Where `path` leads by links of the image, also if that is not there yet.
-    fn follow(&self, path: &Path) -> PathBuf {
+    /// Where a mount at `path` gets by links of the image, but for those below `hidden`; `path` itself for a detour.
+    pub(crate) fn destination(&self, path: &Path, hidden: &[PathBuf]) -> PathBuf {
+        let leads_to = self.follow(path, |folder| !hidden.iter().any(|above| folder.starts_with(above)));
+        if is_kept(&leads_to) || is_kept(path) { path.to_owned() } else { leads_to }
+    }
+
+    /// Where `path` leads by links in those folders that the image `shows`, also if that is not there yet.
+    fn follow(&self, path: &Path, shows: impl Fn(&Path) -> bool) -> PathBuf {
         // As many as the kernel follows: path_resolution(7).
         let (mut links, mut found) = (40, PathBuf::from("/"));
         let parts =
@@ -273,7 +282,7 @@ impl Root {
                     }
                     let inside = here.strip_prefix("/").unwrap_or(&here);
                     match rustix::fs::readlinkat(&self.dir, inside, Vec::new()) {
-                        Ok(target) if links > 0 => {
+                        Ok(target) if links > 0 && shows(&found) => {
                             links -= 1;
                             left.extend(parts(Path::new(OsStr::from_bytes(target.as_bytes()))));
                         }
@@ -547,10 +556,10 @@ mod tests {
             symlink(target, dir.path().join(link)).expect("a link");
         }
         for path in ["/a/sys", "/b", "/c/x", "d/../a", "/dev2", "/top", "/top/dev"] {
-            root.refuse_detour(Path::new(path)).expect_err(path);
+            root.refuse_detour(Path::new(path), true).expect_err(path);
         }
         for path in ["/proc/sys", "/sys", "/d/x", "/new/proc", "/loop/x", "/", "/dev", "/dev2/shm"] {
-            root.refuse_detour(Path::new(path)).expect(path);
+            root.refuse_detour(Path::new(path), true).expect(path);
         }
     }
 

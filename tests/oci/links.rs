@@ -85,3 +85,84 @@ fn a_link_in_a_bound_dev_has_no_mount_point_made_on_the_host() {
     scene.create().refused();
     witness.is_unharmed();
 }
+
+/// The bare image does not show where this leads.
+#[test]
+fn a_link_in_one_volume_takes_no_other_into_proc() {
+    if is_other_runtime() {
+        return;
+    }
+    let witness = Witness::new();
+    let mut scene = Scene::running("true");
+    let first = scene.path("first");
+    fs::create_dir(&first).expect("a folder");
+    symlink("/proc/sys/kernel", first.join("link")).expect("a link");
+    bind(&mut scene, &first, "/first");
+    bind(&mut scene, witness.path(), "/first/link");
+    let why = scene.create().refused();
+    assert!(why.contains("/proc/sys/kernel") && why.contains("inside /proc"), "{why}");
+    witness.is_unharmed();
+}
+
+/// Old Debian and Ubuntu have these.
+#[test]
+fn links_in_a_dev_that_is_hidden_do_not_count() {
+    if is_other_runtime() {
+        return;
+    }
+    let witness = Witness::new();
+    let mut scene = Scene::running("grep -c ' /dev/shm ' /proc/mounts; cat /dev/core");
+    link(&scene, "dev/shm", "/run/shm");
+    link(&scene, "dev/core", "/proc/kcore");
+    bind(&mut scene, &witness.path().join("deep/file"), "/dev/core");
+    assert_eq!(scene.run(), "1\nthe host's\n");
+}
+
+#[test]
+fn a_read_only_copy_is_not_left_writable_elsewhere() {
+    if is_other_runtime() {
+        return;
+    }
+    let mut scene = Scene::running("true");
+    link(&scene, "tmp/way", "/root");
+    link(&scene, "fixed", "/tmp/way");
+    scene.mount(json!({"destination": "/fixed", "type": "tmpfs", "options": ["ro", "tmpcopyup"]}));
+    scene.mount(json!({"destination": "/tmp", "type": "tmpfs"}));
+    let why = scene.create().refused();
+    assert!(why.contains("/fixed is not what was mounted there"), "{why}");
+}
+
+/// `podman run --read-only --tmpfs /run/app`.
+#[test]
+fn a_copy_within_a_copy_has_the_images_files() {
+    if is_other_runtime() {
+        return;
+    }
+    let mut scene = Scene::running("cat /run/app/file");
+    fs::create_dir_all(scene.rootfs().join("run/app")).expect("a folder");
+    fs::write(scene.rootfs().join("run/app/file"), "copied\n").expect("a file");
+    for place in ["/run", "/run/app"] {
+        scene.mount(json!({"destination": place, "type": "tmpfs", "options": ["tmpcopyup"]}));
+    }
+    assert_eq!(scene.run(), "copied\n");
+}
+
+/// Images with systemd have such a resolv.conf, and a /var/lock that leads into what is mounted over.
+#[test]
+fn a_destination_is_made_where_a_dangling_link_leads() {
+    if is_other_runtime() {
+        return;
+    }
+    let witness = Witness::new();
+    let mut scene = Scene::running("cat /etc/names /lock/file /away/file");
+    link(&scene, "etc/names", "../run/systemd/names");
+    link(&scene, "lock", "/run/lock");
+    link(&scene, "away", &format!("../../../../../..{}/made", witness.path().display()));
+    scene.mount(json!({"destination": "/run", "type": "tmpfs"}));
+    bind(&mut scene, &witness.path().join("deep/file"), "/etc/names");
+    for place in ["/lock", "/away"] {
+        bind(&mut scene, &witness.path().join("deep"), place);
+    }
+    assert_eq!(scene.run(), "the host's\n".repeat(3), "{}", scene.errors());
+    witness.is_unharmed();
+}

@@ -16,6 +16,7 @@ mod links;
 mod linux;
 mod own_dev;
 mod process;
+mod propagation;
 mod races;
 mod seccomp;
 #[path = "../support/skipped.rs"]

@@ -9,9 +9,9 @@
 
 use super::aside::put_aside;
 use super::config::is_bind;
-use super::host_mounts::HostMounts;
+use super::host_mounts::{self, HostMounts};
 use super::record::Container;
-use super::{device_rules, devices};
+use super::{device_rules, devices, propagation};
 use crate::runtime::cgroup::{Layout, Place};
 use crate::runtime::inside::{Finish, Inside, Writes};
 use crate::runtime::rootdir::Root;
@@ -21,7 +21,7 @@ use oci_spec::runtime::{
     Hook, HookBuilder, Hooks, HooksBuilder, Linux, LinuxDevice, LinuxNamespaceBuilder, LinuxNamespaceType,
     Mount, MountBuilder, Process, Spec, UserBuilder,
 };
-use rustix::mount::{MountFlags, MountPropagationFlags as Propagation};
+use rustix::mount::MountFlags;
 use serde_json::{Value, json};
 use std::os::fd::RawFd;
 use std::path::{Path, PathBuf};
@@ -64,6 +64,7 @@ pub(super) fn adapt(
     let mounts = mounts?.concat();
     let bound: Vec<(PathBuf, PathBuf)> = mounts.iter().filter_map(bound_folder).collect();
     let (mut mounts, aside) = put_aside(mounts, inside.terminal_owner.is_some(), devices::has_own(spec))?;
+    follow_links(&mut mounts, &record.rootfs, &inside);
     mounts.extend(devices::scaffold()?);
     inside.aside = aside;
     spec.set_mounts(Some(mounts));
@@ -134,14 +135,12 @@ fn adapt_mount(
 ) -> oci_spec::Result<Vec<Mount>> {
     let path = mount.destination().clone();
     let mut options = mount.options().clone().unwrap_or_default();
-    let propagation: Vec<Propagation> = options.iter().filter_map(|option| propagation(option)).collect();
+    let propagation: Vec<_> = propagation::of(&mount).collect();
     let has = |name: &str| options.iter().any(|option| option == name);
     let (wants_copy, is_bind) = (has("tmpcopyup"), is_bind(&mount));
     let is_read_only = options.iter().rev().find(|option| ["ro", "rw"].contains(&option.as_str()));
     let is_read_only = is_read_only.is_some_and(|option| option == "ro");
-    options.retain(|option| {
-        propagation_is_none(option) && option != "tmpcopyup" && !WITHOUT_EFFECT.contains(&option.as_str())
-    });
+    options.retain(|option| option != "tmpcopyup" && !WITHOUT_EFFECT.contains(&option.as_str()));
     // libcontainer forgets the plain ones.
     let plain = options.iter_mut().filter(|option| ["symfollow", "nosymfollow"].contains(&option.as_str()));
     plain.for_each(|option| option.insert(0, 'r'));
@@ -152,7 +151,7 @@ fn adapt_mount(
     writes.set(MountFlags::DIRSYNC, !is_bind && options.iter().any(|option| option == "dirsync"));
     options.retain(|option| !["sync", "async", "dirsync"].contains(&option.as_str()));
     let is_tmpfs = !is_bind && mount.typ().as_deref() == Some("tmpfs");
-    let hidden = match is_tmpfs && !inside.masks.mounts.iter().any(|above| path.starts_with(&above.path)) {
+    let hidden = match is_tmpfs && shows_the_image(inside, &path) {
         true => mode_in(&record.rootfs, &path),
         false => None,
     };
@@ -187,6 +186,30 @@ fn adapt_mount(
     Ok(vec![mount])
 }
 
+/// libcontainer makes nothing behind a dangling link, so it is told where each leads. That is no defence, and needs none:
+/// it stays inside the root whatever it is told.
+fn follow_links(mounts: &mut [Mount], rootfs: &Path, inside: &Inside) {
+    let Ok(root) = Root::open(rootfs, 0) else { return };
+    let mut hidden = Vec::new();
+    for mount in mounts {
+        let place = root.destination(mount.destination(), &hidden);
+        // A copy will have the same links.
+        if is_bind(mount)
+            || !inside.mounts.iter().any(|it| it.copy_up && it.mount.path == *mount.destination())
+        {
+            hidden.push(place.clone());
+        }
+        mount.set_destination(place);
+    }
+}
+
+/// Whether all that is mounted above `path` so far is a copy of what the image has there.
+fn shows_the_image(inside: &Inside, path: &Path) -> bool {
+    let above = inside.masks.mounts.iter().filter(|it| path.starts_with(&it.path));
+    let copies = inside.mounts.iter().filter(|it| it.copy_up && path != it.mount.path);
+    above.count() == copies.filter(|it| path.starts_with(&it.mount.path)).count()
+}
+
 /// libcontainer only adds to what the source of a bind mount forbids. Of two opposite options the later counts.
 fn cleared(mount: &Mount) -> u64 {
     let is_said = |name: &str| {
@@ -205,25 +228,6 @@ fn cleared(mount: &Mount) -> u64 {
 fn mode_in(rootfs: &Path, path: &Path) -> Option<u32> {
     let folder = Root::open(rootfs, 0).ok()?.folder(path.to_str()?).ok()??;
     Some(rustix::fs::fstat(&folder).ok()?.st_mode & 0o7777)
-}
-
-fn propagation_is_none(option: &str) -> bool {
-    propagation(option).is_none()
-}
-
-/// mount(8), "Shared subtree operations"; a leading `r` is for all that is mounted below, too.
-fn propagation(option: &str) -> Option<Propagation> {
-    Some(match option {
-        "shared" => Propagation::SHARED,
-        "rshared" => Propagation::SHARED | Propagation::REC,
-        "private" => Propagation::PRIVATE,
-        "rprivate" => Propagation::PRIVATE | Propagation::REC,
-        "slave" => Propagation::DOWNSTREAM,
-        "rslave" => Propagation::DOWNSTREAM | Propagation::REC,
-        "unbindable" => Propagation::UNBINDABLE,
-        "runbindable" => Propagation::UNBINDABLE | Propagation::REC,
-        _ => return None,
-    })
 }
 
 /// On v1: the container's own group of each controller, read-only if it is to be.
@@ -306,7 +310,7 @@ fn runtime_hooks(hooks: &Hooks) -> Vec<Hook> {
 }
 
 /// What the hidden verb is told: hooks by their points, the state but for the pid, and the arguments of
-/// [`devices::install`].
+/// [`devices::install`] and [`host_mounts::refuse_strays`].
 pub(super) fn hooks_to_tell(spec: &Spec, container: &Container) -> Value {
     let hooks = spec.hooks().clone().unwrap_or_default();
     let has_terminal = spec.process().as_ref().and_then(Process::terminal).unwrap_or(false);
@@ -314,7 +318,7 @@ pub(super) fn hooks_to_tell(spec: &Spec, container: &Container) -> Value {
     json!({
         CREATE_RUNTIME: runtime_hooks(&hooks),
         CREATE_CONTAINER: hooks.create_container(),
-        DEVICES: (&container.record.rootfs, has_terminal && devices::has_own(spec)),
+        DEVICES: (&container.record.rootfs, has_terminal && devices::has_own(spec), host_mounts::named_in_proc(spec)),
         "state": container.state_as(super::record::Status::Created, 0),
     })
 }

@@ -14,7 +14,7 @@ use super::foreground::own_pipes;
 use super::log::{Log, timestamp};
 use super::record::{Container, Record, Status, boot_id, mount_of, refuse_taken};
 use super::signal::HeldBack;
-use super::{Error, adapt, config};
+use super::{Error, adapt, config, propagation};
 use crate::runtime::bundle::{self, Bundle, Creator};
 use crate::runtime::cgroup::{self, Layout, Place};
 use crate::runtime::exec::helper;
@@ -352,6 +352,8 @@ fn make(
         .map_err(|error| Error::io("hand over the hooks", error))?;
     let inside = adapt::adapt(&mut spec, container, path, told.as_raw_fd(), !args.no_new_keyring)
         .map_err(|error| Error::Making(error.to_string()))?;
+    let _mounts = propagation::prepare(&mut spec, &container.record.rootfs, &container.file("sources"))
+        .map_err(|error| Error::io("keep volumes that are not shared from the host", error))?;
     // Both ends: nobody else has it open until the start.
     let executing = OpenOptions::new()
         .read(true)
@@ -469,7 +471,10 @@ fn guarded_root(spec: &Spec, bundle: &Path) -> Result<PathBuf, Error> {
             "root.path is the host's own root: bind it to a folder, and name that".into(),
         ));
     }
-    let guard = || Root::open(&path, 0)?.refuse_links();
+    let places = || spec.mounts().iter().flatten().map(|mount| mount.destination());
+    let shows_dev =
+        places().find(|place| place.starts_with("/dev")).is_none_or(|first| first != Path::new("/dev"));
+    let guard = || Root::open(&path, 0)?.refuse_links(shows_dev);
     // In the words of other runtimes first: their callers look for them.
     let refused =
         |why| Error::Refused(format!("/proc, /sys and /dev must be mounted on ordinary directory: {why}"));
@@ -486,8 +491,11 @@ fn guarded_root(spec: &Spec, bundle: &Path) -> Result<PathBuf, Error> {
         })
     };
     let opened = Root::open(&path, 0).map_err(detour)?;
-    let places = spec.mounts().iter().flatten().map(|mount| mount.destination());
-    places.into_iter().try_for_each(|place| opened.refuse_detour(place)).map_err(detour)?;
+    let covered_from = places().position(|place| place == Path::new("/dev")).unwrap_or(usize::MAX);
+    places()
+        .enumerate()
+        .try_for_each(|(at, place)| opened.refuse_detour(place, at <= covered_from))
+        .map_err(detour)?;
     Ok(path)
 }
 

@@ -3,8 +3,9 @@
 //! Source: proc_pid_mountinfo(5).
 
 use super::config::is_bind;
+use super::record::mount_of;
 use crate::runtime::placed::{Mark, Placed};
-use oci_spec::runtime::Mount;
+use oci_spec::runtime::{Mount, Spec};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -18,6 +19,8 @@ pub(super) struct HostMounts {
 }
 
 struct Line {
+    /// The number of the mount that it is on.
+    parent: u64,
     device: u64,
     /// As [`written`].
     place: PathBuf,
@@ -32,9 +35,8 @@ impl HostMounts {
         let paths: Vec<PathBuf> = bound.chain([rootfs.to_owned()]).collect();
         let sources = paths.iter().filter_map(|path| Some(path.metadata().ok()?.dev())).collect();
         let paths: Vec<PathBuf> = paths.iter().map(|path| written(path)).collect();
-        let text = fs::read("/proc/thread-self/mountinfo")?;
         let is_below = |line: &Line| paths.iter().any(|path| line.place.starts_with(path));
-        let below = String::from_utf8_lossy(&text).lines().filter_map(Line::parse).filter(is_below).collect();
+        let below = Line::all()?.into_iter().filter(is_below).collect();
         Ok(Self { rootfs: rootfs.to_owned(), sources, below })
     }
 
@@ -66,15 +68,42 @@ impl HostMounts {
     }
 }
 
+/// Destinations in the container's /proc, from there; `None`: it gets no new one.
+pub(super) fn named_in_proc(spec: &Spec) -> Option<Vec<&Path>> {
+    let mounts = || spec.mounts().iter().flatten();
+    mounts().rfind(|it| it.destination() == Path::new("/proc")).filter(|it| !is_bind(it))?;
+    Some(mounts().filter_map(|it| it.destination().strip_prefix("/proc").ok()).collect())
+}
+
+/// Among the container's mounts, once all are made: a link in a volume leads where the bare image does not show.
+///
+/// # Errors
+/// Something is mounted in its /proc that is not `named` ([`named_in_proc`]).
+pub(super) fn refuse_strays(rootfs: &Path, named: &[PathBuf]) -> io::Result<()> {
+    let proc = rootfs.join("proc");
+    let number = mount_of(&proc);
+    let is_named = |line: &Line| named.iter().any(|path| written(&proc.join(path)) == line.place);
+    let stray = Line::all()?.into_iter().find(|line| Some(line.parent) == number && !is_named(line));
+    let Some(Line { place, .. }) = stray else { return Ok(()) };
+    let why = "cannot be mounted because it is inside /proc: a link leads a mount there";
+    Err(io::Error::other(format!("{} {why}", place.display())))
+}
+
 fn source(mount: &Mount) -> Option<PathBuf> {
     mount.source().as_ref()?.canonicalize().ok()
 }
 
 impl Line {
+    fn all() -> io::Result<Vec<Self>> {
+        let text = fs::read("/proc/thread-self/mountinfo")?;
+        Ok(String::from_utf8_lossy(&text).lines().filter_map(Self::parse).collect())
+    }
+
     fn parse(line: &str) -> Option<Self> {
         let (mount, file_system) = line.split_once(" - ")?;
         let (major, minor) = mount.split(' ').nth(2)?.split_once(':')?;
         Some(Self {
+            parent: mount.split(' ').nth(1)?.parse().ok()?,
             device: rustix::fs::makedev(major.parse().ok()?, minor.parse().ok()?),
             place: mount.split(' ').nth(4)?.into(),
             kind: file_system.split(' ').next()?.to_owned(),

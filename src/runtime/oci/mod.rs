@@ -24,6 +24,7 @@ mod foreground;
 mod host_mounts;
 mod lifecycle;
 mod log;
+mod propagation;
 mod record;
 mod signal;
 mod terminal;
@@ -173,10 +174,13 @@ fn run_hooks(point: &OsStr, told: &OsStr) -> Result<(), String> {
     let mut told: Value = serde_json::from_slice(&told).map_err(|e| e.to_string())?;
     if point == adapt::DEVICES {
         let pid = serde_json::from_value(by_libcontainer["pid"].clone()).map_err(|e| e.to_string())?;
-        let (rootfs, needs_console): (PathBuf, bool) =
+        let (rootfs, needs_console, in_proc): (PathBuf, bool, Option<Vec<PathBuf>>) =
             serde_json::from_value(told[point].take()).map_err(|e| e.to_string())?;
-        return devices::install(pid, &rootfs, needs_console)
-            .map_err(|e| format!("could not make devices in the root's /dev: {e}"));
+        devices::install(pid, &rootfs, needs_console)
+            .map_err(|e| format!("could not make devices in the root's /dev: {e}"))?;
+        return in_proc
+            .map_or(Ok(()), |named| host_mounts::refuse_strays(&rootfs, &named))
+            .map_err(|e| e.to_string());
     }
     let hooks: Option<Vec<Hook>> =
         serde_json::from_value(told[point].take()).map_err(|e| format!("could not read the hooks: {e}"))?;

@@ -1,0 +1,101 @@
+//! config-linux.md, "Rootfs Mount Propagation", with volumes: docker, podman and CRI share the root as soon as one
+//! volume is shared, and the others must not be for that.
+
+use crate::support::{Scene, cannot_run, is_other_runtime};
+use nix::mount::{MsFlags, mount};
+use serde_json::json;
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::path::Path;
+
+/// In a mount namespace of a thread's own, with a shared file system for volumes, as systemd has all.
+fn on_a_shared_host(test: impl FnOnce(&mut Scene, &Path) + Send) {
+    if cannot_run() {
+        return;
+    }
+    let mut scene = Scene::running("true");
+    scene.config["linux"]["rootfsPropagation"] = json!("rshared");
+    let host = scene.path("host");
+    std::thread::scope(|threads| {
+        threads.spawn(|| {
+            nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNS).expect("root may");
+            for flag in [MsFlags::MS_PRIVATE, MsFlags::MS_SHARED] {
+                mount(None::<&str>, "/", None::<&str>, flag | MsFlags::MS_REC, None::<&str>)
+                    .expect("root may");
+            }
+            mount_marked(&host);
+            test(&mut scene, &host);
+        });
+    });
+}
+
+fn mount_marked(place: &Path) {
+    fs::create_dir_all(place).expect("a folder");
+    mount(Some("tmpfs"), place, Some("tmpfs"), MsFlags::empty(), None::<&str>).expect("root may");
+    fs::write(place.join("mark"), "the host's\n").expect("a file");
+}
+
+#[test]
+fn an_image_mounts_nothing_on_the_host_through_a_volume_that_is_not_shared() {
+    for how in ["rprivate", "rslave", "runbindable"] {
+        on_a_shared_host(|scene, host| {
+            mount_marked(&host.join("etc"));
+            let own = scene.path("own");
+            fs::create_dir(&own).expect("a folder");
+            fs::write(own.join("mark"), "the image's\n").expect("a file");
+            symlink("/host/etc", scene.rootfs().join("data")).expect("a link");
+            scene.mount(json!({"destination": "/host", "source": host, "options": ["rbind", "ro", how]}));
+            scene.mount(json!({"destination": "/data", "source": own, "options": ["rbind", "rprivate"]}));
+            scene.script("cat /data/mark");
+            assert_eq!(scene.run(), "the image's\n", "{}", scene.errors());
+            assert_eq!(fs::read_to_string(host.join("etc/mark")).expect("a file"), "the host's\n", "{how}");
+            scene.has_left_nothing();
+        });
+    }
+}
+
+#[test]
+fn volumes_of_one_source_have_each_its_own_propagation() {
+    on_a_shared_host(|scene, host| {
+        mount_marked(&host.join("early"));
+        for how in ["rshared", "rslave", "rprivate"] {
+            scene.mount(json!({"destination": format!("/{how}"), "source": host, "options": ["rbind", how]}));
+        }
+        scene.mount(
+            json!({"destination": "/file", "source": host.join("mark"), "options": ["bind", "private"]}),
+        );
+        let admin = json!(["CAP_SYS_ADMIN"]);
+        scene.config["process"]["capabilities"] =
+            json!({"bounding": admin, "effective": admin, "permitted": admin});
+        scene.script(
+            "cat /file; echo /r*/late/mark; for how in rshared rslave rprivate; do \
+             mkdir /$how/$how && busybox mount -t tmpfs own /$how/$how && touch /$how/$how/mark; done",
+        );
+        scene.create().ok();
+        mount_marked(&host.join("late"));
+        scene.start().ok();
+        scene.wait_until("stopped");
+        assert_eq!(scene.output() + &scene.errors(), "the host's\n/rshared/late/mark /rslave/late/mark\n");
+        scene.delete();
+        let is_there = |name: &str| host.join(name).join("mark").exists();
+        assert_eq!(
+            ["early", "late", "rshared", "rslave", "rprivate"].map(is_there),
+            [true, true, true, false, false]
+        );
+    });
+}
+
+/// Such a container's mounts don't end with a namespace: they are unmounted, and that propagates.
+#[test]
+fn the_end_of_one_without_a_mount_namespace_unmounts_nothing_of_the_hosts() {
+    if is_other_runtime() {
+        return;
+    }
+    on_a_shared_host(|scene, host| {
+        mount_marked(&host.join("below"));
+        scene.without_namespace("mount");
+        scene.mount(json!({"destination": "/volume", "source": host, "options": ["rbind", "rshared"]}));
+        scene.run();
+        assert!(host.join("below/mark").exists());
+    });
+}
