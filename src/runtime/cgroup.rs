@@ -7,6 +7,7 @@
 //! container's limits.
 
 use crate::runtime::cgroup_v1;
+use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::fs;
@@ -148,6 +149,7 @@ impl Place {
     fn kill_but(&self, kept: &[PathBuf]) {
         if self.layout == Layout::V2
             && kept.is_empty()
+            && is_group(&self.file("", ""))
             && fs::write(self.file("", "cgroup.kill"), "1").is_ok()
         {
             return;
@@ -328,17 +330,26 @@ impl Door {
     }
 }
 
-/// Where a hierarchy is unmounted crun writes plain folders and files: the pids in them are anybody's by now.
+/// Where a hierarchy is unmounted crun writes plain folders and files: the pids in them are anybody's by now. Nor
+/// is what somebody has mounted over a group that group: it may be the top, with every process of the host.
 fn is_group(dir: &Path) -> bool {
     let kinds = [libc::CGROUP_SUPER_MAGIC, libc::CGROUP2_SUPER_MAGIC];
-    rustix::fs::statfs(dir).is_ok_and(|found| kinds.contains(&found.f_type))
+    let is_in_hierarchy =
+        |dir: &Path| rustix::fs::statfs(dir).is_ok_and(|found| kinds.contains(&found.f_type));
+    let found = rustix::fs::statx(CWD, dir, AtFlags::empty(), StatxFlags::empty());
+    let is_mount = found.is_ok_and(|found| found.stx_attributes.contains(StatxAttributes::MOUNT_ROOT));
+    is_in_hierarchy(dir) && !(is_mount && dir.parent().is_some_and(is_in_hierarchy))
+}
+
+fn groups_below(dir: &Path) -> impl Iterator<Item = PathBuf> {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    entries.map(|entry| entry.path()).filter(|path| path.is_dir() && is_group(path))
 }
 
 fn add_processes(dir: &Path, pids: &mut Vec<i32>) {
     let text = fs::read_to_string(dir.join("cgroup.procs")).unwrap_or_default();
     pids.extend(text.lines().filter_map(|line| line.parse::<i32>().ok()).filter(|pid| *pid > 0));
-    let below = fs::read_dir(dir).into_iter().flatten().flatten();
-    below.filter(|entry| entry.path().is_dir()).for_each(|entry| add_processes(&entry.path(), pids));
+    groups_below(dir).for_each(|below| add_processes(&below, pids));
 }
 
 /// Removes a group and those that a container made below it.
@@ -348,9 +359,7 @@ fn remove_tree(dir: &Path) -> io::Result<()> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         Err(_) => {}
     }
-    for child in fs::read_dir(dir)?.flatten().filter(|entry| entry.path().is_dir()) {
-        remove_tree(&child.path())?;
-    }
+    groups_below(dir).try_for_each(|below| remove_tree(&below))?;
     fs::remove_dir(dir)
 }
 

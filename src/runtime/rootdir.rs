@@ -246,7 +246,7 @@ impl Root {
     /// was mounted, or to /dev, which would have its devices made in it. Whoever names those himself means them.
     pub(crate) fn refuse_detour(&self, path: &Path, shows_dev: bool) -> Result<(), Error> {
         let path = &Path::new("/").join(path);
-        let leads_to = self.follow(path, |folder| shows_dev || !folder.starts_with("/dev"));
+        let (leads_to, _) = self.follow(path, |folder| shows_dev || !folder.starts_with("/dev"));
         match is_kept(&leads_to) && !is_kept(path) {
             true => Err(Error::MountPoint {
                 path: path.display().to_string(),
@@ -258,12 +258,15 @@ impl Root {
 
     /// Where a mount at `path` gets by links of the image, but for those below `hidden`; `path` itself for a detour.
     pub(crate) fn destination(&self, path: &Path, hidden: &[PathBuf]) -> PathBuf {
-        let leads_to = self.follow(path, |folder| !hidden.iter().any(|above| folder.starts_with(above)));
-        if is_kept(&leads_to) || is_kept(path) { path.to_owned() } else { leads_to }
+        let (leads_to, is_sure) =
+            self.follow(path, |folder| !hidden.iter().any(|above| folder.starts_with(above)));
+        if !is_sure || is_kept(&leads_to) || is_kept(path) { path.to_owned() } else { leads_to }
     }
 
-    /// Where `path` leads by links in those folders that the image `shows`, also if that is not there yet.
-    fn follow(&self, path: &Path, shows: impl Fn(&Path) -> bool) -> PathBuf {
+    /// Where `path` leads by links in those folders that the image `shows`, also if that is not there yet; and whether
+    /// that is sure, which it is not after a `..` in another folder.
+    fn follow(&self, path: &Path, shows: impl Fn(&Path) -> bool) -> (PathBuf, bool) {
+        let mut is_sure = true;
         // As many as the kernel follows: path_resolution(7).
         let (mut links, mut found) = (40, PathBuf::from("/"));
         let parts =
@@ -273,12 +276,15 @@ impl Root {
             match part.as_bytes() {
                 b"/" => found = "/".into(),
                 b"." => {}
-                b".." => drop(found.pop()),
+                b".." => {
+                    found.pop();
+                    is_sure &= shows(&found);
+                }
                 _ => {
                     let here = found.join(part);
                     // What the image has in these will be hidden, so it does not say where the way goes on.
                     if found == Path::new("/proc") || found == Path::new("/sys") {
-                        return left.into_iter().rev().fold(here, |path, part| path.join(part));
+                        return (left.into_iter().rev().fold(here, |path, part| path.join(part)), is_sure);
                     }
                     let inside = here.strip_prefix("/").unwrap_or(&here);
                     match rustix::fs::readlinkat(&self.dir, inside, Vec::new()) {
@@ -291,7 +297,7 @@ impl Root {
                 }
             }
         }
-        found
+        (found, is_sure)
     }
 
     /// A folder that is there and no link.

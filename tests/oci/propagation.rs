@@ -1,7 +1,7 @@
 //! config-linux.md, "Rootfs Mount Propagation", with volumes: docker, podman and CRI share the root as soon as one
 //! volume is shared, and the others must not be for that.
 
-use crate::support::{Scene, cannot_run, is_other_runtime};
+use crate::support::{Scene, cannot_run, eventually, is_other_runtime};
 use nix::mount::{MsFlags, mount};
 use serde_json::json;
 use std::fs;
@@ -98,4 +98,41 @@ fn the_end_of_one_without_a_mount_namespace_unmounts_nothing_of_the_hosts() {
         scene.run();
         assert!(host.join("below/mark").exists());
     });
+}
+
+/// `podman run --systemd=always` binds the top of a hierarchy over the container's own group. If that reached the host,
+/// all its processes would seem to be the container's. A plain folder stands in for it here.
+#[test]
+fn what_is_mounted_over_its_control_group_stays_inside() {
+    on_a_shared_host(|scene, host| {
+        let is_v1 = Path::new("/sys/fs/cgroup/pids").exists();
+        let place = if is_v1 { "/sys/fs/cgroup/pids" } else { "/sys/fs/cgroup" };
+        scene.mount(json!({"destination": "/sys/fs/cgroup", "type": "cgroup", "source": "cgroup", "options": ["rprivate"]}));
+        scene.mount(json!({"destination": place, "source": host, "options": ["bind"]}));
+        let mounts =
+            || fs::read_to_string("/proc/thread-self/mountinfo").expect("mounts").matches(" /sys/").count();
+        let before = mounts();
+        scene.run();
+        assert_eq!(mounts(), before);
+    });
+}
+
+/// Whoever has mounted it there.
+#[test]
+fn a_group_that_is_mounted_over_a_containers_is_not_killed_with_it() {
+    if is_other_runtime() {
+        return;
+    }
+    let neighbour = Scene::running("sleep 100");
+    neighbour.create().ok();
+    on_a_shared_host(|scene, _| {
+        scene.create().ok();
+        let covered = scene.groups().remove(0);
+        mount(Some(&neighbour.groups()[0]), &covered, None::<&str>, MsFlags::MS_BIND, None::<&str>)
+            .expect("root may");
+        scene.call(&["delete", "--force", &scene.id]);
+        nix::mount::umount(&covered).expect("root may");
+        eventually("it can be removed", || fs::remove_dir(&covered).is_ok() || !covered.exists());
+    });
+    assert_eq!(neighbour.status(), "created");
 }

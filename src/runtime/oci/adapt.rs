@@ -233,7 +233,8 @@ fn mode_in(rootfs: &Path, path: &Path) -> Option<u32> {
 /// On v1: the container's own group of each controller, read-only if it is to be.
 fn cgroup_mounts(mount: &Mount, place: &Place) -> oci_spec::Result<Vec<Mount>> {
     let asked = mount.options().clone().unwrap_or_default();
-    let mut options: Vec<String> = ["bind", "nosuid", "noexec", "nodev"].map(str::to_owned).to_vec();
+    let mut options: Vec<String> =
+        ["bind", "rprivate", "nosuid", "noexec", "nodev"].map(str::to_owned).to_vec();
     options.extend(asked.iter().filter(|option| *option == "ro").cloned());
     let tmpfs = ["nosuid", "noexec", "nodev", "mode=755", "size=64k"].map(str::to_owned).to_vec();
     let path = mount.destination();

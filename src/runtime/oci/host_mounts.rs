@@ -81,6 +81,9 @@ pub(super) fn named_in_proc(spec: &Spec) -> Option<Vec<&Path>> {
 /// Something is mounted in its /proc that is not `named` ([`named_in_proc`]).
 pub(super) fn refuse_strays(rootfs: &Path, named: &[PathBuf]) -> io::Result<()> {
     let proc = rootfs.join("proc");
+    if rustix::fs::statfs(&proc)?.f_type != libc::PROC_SUPER_MAGIC {
+        return Err(io::Error::other("/proc is not of type proc: a link leads another mount there"));
+    }
     let number = mount_of(&proc);
     let is_named = |line: &Line| named.iter().any(|path| written(&proc.join(path)) == line.place);
     let stray = Line::all()?.into_iter().find(|line| Some(line.parent) == number && !is_named(line));

@@ -13,6 +13,7 @@ use nix::sched::{CloneFlags, setns, unshare};
 use oci_spec::runtime::{Linux, LinuxNamespaceType, Mount, Spec};
 use rustix::fs::{FileType, Mode, OFlags};
 use rustix::mount::{MountFlags, MountPropagationFlags as Propagation, mount_change};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::OwnedFd;
@@ -48,7 +49,6 @@ fn named(option: &str) -> Option<Propagation> {
 /// The kernel refuses, or the container is to join a mount namespace. This process may then be left in the new one.
 pub(super) fn prepare(spec: &mut Spec, rootfs: &Path, folder: &Path) -> io::Result<Option<File>> {
     let mut mounts = spec.mounts_mut().take().unwrap_or_default();
-    let is_parted = |mount: &Mount| is_bind(mount) && of(mount).any(|how| !how.contains(Propagation::SHARED));
     let exposed = spec.linux_mut().as_mut().filter(|linux| has_peers(linux) && mounts.iter().any(is_parted));
     let mut namespaces = exposed.into_iter().flat_map(|linux| linux.namespaces_mut()).flatten();
     let mut made = None;
@@ -69,6 +69,14 @@ pub(super) fn prepare(spec: &mut Spec, rootfs: &Path, folder: &Path) -> io::Resu
     Ok(made)
 }
 
+/// Whether it is a mount of the host's that must not be its peer. libcontainer binds control groups, too.
+fn is_parted(mount: &Mount) -> bool {
+    match is_bind(mount) {
+        true => of(mount).any(|how| !how.contains(Propagation::SHARED)),
+        false => mount.typ().as_deref() == Some("cgroup"),
+    }
+}
+
 /// For another user namespace the kernel makes slaves of all.
 fn has_peers(linux: &Linux) -> bool {
     linux.rootfs_propagation().as_deref() == Some("shared")
@@ -79,7 +87,11 @@ fn has_peers(linux: &Linux) -> bool {
 fn in_new_namespace(work: impl FnOnce() -> io::Result<()>) -> io::Result<File> {
     let (before, stood) = (File::open(NAMESPACE)?, File::open(".")?);
     unshare(CloneFlags::CLONE_NEWNS)?;
+    // A descriptor for each source; the container inherits the limit.
+    let limit = getrlimit(Resource::Nofile);
+    let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
     work()?;
+    setrlimit(Resource::Nofile, limit)?;
     let new = File::open(NAMESPACE)?;
     setns(before, CloneFlags::CLONE_NEWNS)?;
     rustix::process::fchdir(stood)?;
@@ -93,6 +105,9 @@ fn copy_sources(mounts: &mut [Mount], rootfs: &Path, folder: &Path) -> io::Resul
     let copies: Vec<_> = mounts.iter().map(|mount| copy(mount, rootfs)).collect::<io::Result<_>>()?;
     mount_change("/", Propagation::DOWNSTREAM | Propagation::REC)?;
     fs::create_dir(folder)?;
+    if folder.canonicalize()?.starts_with(rootfs) {
+        return Err(io::Error::other("--root is inside the container's root: choose another"));
+    }
     rustix::mount::mount("tmpfs", folder, "tmpfs", MountFlags::empty(), c"mode=700")?;
     for (at, (mount, copy)) in mounts.iter_mut().zip(copies).enumerate() {
         let Some(copy) = copy else { continue };
@@ -107,9 +122,13 @@ fn copy_sources(mounts: &mut [Mount], rootfs: &Path, folder: &Path) -> io::Resul
     Ok(())
 }
 
-/// `None` for what comes to be only in the making: control groups, and whatever is in the root.
+/// `None` for what comes to be only in the making: control groups, its /proc/self, and whatever is in the root.
 fn copy(mount: &Mount, rootfs: &Path) -> io::Result<Option<OwnedFd>> {
-    let source = mount.source().as_ref().filter(|_| is_bind(mount)).and_then(|it| it.canonicalize().ok());
+    let source = mount
+        .source()
+        .as_ref()
+        .filter(|it| is_bind(mount) && !it.starts_with("/proc/self"))
+        .and_then(|it| it.canonicalize().ok());
     let Some(source) = source.filter(|source| !source.starts_with(rootfs)) else { return Ok(None) };
     let copy = sys::open_whole_tree(&source)?;
     for how in of(mount).filter(|how| !how.contains(Propagation::SHARED)) {
