@@ -183,7 +183,7 @@ def quiet_console():
         level.write_text(before)
 
 
-with quiet_console(), nodectl() as (client, node, data), tempfile.TemporaryDirectory(prefix="bench-") as folder:
+with quiet_console(), nodectl() as (client, node, data), tempfile.TemporaryDirectory(prefix="bench-", ignore_cleanup_errors=True) as folder:
     sides = [Ours(client, data)]
     try:
         if shutil.which("podman") and not options.no_podman:

@@ -194,12 +194,7 @@ impl Turns {
     ) {
         let before = std::mem::replace(&mut self.disks_bytes, pace::disks_bytes());
         let disks_rate = self.disks_bytes.saturating_sub(before).saturating_mul(1_000_000) / since_us;
-        let answers = |(name, taken): &(&String, &Taken)| {
-            *name != PROXY
-                && taken.milli >= NOTHING
-                && self.known.get(*name).is_some_and(|it| it.habit != Habit::Much)
-        };
-        let answering: Vec<&String> = taken.iter().filter(answers).map(|(name, _)| name).collect();
+        let answering = answering(taken, &self.known);
         for (name, known) in &mut self.known {
             let (Some(pace), Some(taken)) = (&mut known.pace, taken.get(name)) else { continue };
             if !pace.is_at_rest() || used.get(name) != Some(&known.used_us) {
@@ -275,6 +270,17 @@ impl Drop for Turns {
         let held = self.known.iter().filter(|(_, known)| known.pace.as_ref().is_some_and(Pace::is_held));
         held.for_each(|(name, _)| drop(self.base.child(name).cap_cpu(None)));
     }
+}
+
+/// Containers that somebody seems to wait for: those at work that take little, and while the proxy has requests all that
+/// are at work, since who answers many takes much.
+fn answering<'a>(taken: &'a BTreeMap<String, Taken>, known: &BTreeMap<String, Known>) -> Vec<&'a String> {
+    let is_at_work = |name: &str| taken.get(name).is_some_and(|it| it.milli >= NOTHING);
+    let is_modest = |name: &str| known.get(name).is_some_and(|it| it.habit != Habit::Much);
+    taken
+        .keys()
+        .filter(|name| *name != PROXY && is_at_work(name) && (is_at_work(PROXY) || is_modest(name)))
+        .collect()
 }
 
 /// Somebody answers beside one that takes much, and who wakes finds hardly a processor: `idle`, in thousandths of one.
@@ -359,6 +365,19 @@ mod tests {
         habits(&mut one, &vec![true; 160 + TRUSTED_AFTER as usize]);
         habits(&mut one, &[false]);
         assert_eq!(habits(&mut one, &[true; KNOWN_AFTER as usize]).pop(), Some(Habit::Little));
+    }
+
+    #[test]
+    fn who_takes_much_answers_as_long_as_the_proxy_has_requests() {
+        let known = [("busy", Habit::Much), ("modest", Habit::Little), ("idle", Habit::Little)]
+            .map(|(name, habit)| (name.to_owned(), Known { habit, ..Known::new(100, 100, 0) }))
+            .into();
+        for (proxy, expected) in [(0, &["modest"][..]), (100, &["busy", "modest"])] {
+            let taken = [("busy", 600), ("modest", 50), ("idle", 0), (PROXY, proxy)]
+                .map(|(name, milli)| (name.to_owned(), Taken { milli, reserved: 100 }))
+                .into();
+            assert_eq!(answering(&taken, &known), expected);
+        }
     }
 
     #[test]
