@@ -13,15 +13,15 @@ use std::fs;
 
 /// Bytes a second: more than a line of 1 Gbit/s brings, and so little that under 1 % of answers meet those threads.
 const MOST: u64 = 150_000_000;
-/// For how long who has a volume may flood. It earns that again by as long without.
-const BURST_US: u64 = 10_000_000;
+/// What who has a volume may write beyond that: twice the log after which PostgreSQL makes a checkpoint by default.
+const BURST_BYTES: u64 = 2_000_000_000;
 
 /// What is known of one container's writing.
 pub(crate) struct Pace {
     written_bytes: i64,
-    /// For how long it may flood, and how much of that is used up.
-    burst_us: u64,
-    flooded_us: u64,
+    /// What it may write beyond [`MOST`], and how much of that is used up.
+    burst_bytes: u64,
+    excess_bytes: u64,
     /// In thousandths of a processor.
     cap: Option<u64>,
 }
@@ -48,8 +48,8 @@ impl Pace {
             return None;
         }
         let _ = group.cap_cpu(None);
-        let burst_us = if has_volume { BURST_US } else { 0 };
-        Some(Self { written_bytes: written_bytes(group), burst_us, flooded_us: 0, cap: None })
+        let burst_bytes = if has_volume { BURST_BYTES } else { 0 };
+        Some(Self { written_bytes: written_bytes(group), burst_bytes, excess_bytes: 0, cap: None })
     }
 
     pub(crate) fn is_held(&self) -> bool {
@@ -58,16 +58,15 @@ impl Pace {
 
     /// Whether a look would change nothing as long as it does not run.
     pub(crate) fn is_at_rest(&self) -> bool {
-        !self.is_held() && self.flooded_us == 0
+        !self.is_held() && self.excess_bytes == 0
     }
 
-    /// Whether it floods, and has done so for longer than it may.
-    fn exceeds_burst(&mut self, floods: bool, since_us: u64) -> bool {
-        self.flooded_us = match floods {
-            true => self.flooded_us.saturating_add(since_us).min(self.burst_us),
-            false => self.flooded_us.saturating_sub(since_us),
-        };
-        floods && self.flooded_us == self.burst_us
+    /// Counts `more` bytes into a bucket that leaks [`MOST`]; whether that is full.
+    fn exceeds_burst(&mut self, more: u64, since_us: u64) -> bool {
+        let leaked = since_us.saturating_mul(MOST / 1_000_000);
+        self.excess_bytes =
+            self.excess_bytes.saturating_add(more).saturating_sub(leaked).min(self.burst_bytes);
+        self.excess_bytes == self.burst_bytes
     }
 
     /// A kernel that refuses leaves things as they are.
@@ -75,8 +74,8 @@ impl Pace {
         let before = std::mem::replace(&mut self.written_bytes, written_bytes(group));
         let more = u64::try_from(self.written_bytes.saturating_sub(before)).unwrap_or(0);
         let rate = more.saturating_mul(1_000_000) / seen.since_us;
-        let planned = plan_cap(self.is_held(), rate, seen);
-        let cap = if self.exceeds_burst(planned.is_some(), seen.since_us) { planned } else { None };
+        let may_be_held = self.exceeds_burst(more, seen.since_us) || self.is_held();
+        let cap = plan_cap(self.is_held(), rate, seen).filter(|_| may_be_held);
         if cap == self.cap || group.cap_cpu(cap).is_err() {
             return;
         }
@@ -144,12 +143,9 @@ mod tests {
 
     #[test]
     fn a_burst_is_let_through_and_a_short_pause_earns_no_new_one() {
-        let mut pace = Pace { written_bytes: 0, burst_us: 3, flooded_us: 0, cap: None };
-        let held: String = "ffff.f...ff"
-            .chars()
-            .map(|it| if pace.exceeds_burst(it == 'f', 1) { 'h' } else { '.' })
-            .collect();
-        assert_eq!(held, "..hh.h.....");
+        let mut pace = Pace { written_bytes: 0, burst_bytes: 3 * MOST, excess_bytes: 0, cap: None };
+        let held = [3, 3, 0, 3, 0, 0, 0, 3].map(|times| pace.exceeds_burst(times * MOST, 1_000_000));
+        assert_eq!(held, [false, true, false, true, false, false, false, false]);
     }
 
     /// A shell writes, in a group of its own, and is said to have done so in a millisecond.
@@ -185,7 +181,7 @@ mod tests {
             is_crowded: true,
             disks_rate: 3 * MOST,
         };
-        let mut pace = Pace { written_bytes: 0, burst_us: 0, flooded_us: 0, cap: None };
+        let mut pace = Pace { written_bytes: 0, burst_bytes: 0, excess_bytes: 0, cap: None };
         let [held, free] = [(); 2].map(|()| {
             pace.look(&group, seen);
             fs::read_to_string(&file).unwrap_or_default()
