@@ -364,7 +364,7 @@ fn remove_tree(dir: &Path) -> io::Result<()> {
 }
 
 /// The number behind `key` in a file of `key value` lines.
-fn value_of(text: &str, key: &str) -> Option<u64> {
+pub(super) fn value_of(text: &str, key: &str) -> Option<u64> {
     text.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(' ')?.trim().parse().ok())
 }
 

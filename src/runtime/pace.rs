@@ -7,7 +7,7 @@
 //! Who has a volume to write to may flood for a while, since a database must not be held in a checkpoint. Who names its
 //! own `cpu_max` is left alone.
 
-use crate::runtime::cgroup::Place;
+use crate::runtime::cgroup::{Place, value_of};
 use crate::runtime::launch::{MountSource, Order};
 use std::fs;
 
@@ -102,18 +102,16 @@ fn plan_cap(is_held: bool, rate: u64, seen: Seen) -> Option<u64> {
 fn written_bytes(group: &Place) -> i64 {
     let of = |pid: &str| {
         let text = fs::read_to_string(format!("/proc/{pid}/io")).ok()?;
-        number::<i64>(&text, "write_bytes: ")?.checked_sub(number(&text, "cancelled_write_bytes: ")?)
+        i64::try_from(value_of(&text, "write_bytes:")?)
+            .ok()?
+            .checked_sub_unsigned(value_of(&text, "cancelled_write_bytes:")?)
     };
     fs::read_to_string(group.file("cpu", "cgroup.procs")).unwrap_or_default().lines().filter_map(of).sum()
 }
 
 /// What all disks were given since the host started: proc_vmstat(5), where it is in KiB.
 pub(crate) fn disks_bytes() -> u64 {
-    number(&fs::read_to_string("/proc/vmstat").unwrap_or_default(), "pgpgout ").unwrap_or(0) * 1024
-}
-
-fn number<T: std::str::FromStr>(text: &str, name: &str) -> Option<T> {
-    text.lines().find_map(|line| line.strip_prefix(name)?.parse().ok())
+    value_of(&fs::read_to_string("/proc/vmstat").unwrap_or_default(), "pgpgout").unwrap_or(0) * 1024
 }
 
 #[cfg(test)]

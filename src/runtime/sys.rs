@@ -94,6 +94,14 @@ pub(crate) unsafe fn close_all_but(first: RawFd, spared: &[&OwnedFd]) -> io::Res
     close(first, RawFd::MAX, libc::CLOSE_RANGE_CLOEXEC)
 }
 
+/// Lets this process open as many files as its hard limit allows, if the kernel agrees; returns the limit of before.
+pub(crate) fn raise_file_limit() -> rustix::process::Rlimit {
+    use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+    let before = getrlimit(Resource::Nofile);
+    let _ = setrlimit(Resource::Nofile, Rlimit { current: before.maximum, ..before });
+    before
+}
+
 /// A pipe that execve closes: (read, write).
 pub(crate) fn pipe() -> io::Result<(OwnedFd, OwnedFd)> {
     Ok(nix::unistd::pipe2(nix::fcntl::OFlag::O_CLOEXEC)?)

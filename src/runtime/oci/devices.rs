@@ -11,11 +11,11 @@ use super::host_mounts::HostMounts;
 use crate::runtime::exec::enter::enter_mounts;
 use crate::runtime::rootdir::Root;
 use crate::runtime::stage::mount_over;
+use crate::runtime::sys;
 use oci_spec::runtime::{Mount, MountBuilder, Spec};
 use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, Statx, StatxFlags};
 use rustix::io::Errno;
 use rustix::mount::{OpenTreeFlags, UnmountFlags};
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::ffi::OsStr;
 use std::io;
 use std::os::fd::OwnedFd;
@@ -72,8 +72,7 @@ enum Made {
 pub(super) fn install(pid: i32, rootfs: &Path, needs_console: bool) -> io::Result<()> {
     enter_mounts(pid)?;
     // One for each device, and a privileged container has all of the host's.
-    let most = getrlimit(Resource::Nofile).maximum;
-    let _ = setrlimit(Resource::Nofile, Rlimit { current: most, maximum: most });
+    sys::raise_file_limit();
     let dev = rustix::fs::open(rootfs.join("dev"), PLACE, Mode::empty())?;
     if needs_console {
         // It is mounted there by who opens what he finds: an image may have a pipe or a device.

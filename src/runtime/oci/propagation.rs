@@ -13,7 +13,7 @@ use nix::sched::{CloneFlags, setns, unshare};
 use oci_spec::runtime::{Linux, LinuxNamespaceType, Mount, Spec};
 use rustix::fs::{FileType, Mode, OFlags};
 use rustix::mount::{MountFlags, MountPropagationFlags as Propagation, mount_change};
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use rustix::process::{Resource, setrlimit};
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::OwnedFd;
@@ -88,8 +88,7 @@ fn in_new_namespace(work: impl FnOnce() -> io::Result<()>) -> io::Result<File> {
     let (before, stood) = (File::open(NAMESPACE)?, File::open(".")?);
     unshare(CloneFlags::CLONE_NEWNS)?;
     // A descriptor for each source; the container inherits the limit.
-    let limit = getrlimit(Resource::Nofile);
-    let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
+    let limit = sys::raise_file_limit();
     work()?;
     setrlimit(Resource::Nofile, limit)?;
     let new = File::open(NAMESPACE)?;
