@@ -166,3 +166,25 @@ fn a_destination_is_made_where_a_dangling_link_leads() {
     assert_eq!(scene.run(), "the host's\n".repeat(3), "{}", scene.errors());
     witness.is_unharmed();
 }
+
+#[test]
+fn a_volumes_link_is_followed_back_up_and_never_over_proc() {
+    if is_other_runtime() {
+        return;
+    }
+    let witness = Witness::new();
+    let mut scene = Scene::running("cat /way/deep/file");
+    let first = scene.path("first");
+    for folder in ["a/b", "a/place"] {
+        fs::create_dir_all(first.join(folder)).expect("a folder");
+    }
+    symlink("a/b", first.join("down")).expect("a link");
+    link(&scene, "way", "first/down/../place");
+    bind(&mut scene, &first, "/first");
+    bind(&mut scene, witness.path(), "/way");
+    assert_eq!(scene.run(), "the host's\n");
+    symlink("/proc", first.join("over")).expect("a link");
+    bind(&mut scene, witness.path(), "/first/over");
+    let why = scene.create().refused();
+    assert!(why.contains("not of type proc"), "{why}");
+}

@@ -136,3 +136,19 @@ fn a_group_that_is_mounted_over_a_containers_is_not_killed_with_it() {
     });
     assert_eq!(neighbour.status(), "created");
 }
+
+#[test]
+fn private_volumes_may_be_more_than_open_files_and_of_its_own_proc() {
+    on_a_shared_host(|scene, host| {
+        for at in 0..100 {
+            scene.mount(
+                json!({"destination": format!("/v{at}"), "source": host, "options": ["bind", "private"]}),
+            );
+        }
+        scene.mount(
+            json!({"destination": "/name", "source": "/proc/self/comm", "options": ["bind", "private"]}),
+        );
+        scene.script("cat /v99/mark /name");
+        scene.run_through(&["sh", "-c", "ulimit -Sn 64; exec \"$@\"", "sh"]).ok();
+    });
+}
