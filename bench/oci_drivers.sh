@@ -16,7 +16,7 @@ if [ $$ != 1 ]; then
 fi
 group=$3
 for place in /run /var/lib /dev/shm; do mount -t tmpfs -o mode=755 scratch $place || exit 2; done
-mkdir -p /run/work/{image/{bin,etc,tmp},volume,etc,etc-work} && cd /run/work || exit 2
+mkdir -p /run/drivers/{image/{bin,etc,tmp},volume,etc,etc-work} && cd /run/drivers || exit 2
 # dockerd keeps a key there.
 mount -t overlay -o lowerdir=/etc,upperdir=etc,workdir=etc-work scratch /etc || exit 2
 ip link set lo up
