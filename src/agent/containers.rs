@@ -205,6 +205,7 @@ impl Host {
         let process = assignment.process().ok_or("its release does not know its process")?;
         for mount in &process.mounts {
             let source = match &mount.source {
+                Source::Host { path } => return Err(format!("host path {path} is not allowed on this node")),
                 Source::Tmpfs { size_bytes } => {
                     runtime::MountSource::Tmpfs { size_bytes: *size_bytes, mode: TMPFS_MODE }
                 }

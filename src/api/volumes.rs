@@ -141,7 +141,7 @@ fn shown(state: &ClusterState, record: &VolumeRecord) -> v1::VolumeView {
         .and_then(|spec| spec.mounts.iter().find(|mount| mount.volume() == Some(record.key.name.as_str())));
     let reserved_bytes = mount.and_then(|mount| match mount.source {
         Source::Volume { size_bytes, .. } => size_bytes,
-        Source::Tmpfs { .. } => None,
+        Source::Tmpfs { .. } | Source::Host { .. } => None,
     });
     v1::VolumeView {
         record: Some(record.into()),

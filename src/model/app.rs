@@ -1,6 +1,10 @@
 //! What a user asks for: an app, the immutable releases of it, and what a release says of
 //! its processes. Made by `manifest.rs` and by `--image`; placed by the scheduler.
 
+mod container;
+
+pub use container::{ContainerOptions, ProbeTarget};
+
 use super::config::Config;
 use super::ids::{AppKey, DeploymentId, Digest, InstanceId, ProcessName, ReleaseNumber};
 use super::placement::Placement;
@@ -129,6 +133,7 @@ pub struct ProcessSpec {
     /// It runs to its end and is not started again. Such a process has no count: each instance is
     /// placed for a reason of its own.
     pub once: bool,
+    pub container: ContainerOptions,
 }
 
 impl Default for ProcessSpec {
@@ -153,6 +158,7 @@ impl Default for ProcessSpec {
             secrets: BTreeMap::new(),
             secret_files: Vec::new(),
             once: false,
+            container: ContainerOptions::default(),
         }
     }
 }
@@ -162,7 +168,7 @@ impl ProcessSpec {
     pub fn need(&self) -> Resources {
         let disk = self.mounts.iter().map(|mount| match mount.source {
             Source::Volume { size_bytes, .. } => size_bytes.unwrap_or(0),
-            Source::Tmpfs { .. } => 0,
+            Source::Tmpfs { .. } | Source::Host { .. } => 0,
         });
         let disk_bytes = disk.fold(0, u64::saturating_add);
         Resources { cpu_milli: self.cpu_milli, memory_bytes: self.memory_bytes, disk_bytes }
@@ -191,6 +197,7 @@ pub enum UserNamespace {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Health {
     pub check: Check,
+    pub target: ProbeTarget,
     pub interval: Duration,
     pub timeout: Duration,
     /// Failures in a row until a ready instance is not ready.
@@ -205,6 +212,7 @@ impl Default for Health {
     fn default() -> Self {
         Self {
             check: Check::Tcp,
+            target: ProbeTarget::default(),
             interval: Duration::from_secs(2),
             timeout: Duration::from_secs(1),
             unhealthy: 3,

@@ -97,13 +97,19 @@ pub fn describe(spec: &AppSpec) -> Lines {
         for (key, secret) in &process.secrets {
             lines.insert(format!("process.{name}.env.{key}.secret"), secret_line(secret));
         }
-        for SecretFile { file, secret } in &process.secret_files {
+        for SecretFile { file, secret, mode, user } in &process.secret_files {
+            for (key, value) in [("mode", mode.map(|mode| format!("{mode:04o}"))), ("user", user.clone())] {
+                lines.extend(
+                    value.map(|value| (format!("process.{name}.secrets.{file}.{key}"), Line::from(value))),
+                );
+            }
             lines.insert(format!("process.{name}.secrets.{file}"), secret_line(secret));
         }
         let mut put = |key: &str, value: String| {
             lines.insert(format!("process.{name}.{key}"), value.into());
         };
         of_process(process, &mut put);
+        of_container(process, &mut put);
         of_placement(&process.placement, &mut put);
     }
     of_policy(&spec.deploy, &mut lines);
@@ -162,9 +168,32 @@ fn of_process(process: &ProcessSpec, put: &mut impl FnMut(&str, String)) {
             Source::Volume { name, size_bytes: Some(size) } => {
                 format!("volume {name}, {}{access}", Bytes(*size))
             }
+            Source::Host { path } => format!("host path {path}{access}"),
             Source::Tmpfs { size_bytes } => format!("tmpfs of {}{access}", Bytes(*size_bytes)),
         };
         put(&format!("volumes.{}", mount.path), source);
+    }
+}
+
+fn of_container(process: &ProcessSpec, put: &mut impl FnMut(&str, String)) {
+    let mut put_some = |key: &str, value: Option<String>| {
+        if let Some(value) = value {
+            put(key, value);
+        }
+    };
+    let options = &process.container;
+    put_some("entrypoint", options.entrypoint.as_ref().map(|words| format!("{words:?}")));
+    put_some("user", options.user.clone());
+    put_some("working_dir", options.working_dir.clone());
+    put_some("shm_size", options.shm_bytes.map(|bytes| Bytes(bytes).to_string()));
+    put_some("init", options.init.then(|| "true".to_owned()));
+    for (key, probe) in [("health", Some(&process.health)), ("liveness", process.liveness.as_ref())] {
+        let Some(target) = probe.map(|probe| &probe.target) else { continue };
+        put_some(&format!("{key}.port"), target.port.map(|port| port.to_string()));
+        put_some(&format!("{key}.host"), target.host.clone());
+        // Names only: a value may be a credential, and plans end up in CI logs.
+        let names: Vec<&str> = target.headers.keys().map(String::as_str).collect();
+        put_some(&format!("{key}.headers"), (!names.is_empty()).then(|| names.join(", ")));
     }
 }
 

@@ -45,6 +45,17 @@ pub struct SecretFile {
     /// In [`SECRETS_DIR`], a plain name.
     pub file: String,
     pub secret: SecretRef,
+    /// Permission bits; `None` is 0444, or 0400 when `user` is set.
+    pub mode: Option<u32>,
+    /// The owner, as `user[:group]`; `None` is the process's user.
+    pub user: Option<String>,
+}
+
+impl SecretFile {
+    /// A file with the default owner and permissions.
+    pub fn new(file: String, secret: SecretRef) -> Self {
+        Self { file, secret, mode: None, user: None }
+    }
 }
 
 /// Where containers have their secrets as files.
@@ -177,7 +188,7 @@ mod tests {
             secrets: [("B".to_owned(), secret("own"))].into(),
             ..ProcessSpec::default()
         };
-        let file = SecretFile { file: "key".into(), secret: secret("file") };
+        let file = SecretFile::new("key".into(), secret("file"));
         let worker = ProcessSpec { secret_files: vec![file], ..ProcessSpec::default() };
         let spec = AppSpec {
             secrets: [("A".to_owned(), secret("a")), ("B".to_owned(), secret("b"))].into(),

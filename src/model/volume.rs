@@ -25,6 +25,8 @@ pub enum Source {
     },
     /// Memory of the instance, gone with it.
     Tmpfs { size_bytes: u64 },
+    /// A path on the node, which must be on that node's allow-list.
+    Host { path: String },
 }
 
 impl Mount {
@@ -32,7 +34,7 @@ impl Mount {
     pub fn volume(&self) -> Option<&str> {
         match &self.source {
             Source::Volume { name, .. } => Some(name),
-            Source::Tmpfs { .. } => None,
+            Source::Tmpfs { .. } | Source::Host { .. } => None,
         }
     }
 }

@@ -10,6 +10,7 @@
 mod app;
 mod command;
 mod config;
+mod container;
 mod event;
 mod instance;
 pub(crate) mod members;

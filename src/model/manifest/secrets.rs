@@ -28,7 +28,7 @@ pub(super) fn read(field: &Field<'_>) -> Vec<SecretFile> {
 fn one(field: &Field<'_>) -> Option<SecretFile> {
     if !field.is_table() {
         let name = field.secret()?;
-        return Some(SecretFile { file: name.to_string(), secret: SecretRef::newest(name) });
+        return Some(SecretFile::new(name.to_string(), SecretRef::newest(name)));
     }
     let section = field.section(field.inside(), "{ name = \"db-password\" }")?;
     section.check_keys(&KEYS);
@@ -54,7 +54,7 @@ fn one(field: &Field<'_>) -> Option<SecretFile> {
             file.to_owned()
         }
     };
-    Some(SecretFile { file, secret: SecretRef::newest(name) })
+    Some(SecretFile::new(file, SecretRef::newest(name)))
 }
 
 impl Manifest {

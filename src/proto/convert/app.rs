@@ -7,8 +7,8 @@ use super::{
     timestamp,
 };
 use crate::model::app::{
-    App, AppSpec, Check, DeployPolicy, Deployment, DeploymentStatus, Health, ProcessSpec, Release, RouteSpec,
-    Share, StopPolicy, Strategy, TcpSpec, UserNamespace,
+    App, AppSpec, Check, ContainerOptions, DeployPolicy, Deployment, DeploymentStatus, Health, ProbeTarget,
+    ProcessSpec, Release, RouteSpec, Share, StopPolicy, Strategy, TcpSpec, UserNamespace,
 };
 use crate::model::config::Config;
 use crate::model::ids::{DeploymentId, InstanceId, ProcessName, ReleaseNumber};
@@ -177,6 +177,8 @@ impl From<&ProcessSpec> for v1::ProcessSpec {
             secrets: refs_to_wire(&process.secrets),
             secret_files: process.secret_files.iter().map(Into::into).collect(),
             once: process.once,
+            container: (process.container != ContainerOptions::default())
+                .then(|| (&process.container).into()),
         }
     }
 }
@@ -206,6 +208,7 @@ impl TryFrom<v1::ProcessSpec> for ProcessSpec {
             secrets: refs_from_wire(process.secrets)?,
             secret_files: list(process.secret_files, "secret_files")?,
             once: process.once,
+            container: process.container.map(ContainerOptions::from).unwrap_or_default(),
         })
     }
 }
@@ -239,6 +242,9 @@ impl From<&Health> for v1::Health {
         };
         v1::Health {
             check: Some(check),
+            port: health.target.port.map(u32::from),
+            host: health.target.host.clone(),
+            headers: health.target.headers.clone(),
             interval_ms: millis(health.interval),
             timeout_ms: millis(health.timeout),
             unhealthy: health.unhealthy,
@@ -257,8 +263,10 @@ impl TryFrom<v1::Health> for Health {
                 v1::health::Check::Http(http) => Check::Http { path: http.path },
                 v1::health::Check::Command(list) => Check::Command { command: list.items },
             };
+        let port = health.port.map(|port| narrow(port, "port")).transpose()?;
         Ok(Health {
             check,
+            target: ProbeTarget { port, host: health.host, headers: health.headers },
             interval: Duration::from_millis(health.interval_ms),
             timeout: Duration::from_millis(health.timeout_ms),
             unhealthy: health.unhealthy,

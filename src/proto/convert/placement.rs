@@ -146,6 +146,7 @@ impl From<&Mount> for v1::Mount {
             Source::Volume { name, size_bytes } => {
                 Wire::Volume(v1::NamedVolume { name: name.clone(), size_bytes: *size_bytes })
             }
+            Source::Host { path } => Wire::HostPath(path.clone()),
             Source::Tmpfs { size_bytes } => Wire::Tmpfs(v1::TmpfsMount { size_bytes: *size_bytes }),
         };
         v1::Mount { path: mount.path.clone(), read_only: mount.read_only, source: Some(source) }
@@ -159,6 +160,7 @@ impl TryFrom<v1::Mount> for Mount {
         let source =
             match mount.source.ok_or_else(|| Error::unknown("source", "is of no kind that is known here"))? {
                 Wire::Volume(v) => Source::Volume { name: v.name, size_bytes: v.size_bytes },
+                Wire::HostPath(path) => Source::Host { path },
                 Wire::Tmpfs(t) => Source::Tmpfs { size_bytes: t.size_bytes },
             };
         Ok(Mount { path: mount.path, read_only: mount.read_only, source })

@@ -42,14 +42,24 @@ impl TryFrom<v1::SecretRef> for SecretRef {
 
 impl From<&SecretFile> for v1::SecretFile {
     fn from(file: &SecretFile) -> Self {
-        v1::SecretFile { file: file.file.clone(), secret: Some((&file.secret).into()) }
+        v1::SecretFile {
+            file: file.file.clone(),
+            secret: Some((&file.secret).into()),
+            mode: file.mode,
+            user: file.user.clone(),
+        }
     }
 }
 
 impl TryFrom<v1::SecretFile> for SecretFile {
     type Error = Error;
     fn try_from(file: v1::SecretFile) -> Result<Self, Error> {
-        Ok(SecretFile { file: file.file, secret: required(file.secret, "secret")? })
+        Ok(SecretFile {
+            file: file.file,
+            secret: required(file.secret, "secret")?,
+            mode: file.mode,
+            user: file.user,
+        })
     }
 }
 

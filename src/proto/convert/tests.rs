@@ -3,8 +3,8 @@
 
 use super::*;
 use crate::model::app::{
-    App, AppSpec, Check, DeployPolicy, Deployment, DeploymentStatus, Health, ProcessSpec, Release, RouteSpec,
-    Share, Stage, StopPolicy, Strategy as Rollout, TcpSpec, UserNamespace,
+    App, AppSpec, Check, ContainerOptions, DeployPolicy, Deployment, DeploymentStatus, Health, ProbeTarget,
+    ProcessSpec, Release, RouteSpec, Share, Stage, StopPolicy, Strategy as Rollout, TcpSpec, UserNamespace,
 };
 use crate::model::calls::Call;
 use crate::model::command::{
@@ -63,7 +63,12 @@ fn secret_ref() -> impl Strategy<Value = SecretRef> {
 }
 
 fn secret_file() -> impl Strategy<Value = SecretFile> {
-    (text(), secret_ref()).prop_map(|(file, secret)| SecretFile { file, secret })
+    (text(), secret_ref(), of(any::<u32>()), of(text())).prop_map(|(file, secret, mode, user)| SecretFile {
+        file,
+        secret,
+        mode,
+        user,
+    })
 }
 
 fn secret_refs() -> impl Strategy<Value = BTreeMap<String, SecretRef>> {
@@ -187,9 +192,13 @@ fn health() -> impl Strategy<Value = Health> {
         text().prop_map(|path| Check::Http { path }),
         vec(text(), 0..3).prop_map(|command| Check::Command { command }),
     ];
-    (check, duration(), duration(), any::<(u32, u32)>(), duration()).prop_map(
-        |(check, interval, timeout, (unhealthy, healthy), grace)| Health {
+    let target = (of(any::<u16>()), of(text()), texts())
+        .prop_map(|(port, host, headers)| ProbeTarget { port, host, headers })
+        .boxed();
+    (check, target, duration(), duration(), any::<(u32, u32)>(), duration()).prop_map(
+        |(check, target, interval, timeout, (unhealthy, healthy), grace)| Health {
             check,
+            target,
             interval,
             timeout,
             unhealthy,
@@ -266,6 +275,7 @@ fn placement() -> impl Strategy<Value = Placement> {
 fn mount() -> impl Strategy<Value = Mount> {
     let source = prop_oneof![
         (text(), of(any::<u64>())).prop_map(|(name, size_bytes)| Source::Volume { name, size_bytes }),
+        text().prop_map(|path| Source::Host { path }),
         any::<u64>().prop_map(|size_bytes| Source::Tmpfs { size_bytes }),
     ];
     (text(), any::<bool>(), source).prop_map(|(path, read_only, source)| Mount { path, read_only, source })
@@ -283,6 +293,19 @@ fn volume() -> impl Strategy<Value = VolumeRecord> {
     )
 }
 
+fn container() -> impl Strategy<Value = ContainerOptions> {
+    (of(vec(text(), 0..3)), of(text()), of(text()), of(any::<u64>()), any::<[bool; 2]>())
+        .prop_map(|(entrypoint, user, working_dir, shm_bytes, [init, image_health])| ContainerOptions {
+            entrypoint,
+            user,
+            working_dir,
+            shm_bytes,
+            init,
+            image_health,
+        })
+        .boxed()
+}
+
 fn process() -> impl Strategy<Value = ProcessSpec> {
     (
         (of(vec(text(), 0..3)), any::<u32>(), any::<u64>(), of(any::<u64>()), any::<u64>(), any::<u64>()),
@@ -294,11 +317,18 @@ fn process() -> impl Strategy<Value = ProcessSpec> {
             texts(),
             any::<[bool; 2]>(),
         ),
-        (placement(), vec(mount(), 0..3), secret_refs(), vec(secret_file(), 0..3), any::<bool>()),
+        (
+            placement(),
+            vec(mount(), 0..3),
+            secret_refs(),
+            vec(secret_file(), 0..3),
+            any::<bool>(),
+            container(),
+        ),
     )
         .prop_map(
             |((command, count, cpu_milli, cpu_max_milli, memory_bytes, pids_max), rest, places)| {
-                let (placement, mounts, secrets, secret_files, once) = places;
+                let (placement, mounts, secrets, secret_files, once, container) = places;
                 let (port, (health, liveness), signal, grace, env, [host, read_only_root]) = rest;
                 ProcessSpec {
                     command,
@@ -319,6 +349,7 @@ fn process() -> impl Strategy<Value = ProcessSpec> {
                     secrets,
                     secret_files,
                     once,
+                    container,
                 }
             },
         )

@@ -63,8 +63,8 @@ fn each_key_means_what_it_says() {
             web(|p| {
                 p.secrets = [("DB".to_owned(), secret("db"))].into();
                 p.secret_files = vec![
-                    SecretFile { file: "tls".into(), secret: secret("tls") },
-                    SecretFile { file: "a.key".into(), secret: secret("db") },
+                    SecretFile::new("tls".into(), secret("tls")),
+                    SecretFile::new("a.key".into(), secret("db")),
                 ];
             }),
         ),

@@ -1,0 +1,30 @@
+//! Process settings that override the image's defaults, and the target of a health probe.
+
+use std::collections::BTreeMap;
+
+/// The counterparts of `docker run` flags. The default value overrides nothing.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ContainerOptions {
+    /// Replaces ENTRYPOINT and, as in Docker, discards the image's CMD. May be empty.
+    pub entrypoint: Option<Vec<String>>,
+    /// A name or id, optionally followed by `:group`.
+    pub user: Option<String>,
+    pub working_dir: Option<String>,
+    /// Size of /dev/shm; `None` is 64 MiB.
+    pub shm_bytes: Option<u64>,
+    /// Run a PID 1 that forwards signals and reaps orphans.
+    pub init: bool,
+    /// The health check is the image's HEALTHCHECK, and changes with the image.
+    pub image_health: bool,
+}
+
+/// Overrides for TCP and HTTP probes.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ProbeTarget {
+    /// `None` is the process's port.
+    pub port: Option<u16>,
+    /// The Host header; `None` is the host of the process's first route.
+    pub host: Option<String>,
+    /// Extra request headers, by lower-case name.
+    pub headers: BTreeMap<String, String>,
+}
