@@ -95,6 +95,7 @@ impl ClusterState {
         let command = fx.command;
         match &command.action {
             Action::InitCluster { cluster_id, timing } => self.init_cluster(*cluster_id, *timing),
+            Action::RaiseFeatureLevel { level } => self.raise_feature_level(fx, *level),
             Action::CreateToken(token) => self.create_token(fx, token),
             Action::RevokeToken { id } => self.revoke_token(fx, id),
             Action::Join { token, secret_hash, wish, facts, may_rename } => {
@@ -205,6 +206,7 @@ impl ClusterState {
                 other.name
             )));
         }
+        self.check_node_version(facts)?;
         let old = self.nodes.get(&facts.id);
         let node = Node {
             id: facts.id,

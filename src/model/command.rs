@@ -43,6 +43,10 @@ pub enum Action {
         cluster_id: u128,
         timing: Timing,
     },
+    /// Enables the commands and fields of `level`, which every node must support.
+    RaiseFeatureLevel {
+        level: u32,
+    },
     CreateToken(Token),
     RevokeToken {
         id: String,

@@ -13,6 +13,7 @@ mod configs;
 mod deploy;
 pub mod describe;
 pub mod event;
+pub(crate) mod features;
 mod holders;
 pub mod ids;
 pub mod instance;

@@ -9,6 +9,7 @@ use super::tasks::{Policy, Tasks};
 use crate::api::{Gatekeeper, Heartbeats, Place, is_member, is_to_a_stranger};
 use crate::mesh::{self, Caller, Dialer, Entry, Lifelines};
 use crate::model::command::{Action, NodeFacts};
+use crate::model::features;
 use crate::model::ids::{NodeId, NodeName, Zone};
 use crate::model::members::Timing;
 use crate::model::time::Timestamp;
@@ -373,6 +374,7 @@ impl Cluster {
                 let timing = self.settings().timing();
                 let action = Action::InitCluster { cluster_id: self.cluster_id(), timing };
                 store.propose("node", action).await?;
+                store.propose("node", Action::RaiseFeatureLevel { level: features::NEWEST }).await?;
                 continue;
             }
             if let Some(key) = self.keyring.recipient().filter(|_| has_no_key(store)) {

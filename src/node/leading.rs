@@ -12,7 +12,7 @@ use crate::raft;
 use std::time::Instant;
 
 impl Cluster {
-    /// On the leader: marks nodes as lost and found, and keeps the cluster's time.
+    /// On the leader: marks nodes as lost and found, keeps the cluster's time, and raises the feature level.
     pub(super) async fn watch_nodes(&self, store: &raft::Handle) -> anyhow::Result<()> {
         let began = Instant::now();
         // The detector's time is this process's own, which no clock that is set can move.
@@ -69,6 +69,12 @@ impl Cluster {
                 if let Err(error) = store.propose_as_leader("controller", action).await {
                     tracing::debug!(%error, node = %node.name, "its status was not changed");
                 }
+            }
+            if let Some(level) = state.next_feature_level()
+                && let Err(error) =
+                    store.propose_as_leader("controller", Action::RaiseFeatureLevel { level }).await
+            {
+                tracing::debug!(%error, level, "could not raise the feature level");
             }
         }
     }

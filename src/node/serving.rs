@@ -128,6 +128,9 @@ pub(super) async fn register(
         raft_id: Some(RaftId(raft.metrics().raft_id)),
     };
     raft.propose("node", Action::RegisterNode(facts)).await?;
+    if let Some(level) = raft.view().state.next_feature_level() {
+        raft.propose("node", Action::RaiseFeatureLevel { level }).await?;
+    }
     Ok(name.to_string())
 }
 

@@ -9,7 +9,8 @@ use super::types::{Encoded, Response, TypeConfig};
 use crate::clock;
 use crate::model::calls::Call;
 use crate::model::command::{Action, Command, Outcome, Reply};
-use crate::proto::v1;
+use crate::model::features;
+use crate::proto::{levels, v1};
 use crate::telemetry::figures;
 use bytes::Bytes;
 use futures_util::StreamExt;
@@ -84,7 +85,7 @@ impl Handle {
     /// Like [`Handle::propose`], with all that became of it: a rejection is in the outcome.
     ///
     /// # Errors
-    /// See [`ProposeError`]; never `Rejected`.
+    /// See [`ProposeError`]; `Rejected` only if the command needs a higher feature level.
     pub async fn propose_outcome(&self, by: &str, action: Action) -> Result<Outcome, ProposeError> {
         let call = self.inner.calls.begin();
         let command = self.encode(&call, by, action)?;
@@ -132,7 +133,20 @@ impl Handle {
                 limit_bytes: COMMAND_BYTES_MAX as u64,
             });
         }
+        self.check_feature_level(&command)?;
         Ok(command)
+    }
+
+    /// Runs before forwarding, because the leader may be the outdated server. The level never falls,
+    /// so a stale view can only refuse too much.
+    fn check_feature_level(&self, command: &Encoded) -> Result<(), ProposeError> {
+        let state = self.view().state;
+        if state.feature_level < features::NEWEST
+            && let Some(member) = levels::first_above(command.bytes(), state.feature_level.max(1))
+        {
+            state.require_level(member.level, &format!("this change ({})", member.name))?;
+        }
+        Ok(())
     }
 
     /// Here, or else at whoever leads. As many results, in their order.

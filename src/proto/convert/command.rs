@@ -47,6 +47,7 @@ fn action_to_wire(action: &Action) -> Wire {
             cluster_id: format!("{cluster_id:032x}"),
             timing: v1::Timing::from(*timing).into(),
         }),
+        Action::RaiseFeatureLevel { level } => Wire::RaiseFeatureLevel(*level),
         Action::CreateToken(token) => Wire::CreateToken(token.into()),
         Action::RevokeToken { id } => Wire::RevokeToken(v1::RevokeToken { id: id.clone() }),
         Action::Join { token, secret_hash, wish, facts, may_rename } => Wire::Join(v1::JoinNode {
@@ -180,6 +181,10 @@ fn action_from_wire(action: Wire) -> Result<Action, Error> {
             cluster_id: hex_u128(&a.cluster_id, "init_cluster.cluster_id")?,
             timing: known::<v1::Timing>(a.timing, "init_cluster.timing")?.into(),
         },
+        Wire::RaiseFeatureLevel(level) if level > crate::model::features::NEWEST => {
+            return Err(Error::unknown("raise_feature_level", "is higher than this version supports"));
+        }
+        Wire::RaiseFeatureLevel(level) => Action::RaiseFeatureLevel { level },
         Wire::CreateToken(token) => Action::CreateToken(token.try_into().within("create_token")?),
         Wire::RevokeToken(a) => Action::RevokeToken { id: a.id },
         Wire::Join(a) => Action::Join {

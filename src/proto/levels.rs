@@ -1,0 +1,127 @@
+//! Finds the feature level that an encoded command needs.
+//!
+//! A field or enum value is gated by a trailing comment in its proto file:
+//!
+//! ```text
+//! optional string user = 21; // since level 2
+//! ```
+//!
+//! The comments are read from the compiled descriptors. `tests/compatibility.rs` fails when a
+//! replicated message gains a field without one.
+
+use prost::Message;
+use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
+use prost_types::{DescriptorProto, EnumDescriptorProto, FileDescriptorSet};
+use std::collections::BTreeMap;
+use std::sync::LazyLock;
+
+/// A message's field or an enum's value.
+#[derive(Debug)]
+pub(crate) struct Member {
+    pub name: String,
+    pub level: u32,
+    /// The full name of a field's message or enum type; otherwise empty.
+    type_name: String,
+}
+
+/// The first field or enum value in an encoded `Command` that needs more than `level`.
+pub(crate) fn first_above(command: &[u8], level: u32) -> Option<&'static Member> {
+    static SCHEMA: LazyLock<Schema> = LazyLock::new(|| {
+        Schema::new(&FileDescriptorSet::decode(super::DESCRIPTORS).expect("build.rs wrote valid descriptors"))
+    });
+    SCHEMA.first_above(".nodectl.v1.Command", command, level)
+}
+
+/// Members by their type's full name and their number.
+#[derive(Default)]
+struct Schema {
+    messages: BTreeMap<String, BTreeMap<i32, Member>>,
+    enums: BTreeMap<String, BTreeMap<i32, Member>>,
+}
+
+/// Levels by source path. A path alternates the field numbers below, from descriptor.proto, with indexes.
+type Levels<'a> = BTreeMap<&'a [i32], u32>;
+const FILE_MESSAGES: i32 = 4;
+const FILE_ENUMS: i32 = 5;
+const MEMBERS: i32 = 2;
+const NESTED_MESSAGES: i32 = 3;
+const NESTED_ENUMS: i32 = 4;
+
+impl Schema {
+    fn new(files: &FileDescriptorSet) -> Self {
+        let mut schema = Self::default();
+        for file in &files.file {
+            let locations = file.source_code_info.iter().flat_map(|info| &info.location);
+            let levels: Levels<'_> = locations
+                .filter_map(|at| Some((&at.path[..], parse_level(at.trailing_comments())?)))
+                .collect();
+            let package = format!(".{}", file.package());
+            for (index, message) in (0..).zip(&file.message_type) {
+                schema.add_message(&package, message, &[FILE_MESSAGES, index], &levels);
+            }
+            for (index, values) in (0..).zip(&file.enum_type) {
+                schema.add_enum(&package, values, &[FILE_ENUMS, index], &levels);
+            }
+        }
+        schema
+    }
+
+    fn add_message(&mut self, scope: &str, message: &DescriptorProto, path: &[i32], levels: &Levels<'_>) {
+        let name = format!("{scope}.{}", message.name());
+        for (index, nested) in (0..).zip(&message.nested_type) {
+            self.add_message(&name, nested, &[path, &[NESTED_MESSAGES, index]].concat(), levels);
+        }
+        for (index, nested) in (0..).zip(&message.enum_type) {
+            self.add_enum(&name, nested, &[path, &[NESTED_ENUMS, index]].concat(), levels);
+        }
+        let fields = (0..).zip(&message.field).map(|(index, field)| {
+            let name = format!("{}.{}", message.name(), field.name());
+            let level = member_level(levels, path, index);
+            (field.number(), Member { name, level, type_name: field.type_name().into() })
+        });
+        self.messages.insert(name, fields.collect());
+    }
+
+    fn add_enum(&mut self, scope: &str, values: &EnumDescriptorProto, path: &[i32], levels: &Levels<'_>) {
+        let members = (0..).zip(&values.value).map(|(index, value)| {
+            let level = member_level(levels, path, index);
+            (value.number(), Member { name: value.name().into(), level, type_name: String::new() })
+        });
+        self.enums.insert(format!("{scope}.{}", values.name()), members.collect());
+    }
+
+    /// `bytes` were encoded by this binary, so they are well formed and every field is known.
+    fn first_above(&self, type_name: &str, mut bytes: &[u8], level: u32) -> Option<&Member> {
+        if let Some(values) = self.enums.get(type_name) {
+            let numbers = std::iter::from_fn(|| decode_varint(&mut bytes).ok());
+            return numbers
+                .filter_map(|number| values.get(&(number as i32)))
+                .find(|value| value.level > level);
+        }
+        let fields = self.messages.get(type_name)?;
+        std::iter::from_fn(|| next_field(&mut bytes)).find_map(|(number, value)| {
+            let field = fields.get(&number)?;
+            if field.level > level { Some(field) } else { self.first_above(&field.type_name, value, level) }
+        })
+    }
+}
+
+fn member_level(levels: &Levels<'_>, path: &[i32], index: i32) -> u32 {
+    levels.get(&[path, &[MEMBERS, index]].concat()[..]).copied().unwrap_or(1)
+}
+
+fn parse_level(comment: &str) -> Option<u32> {
+    comment.trim().strip_prefix("since level ")?.parse().ok()
+}
+
+/// Splits off one field: its number, and its value without a length prefix.
+fn next_field<'a>(bytes: &mut &'a [u8]) -> Option<(i32, &'a [u8])> {
+    let (number, wire_type) = decode_key(bytes).ok()?;
+    let start = *bytes;
+    skip_field(wire_type, number, bytes, DecodeContext::default()).ok()?;
+    let mut value = &start[..start.len() - bytes.len()];
+    if wire_type == WireType::LengthDelimited {
+        decode_varint(&mut value).ok()?;
+    }
+    Some((number as i32, value))
+}
