@@ -14,13 +14,18 @@ pub mod discovery; // names inside containers: DNS
 pub mod images; // content-addressed blobs, import, unpacking
 pub mod mesh; // connections between members: dialled by identity, accepted with it
 pub mod model; // values and pure rules: ClusterState::apply, projections, the manifest
-pub mod node;
+pub mod node; // the composition root
 pub mod pki; // who is who on the wire: authority, identities, tokens, TLS
 pub mod proto; // the generated wire types, and their mapping to the model
 pub mod proxy; // the process that faces the internet
 pub mod raft; // makes the model durable and replicated
 pub mod runtime; // containers on this host: shims, networks, logs, exec
-pub mod scheduler;
+pub mod scheduler; // pure: what should run where, and why not
 pub mod stage; // several nodes on one machine, and what can happen to them
 pub mod telemetry; // what the node says of itself
-pub mod vault; // secrets: sealed at rest, and to the node that is to have them // pure: what should run where, and why not // the composition root
+pub mod upgrade; // replaces a running node's binary
+pub mod vault; // secrets: sealed at rest, and to the node that is to have them
+
+#[cfg(test)]
+#[path = "../tests/support/skipped.rs"]
+mod skipped;

@@ -4,7 +4,7 @@
 mod start;
 
 use nodectl::cli::{self, Parsed};
-use nodectl::{build, node, proxy, runtime, stage};
+use nodectl::{build, node, proxy, runtime, stage, upgrade};
 use std::ffi::OsString;
 use std::process::ExitCode;
 
@@ -33,6 +33,7 @@ fn main() -> ExitCode {
         Some("exec-helper") => return runtime::exec::helper::main(&args[1..]),
         Some("proxy") => return proxy::main(),
         Some("static-server") => return build::static_server_main(args.into_iter().skip(1)),
+        Some(upgrade::SUPERVISOR_VERB) => return upgrade::supervisor_main(&args[1..]),
         Some(stage::OUTSIDE) => return stage::outside_main(),
         Some(stage::INSIDE) => return stage::inside_main(),
         _ => {}

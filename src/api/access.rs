@@ -59,6 +59,9 @@ pub fn allowed(service: &str, method: &str) -> &'static [Who] {
         | ("grpc.reflection.v1.ServerReflection" | "grpc.reflection.v1alpha.ServerReflection", _) => PEOPLE,
         ("nodectl.v1.Access", "Join" | "Login") => &[Who::Stranger],
         ("nodectl.v1.Access", "Renew") => &[Who::Operator, Who::Server, Who::Worker, Who::Expired],
+        ("nodectl.v1.Upgrades", "Upload" | "Stage" | "Activate" | "Status") => {
+            &[Who::Local, Who::Operator, Who::Server]
+        }
         ("nodectl.v1.Raft", _) => SERVERS,
         // What a node has: logs, commands in its instances.
         ("nodectl.v1.Machine", _) => SERVERS,

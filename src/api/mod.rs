@@ -253,6 +253,7 @@ const PUBLIC_SERVICES: &[&str] = &[
     "nodectl.v1.Volumes",
     "nodectl.v1.Config",
     "nodectl.v1.Secrets",
+    "nodectl.v1.Upgrades",
     "grpc.health.v1.Health",
     "grpc.reflection.v1.ServerReflection",
 ];

@@ -74,6 +74,11 @@ pub enum Verb {
     #[command(after_help = "Examples:\n  nodectl recover          what this server holds\n  \
         nodectl recover --yes    go on from it, without the others")]
     Recover(super::backup::RecoverArguments),
+    /// Upgrade the nodes to a new nodectl binary, one at a time and without stopping apps
+    #[command(
+        after_help = "Examples:\n  nodectl upgrade ./nodectl\n  nodectl upgrade ./nodectl --node node-4"
+    )]
+    Upgrade(super::upgrade::UpgradeArguments),
     /// What lets nodes and people into the cluster
     #[command(subcommand)]
     Token(TokenVerb),

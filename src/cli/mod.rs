@@ -44,6 +44,7 @@ mod target;
 mod terminal;
 mod token;
 mod traffic;
+mod upgrade;
 mod upload;
 mod version;
 mod views;
@@ -213,6 +214,7 @@ async fn run(verb: Verb, client: client::Client) -> anyhow::Result<ExitCode> {
             unreachable!("parse hands nodes and the runtime to main")
         }
         Verb::Backup(args) => backup::run(args, client).await?,
+        Verb::Upgrade(args) => upgrade::run(args, client).await?,
         Verb::Chaos(verb) => stage::chaos(verb, client).await?,
         Verb::Leave(args) => return node::leave(args, client).await,
         Verb::Login(args) => login::login(args).await?,

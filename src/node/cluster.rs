@@ -308,7 +308,7 @@ impl Cluster {
             labels: settings.labels.clone(),
             capacity: super::machine::capacity(&self.folder),
             platform: super::machine::platform(),
-            version: env!("CARGO_PKG_VERSION").into(),
+            version: crate::upgrade::reported_version(),
             addresses: vec![settings.advertise.to_string()],
             hops: vec![settings.hop_advertised().to_string()],
             witness: settings.witness,

@@ -28,6 +28,7 @@ mod settings;
 mod signals;
 mod store;
 mod tasks;
+mod upgrading;
 mod wiring;
 mod worker;
 
@@ -36,6 +37,7 @@ pub use enrol::{Choice, Enrolment};
 pub use recovery::{Holdings, Voter, holdings, recover};
 pub use run::{Options, Part, Standing, Up};
 
+use futures_util::future::LocalBoxFuture;
 use std::path::Path;
 use std::process::ExitCode;
 
@@ -45,7 +47,7 @@ pub fn main<F>(options: Options, on_up: impl FnOnce(Up) -> F) -> ExitCode
 where
     F: Future<Output = anyhow::Result<()>>,
 {
-    foreground(run::run(options, on_up))
+    run_in_foreground(options, None, Box::new(|up| Box::pin(on_up(up))))
 }
 
 /// Whether a node was enrolled in that folder.
@@ -72,11 +74,24 @@ pub fn main_of_member<F>(
 where
     F: Future<Output = anyhow::Result<()>>,
 {
+    run_in_foreground(options, Some((choice, enrolment)), Box::new(|up| Box::pin(on_up(up))))
+}
+
+type OnUp<'a> = Box<dyn FnOnce(Up) -> LocalBoxFuture<'a, anyhow::Result<()>> + 'a>;
+
+/// Not generic: otherwise the whole node is compiled again for each caller.
+fn run_in_foreground(
+    options: Options,
+    member: Option<(&Choice, Option<Enrolment>)>,
+    on_up: OnUp<'_>,
+) -> ExitCode {
     foreground(async {
-        if enrolment.is_some() {
-            enrol::check_host(choice)?;
+        if let Some((choice, enrolment)) = member {
+            if enrolment.is_some() {
+                enrol::check_host(choice)?;
+            }
+            enrol::enrol(choice, enrolment).await?;
         }
-        enrol::enrol(choice, enrolment).await?;
         run::run(options, on_up).await
     })
 }

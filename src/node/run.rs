@@ -18,6 +18,7 @@ use super::serving::{
 use super::settings::Settings;
 use super::signals::{Stop, StopSignal};
 use super::tasks::{Policy, Tasks, waited_for};
+use super::upgrading;
 use super::wiring::Bridge;
 use super::worker::Link;
 use crate::agent::leases::Leases;
@@ -32,7 +33,7 @@ use crate::runtime::network::{self, Network};
 use crate::runtime::volumes::Volumes;
 use crate::runtime::{self, Runtime, SealedExe};
 use crate::vault::Vault;
-use crate::{images, proxy, raft};
+use crate::{images, proxy, raft, upgrade};
 use anyhow::Context;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -97,11 +98,22 @@ pub async fn run<F>(options: Options, on_up: impl FnOnce(Up) -> F) -> anyhow::Re
 where
     F: Future<Output = anyhow::Result<()>>,
 {
+    upgrade::prepare_process();
     let mut stop = StopSignal::listen()?;
     // Not broken off by a first Ctrl-C: what it had half made would be left.
     let node = Node::start(&options).await?;
     let (socket, http, warnings) = (node.socket.clone(), node.http, node.warnings.clone());
     let Node { parts, mut tasks, mut failures, .. } = node;
+    if upgrade::is_test_run() {
+        let healthy = upgrading::healthy(&parts.ground, parts.node, &parts.supervisor);
+        let tested = tokio::select! {
+            () = healthy => upgrade::report_healthy(&options.data_dir).map_err(Into::into),
+            failure = failures.recv() => Err(anyhow::anyhow!(failure.unwrap_or_default())),
+        };
+        parts.leave().await;
+        tasks.finish(STOP_TASKS).await;
+        return tested;
+    }
     let mut ended = Ok(());
     let mut failed = None;
     let (ground, node) = (parts.ground.clone(), parts.node);
@@ -129,6 +141,11 @@ where
     if ended.is_ok() && failed.is_none() && !is_removed && stop.came().is_none() {
         tokio::select! {
             () = stop.wait() => {}
+            () = upgrading::restart_requested(&parts.ground) => {
+                parts.leave().await;
+                tasks.finish(STOP_TASKS).await;
+                return Err(upgrading::exec_supervisor(&options));
+            }
             () = &mut removed => is_removed = true,
             failure = failures.recv() => failed = Some(failure.unwrap_or_default()),
         }

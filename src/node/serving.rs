@@ -121,7 +121,7 @@ pub(super) async fn register(
         labels: Default::default(),
         capacity: machine::capacity(data),
         platform: machine::platform(),
-        version: env!("CARGO_PKG_VERSION").into(),
+        version: crate::upgrade::reported_version(),
         addresses: Vec::new(),
         hops: Vec::new(),
         witness: false,
@@ -212,7 +212,8 @@ pub(super) fn spawn_worker_api(
     let (shutdown, stopping) = (tasks.shutdown.clone(), CancellationToken::new());
     let places = vec![cluster.accept_at_worker(listener, shutdown.clone())];
     let blobs = api::Blobs::server(images.store.clone(), Arc::new(images));
-    let routes = api::machine_routes(Arc::new(host)).add_service(blobs);
+    let upgrades = crate::upgrade::Service::server(host.node, &host.data_dir, None, None);
+    let routes = api::machine_routes(Arc::new(host)).add_service(blobs).add_service(upgrades);
     tasks.spawn("api", Policy::Essential, async move {
         api::serve(routes, places, stopping, shutdown.cancelled_owned()).await?;
         Ok(())
@@ -256,7 +257,8 @@ pub(super) fn spawn_api(
         places.push(cluster.accept(listener, raft, tasks.shutdown.clone()));
     }
     let (shutdown, stopping) = (tasks.shutdown.clone(), CancellationToken::new());
-    let mut routes = api::routes(deps, stopping.clone())?;
+    let upgrades = crate::upgrade::Service::server(node, data, Some(raft.clone()), deps.dialer.clone());
+    let mut routes = api::routes(deps, stopping.clone())?.add_service(upgrades);
     if let Some(blobs) = blobs {
         routes = routes.add_service(raft::Service::new(raft.clone())).add_service(blobs);
     }

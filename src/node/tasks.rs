@@ -1,5 +1,6 @@
 //! Every background task of a node: its name, and what its end means.
 
+use futures_util::future::BoxFuture;
 use std::future::Future;
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -53,6 +54,16 @@ impl Tasks {
         name: &'static str,
         policy: Policy,
         work: impl Future<Output = anyhow::Result<()>> + Send + 'static,
+    ) {
+        self.spawn_boxed(name, policy, Box::pin(work));
+    }
+
+    /// Not generic, so that tokio's task machinery is compiled once instead of once per task.
+    fn spawn_boxed(
+        &mut self,
+        name: &'static str,
+        policy: Policy,
+        work: BoxFuture<'static, anyhow::Result<()>>,
     ) {
         let (shutdown, failed) = (self.shutdown.clone(), self.failed.clone());
         self.set.spawn(async move {

@@ -299,6 +299,9 @@ fn state_from_header(header: v1::StateHeader) -> Result<ClusterState, Fault> {
     state.index = header.index;
     state.cluster_id = convert::hex_u128(&header.cluster_id, "cluster_id").map_err(sense)?;
     state.incarnation = header.incarnation;
+    if header.feature_level > crate::model::features::NEWEST {
+        return Err(Fault::Newer(format!("is at feature level {}", header.feature_level)));
+    }
     state.feature_level = header.feature_level;
     state.now = Timestamp::from_unix_ms(header.now_ms);
     state.next_instance = header.next_instance;

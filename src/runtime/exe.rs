@@ -64,7 +64,8 @@ pub fn run_from_sealed_copy() {
         return;
     }
     let Ok(copy) = SealedExe::of_self() else { return };
-    let error = run_anew(&copy.path());
+    let error =
+        same_arguments(&copy.path()).envs(std::env::current_exe().map(|path| (INSTALLED, path))).exec();
     tracing::debug!(%error, "running from the file itself");
 }
 
@@ -97,12 +98,25 @@ fn read_only_tree() -> io::Result<OwnedFd> {
 
 /// Returns only with why not.
 fn run_anew(program: &Path) -> io::Error {
+    same_arguments(program).exec()
+}
+
+fn same_arguments(program: &Path) -> Command {
     let mut args = std::env::args_os();
     let mut command = Command::new(program);
     if let Some(name) = args.next() {
         command.arg0(name);
     }
-    command.args(args).exec()
+    command.args(args);
+    command
+}
+
+/// Carries the binary's path into the sealed copy, which has none.
+const INSTALLED: &str = "NODECTL_INSTALLED_BINARY";
+
+/// The file that this process was started from.
+pub(crate) fn installed_binary() -> io::Result<PathBuf> {
+    std::env::var_os(INSTALLED).map_or_else(std::env::current_exe, |path| Ok(path.into()))
 }
 
 const SEALS: SealFlags =

@@ -62,6 +62,7 @@ pub mod wiring;
 
 pub use boottime::BootTime;
 pub use container::{Container, State, Stats};
+pub(crate) use exe::installed_binary;
 pub use exe::{SealedExe, run_from_sealed_copy};
 pub use exec::{ExecSession, ExecSpec};
 pub use exit::Exit;

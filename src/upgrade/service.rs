@@ -1,0 +1,157 @@
+//! The `Upgrades` gRPC service. Every node serves it; a server forwards requests for other nodes.
+
+use super::{FAILURE, PHASE, Phase, candidate};
+use crate::mesh::Dialer;
+use crate::model::ids::NodeId;
+use crate::proto::v1::upgrades_client::UpgradesClient;
+use crate::proto::v1::upgrades_server::{Upgrades, UpgradesServer};
+use crate::proto::v1::{BinaryChunk, UpgradeRequest, UpgradeStatus, UploadBinaryReply};
+use crate::raft;
+use std::path::{Path, PathBuf};
+use tokio::io::AsyncWriteExt;
+use tokio::sync::{Mutex, OnceCell};
+use tokio_stream::StreamExt;
+use tonic::transport::Channel;
+use tonic::{Request, Response, Status, Streaming};
+
+/// Ten times a release build, and enough for one with debug information.
+const BINARY_BYTES_MAX: usize = 512 << 20;
+const CHUNK_BYTES: usize = 256 << 10;
+
+pub(crate) struct Service {
+    node: NodeId,
+    data_dir: PathBuf,
+    /// Absent on a worker.
+    raft: Option<raft::Handle>,
+    dialer: Option<Dialer>,
+    running_sha256: OnceCell<String>,
+    /// Held while a binary is checked for activation, so that no other request swaps it.
+    activation: Mutex<()>,
+}
+
+impl Service {
+    pub(crate) fn server(
+        node: NodeId,
+        data_dir: &Path,
+        raft: Option<raft::Handle>,
+        dialer: Option<Dialer>,
+    ) -> UpgradesServer<Self> {
+        let (running_sha256, activation) = Default::default();
+        UpgradesServer::new(Self {
+            node,
+            data_dir: data_dir.into(),
+            raft,
+            dialer,
+            running_sha256,
+            activation,
+        })
+    }
+
+    /// Prepares `request` for its node, and returns a client if that is another node.
+    fn route(&self, request: &mut UpgradeRequest) -> Result<Option<UpgradesClient<Channel>>, Status> {
+        let name = std::mem::take(&mut request.node);
+        let state = self.raft.as_ref().map(|raft| raft.view().state).unwrap_or_default();
+        request.feature_level = request.feature_level.max(state.feature_level);
+        if name.is_empty() {
+            return Ok(None);
+        }
+        match (state.nodes.values().find(|node| node.name.as_str() == name), &self.dialer) {
+            (Some(node), _) if node.id == self.node => Ok(None),
+            (Some(node), Some(dialer)) => Ok(Some(UpgradesClient::new(dialer.channel(node.id)))),
+            _ => Err(Status::not_found(format!("there is no node {name}: see `nodectl node ls`"))),
+        }
+    }
+
+    async fn own_status(&self) -> Result<Response<UpgradeStatus>, Status> {
+        let running = || candidate::sha256(Path::new(candidate::RUNNING));
+        let sha256 = self.running_sha256.get_or_try_init(running).await?.clone();
+        Ok(Response::new(UpgradeStatus {
+            sha256,
+            version: env!("CARGO_PKG_VERSION").into(),
+            is_settled: *PHASE.borrow() == Phase::Running,
+            failure: std::env::var(FAILURE).unwrap_or_default(),
+        }))
+    }
+
+    /// Passes leadership to the most up-to-date voter, so that writes need not wait for an election.
+    async fn transfer_leadership(&self) {
+        let Some(raft) = self.raft.as_ref().filter(|raft| raft.leadership().borrow().is_leader) else {
+            return;
+        };
+        let metrics = raft.metrics();
+        let others = metrics.voters.iter().copied().filter(|id| *id != metrics.raft_id);
+        if let Some(successor) = others.max_by_key(|id| metrics.matched.get(id).copied()) {
+            raft.hand_over(successor).await;
+        }
+    }
+}
+
+#[tonic::async_trait]
+impl Upgrades for Service {
+    async fn upload(
+        &self,
+        request: Request<Streaming<BinaryChunk>>,
+    ) -> Result<Response<UploadBinaryReply>, Status> {
+        let directory = super::directory(&self.data_dir);
+        std::fs::create_dir_all(&directory)?;
+        let (file, path) = tempfile::NamedTempFile::new_in(directory)?.into_parts();
+        let (mut file, mut chunks, mut size_bytes) =
+            (tokio::fs::File::from_std(file), request.into_inner(), 0);
+        while let Some(chunk) = chunks.message().await? {
+            size_bytes += chunk.data.len();
+            if size_bytes > BINARY_BYTES_MAX {
+                return Err(Status::resource_exhausted("the binary is larger than the limit of 512 MiB"));
+            }
+            file.write_all(&chunk.data).await?;
+        }
+        file.flush().await?;
+        let sha256 = candidate::sha256(&path).await?;
+        path.persist(candidate::uploaded(&self.data_dir)).map_err(std::io::Error::from)?;
+        Ok(Response::new(UploadBinaryReply { sha256 }))
+    }
+
+    async fn stage(&self, request: Request<UpgradeRequest>) -> Result<Response<UpgradeStatus>, Status> {
+        let (mut request, uploaded) = (request.into_inner(), candidate::uploaded(&self.data_dir));
+        if let Some(mut node) = self.route(&mut request)? {
+            let file = tokio::fs::File::open(uploaded).await?;
+            // A read error shortens the copy, which then fails the digest check.
+            let chunks = tokio_util::io::ReaderStream::with_capacity(file, CHUNK_BYTES).map_while(Result::ok);
+            node.upload(chunks.map(|data| BinaryChunk { data })).await?;
+            return node.stage(request).await;
+        }
+        check(&uploaded, &request).await?;
+        self.own_status().await
+    }
+
+    async fn activate(&self, request: Request<UpgradeRequest>) -> Result<Response<UpgradeStatus>, Status> {
+        let mut request = request.into_inner();
+        if let Some(mut node) = self.route(&mut request)? {
+            return node.activate(request).await;
+        }
+        let _activation = self.activation.lock().await;
+        if *PHASE.borrow() != Phase::Running {
+            return Err(Status::failed_precondition("the node is starting or already being upgraded"));
+        }
+        let activated = candidate::activated(&self.data_dir);
+        std::fs::rename(candidate::uploaded(&self.data_dir), &activated)
+            .map_err(|error| Status::failed_precondition(format!("no binary is staged: {error}")))?;
+        check(&activated, &request).await?;
+        tracing::warn!(sha256 = request.sha256, "restarting to upgrade the binary");
+        self.transfer_leadership().await;
+        PHASE.send_replace(Phase::Restarting);
+        self.own_status().await
+    }
+
+    async fn status(&self, request: Request<UpgradeRequest>) -> Result<Response<UpgradeStatus>, Status> {
+        let mut request = request.into_inner();
+        match self.route(&mut request)? {
+            Some(mut node) => node.status(request).await,
+            None => self.own_status().await,
+        }
+    }
+}
+
+async fn check(path: &Path, request: &UpgradeRequest) -> Result<(), Status> {
+    let checked = candidate::check(path, &request.sha256, request.feature_level).await;
+    checked.map_err(|error| Status::failed_precondition(error.to_string()))
+}
