@@ -1,9 +1,14 @@
-# `just verify` only reads and is what CI runs; `just fix` may rewrite.
+# `just verify` is what CI runs and changes no source; `just fix` may rewrite it.
 
 verify:
-    cargo fmt --check
-    cargo clippy --all-targets -- -D warnings
-    cargo test
+    .ci/run
+
+# `cargo test` and the long tests: VM suites, repeated power cuts, soaks and planted bugs.
+test-full:
+    .ci/install
+    tools/build-released
+    CI=true NODECTL_POWER_CUTS=6 NODECTL_KILL_ROUNDS=40 NODECTL_SIM_SEEDS=300 \
+        cargo test --no-fail-fast -- --include-ignored --skip child_process --skip limits_above_the_callers
 
 fix:
     cargo fmt
