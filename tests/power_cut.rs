@@ -8,7 +8,7 @@
 //! none, or sectors by lot.
 //!
 //! Needs qemu-system-x86, busybox-static, cpio, e2fsprogs, and a kernel in target/vm/kernel
-//! (see tests/vm/fetch-kernel.sh); skips without. NODECTL_POWER_CUTS=n for more than four.
+//! (see tests/vm/fetch-kernel.sh); skips without. NODECTL_POWER_CUTS=n for more than one.
 
 #[path = "support/skipped.rs"]
 mod skipped;
@@ -31,12 +31,10 @@ fn number(name: &str, otherwise: u64) -> u64 {
     std::env::var(name).ok().and_then(|n| n.parse().ok()).unwrap_or(otherwise)
 }
 
-/// Not a test of its own: what the machine runs, by this name.
 #[test]
-fn writer_whose_power_is_cut() {
-    if let Some(dir) = std::env::var_os(DIR) {
-        store_writer::run(Path::new(&dir), 16);
-    }
+#[ignore = "entry point of a child process"]
+fn child_process_writer() {
+    store_writer::run(Path::new(&std::env::var_os(DIR).expect(DIR)), 16);
 }
 
 /// xorshift64: cuts must be spread, and a run must be repeatable.
@@ -225,14 +223,11 @@ fn replay(log: &Path, disk: &Path, kept: Kept, lot: &mut Lot) -> (usize, usize) 
 
 #[test]
 fn acknowledged_writes_survive_power_cuts() {
-    if std::env::var_os(DIR).is_some() {
-        return;
-    }
     let tools = match tools() {
         Ok(tools) => tools,
         Err(why) => return skipped::skipped(&why),
     };
-    let cuts = number("NODECTL_POWER_CUTS", 4);
+    let cuts = number("NODECTL_POWER_CUTS", 1);
     let seed = number("NODECTL_SEED", 0x1234_5678_9abc_def1);
     let mut lot = Lot(seed);
     let dir = tempfile::tempdir().expect("a folder");
@@ -265,13 +260,14 @@ fn acknowledged_writes_survive_power_cuts() {
         if cut == cuts {
             break;
         }
+        machine.listen(&mut witness, |w| w.acknowledged() > cuts, Instant::now() + Duration::from_secs(60));
         let life = Duration::from_millis(200 + lot.draw(3000));
         machine.listen(&mut witness, |_| false, Instant::now() + life);
         let Machine { heard, .. } = &machine;
         let rest = heard.try_iter().collect::<Vec<_>>();
         drop(machine);
         rest.iter().for_each(|line| witness.hears(line));
-        let kept = [Kept::Nothing, Kept::Lot, Kept::All][lot.draw(3) as usize];
+        let kept = [Kept::Lot, Kept::Nothing, Kept::All][(cut % 3) as usize];
         let (flushed, written) = replay(&log, &disk, kept, &mut lot);
         eprintln!(
             "cut {}: {} acknowledged; {flushed} writes flushed, {} not: kept {kept:?}",

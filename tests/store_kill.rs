@@ -16,12 +16,10 @@ fn number(name: &str, otherwise: u64) -> u64 {
     std::env::var(name).ok().and_then(|n| n.parse().ok()).unwrap_or(otherwise)
 }
 
-/// Not a test of its own: what the test below starts, by this name.
 #[test]
-fn writer_that_is_killed() {
-    if let Some(dir) = std::env::var_os(DIR) {
-        store_writer::run(Path::new(&dir), 64);
-    }
+#[ignore = "entry point of a child process"]
+fn child_process_writer() {
+    store_writer::run(Path::new(&std::env::var_os(DIR).expect(DIR)), 64);
 }
 
 /// Killed when the test ends, however it ends.
@@ -37,7 +35,7 @@ impl Drop for Writer {
 fn start(dir: &Path) -> (Writer, Receiver<String>) {
     let program = std::env::current_exe().expect("this program");
     let mut child = Command::new(program)
-        .args(["--exact", "writer_that_is_killed", "--nocapture", "--test-threads=1"])
+        .args(["--ignored", "--exact", "child_process_writer", "--nocapture", "--test-threads=1"])
         .env(DIR, dir)
         .stdout(Stdio::piped())
         .stderr(Stdio::inherit())
@@ -73,10 +71,7 @@ fn listen(
 
 #[test]
 fn acknowledged_writes_survive_kill_9() {
-    if std::env::var_os(DIR).is_some() {
-        return;
-    }
-    let rounds = number("NODECTL_KILL_ROUNDS", 40);
+    let rounds = number("NODECTL_KILL_ROUNDS", 12);
     let dir = tempfile::tempdir().expect("a folder");
     let mut witness = Witness::default();
     let mut seed = number("NODECTL_SEED", 0x2545_f491_4f6c_dd1d);

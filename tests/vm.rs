@@ -49,6 +49,7 @@ fn tests(which: &[&str], name: &str) -> PathBuf {
 }
 
 #[test]
+#[ignore = "long: just test-full"]
 fn a_machine_runs_a_command_and_returns_its_output_and_status() {
     let Some(vm) = machine() else { return };
     let output =
@@ -61,6 +62,7 @@ fn a_machine_runs_a_command_and_returns_its_output_and_status() {
 }
 
 #[test]
+#[ignore = "long: just test-full"]
 fn a_disk_keeps_what_was_synced_when_the_power_is_cut() -> io::Result<()> {
     let Some(vm) = machine() else { return Ok(()) };
     let folder = tempfile::tempdir()?;
@@ -78,6 +80,7 @@ fn a_disk_keeps_what_was_synced_when_the_power_is_cut() -> io::Result<()> {
 }
 
 #[test]
+#[ignore = "long: just test-full"]
 fn the_container_network_holds_on_debians_kernel() -> io::Result<()> {
     let Some(vm) = machine() else { return Ok(()) };
     let vm = vm
@@ -154,6 +157,12 @@ fn run_on_disk(program: &str, choice: &str, least: usize) -> io::Result<()> {
 }
 
 #[test]
+fn limits_and_confinement_work_on_pure_cgroup_v2() -> io::Result<()> {
+    run_on_disk("runtime", "limits_are_what_the_kernel memory_beyond_the_limit a_container_is_confined", 3)
+}
+
+#[test]
+#[ignore = "long: just test-full"]
 fn containers_hold_on_pure_cgroup_v2() -> io::Result<()> {
     run_on_disk("runtime", "", 20)
 }
@@ -161,15 +170,18 @@ fn containers_hold_on_pure_cgroup_v2() -> io::Result<()> {
 /// Those clauses that the kernel and its control groups have the greatest part in: an emulated machine
 /// takes seconds for each. `NODECTL_VM_OCI=` runs all of them, or those that it names.
 #[test]
+#[ignore = "long: just test-full"]
 fn the_oci_command_line_holds_on_pure_cgroup_v2() -> io::Result<()> {
-    let most_telling = "limits_are_set device_rules users_are_mapped paths_are_masked calls_answer exec_gains volumes_of_one";
+    let most_telling = "limits_are_set device_rules users_are_mapped paths_are_masked calls_answer exec_gains volumes_of_one \
+                        --include-ignored limits_above_the_callers";
     match std::env::var("NODECTL_VM_OCI") {
         Ok(choice) => run_on_disk("oci", &choice, 1),
-        Err(_) => run_on_disk("oci", most_telling, 7),
+        Err(_) => run_on_disk("oci", most_telling, 8),
     }
 }
 
 #[test]
+#[ignore = "long: just test-full"]
 fn the_whole_holds_on_pure_cgroup_v2() -> io::Result<()> {
     run_on_disk("cluster", "a_folder_is_served a_container_is_confined", 2)
 }

@@ -14,7 +14,7 @@ struct Workshop {
 /// `None`, with the reason printed, where layers cannot be unpacked.
 fn workshop() -> Option<Workshop> {
     if !rustix::process::geteuid().is_root() {
-        eprintln!("skipped: needs root");
+        crate::skipped::skipped("needs root");
         return None;
     }
     let temporary = tempfile::tempdir().unwrap();

@@ -233,7 +233,7 @@ mod tests {
     #[test]
     fn the_kernel_holds_a_group_to_its_rules() {
         let Some(group) = group().filter(|_| Path::new("/dev/kmsg").exists()) else {
-            eprintln!("skipped: needs root, a unified hierarchy and /dev/kmsg");
+            crate::skipped::skipped("needs root, a unified hierarchy and /dev/kmsg");
             return;
         };
         let kmsg = c"/dev/kmsg";

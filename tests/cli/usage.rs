@@ -110,16 +110,13 @@ fn a_socket_of_somebody_else_is_told_apart_from_no_node() {
         return;
     }
     let node = Node::start();
-    let mut command = nodectl(Path::new("/"), &["status", "--addr", &node.address()]);
+    // Through a descriptor, because the build directory may be closed to other users.
+    let binary = std::fs::File::open(env!("CARGO_BIN_EXE_nodectl")).expect("the binary");
+    let mut command =
+        std::process::Command::new(format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&binary)));
+    command.args(["status", "--addr", &node.address()]).current_dir("/").env_clear();
     command.uid(65_534).gid(65_534).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let child = match command.spawn() {
-        Ok(child) => child,
-        Err(error) if error.kind() == std::io::ErrorKind::PermissionDenied => {
-            crate::skipped::skipped("the binary lies where only root may run it");
-            return;
-        }
-        Err(error) => panic!("{error}"),
-    };
+    let child = command.spawn().expect("the binary runs");
     let run = Run::of_child(&command, child);
     run.matches("unreachable-permission", &[(&node.folder.path().display().to_string(), "FOLDER")]);
     assert_eq!(run.code, Some(1));
@@ -176,8 +173,13 @@ fn the_unit_is_shown_without_touching_the_machine() {
 #[test]
 fn installing_a_service_without_systemd_is_refused_with_the_reason() {
     if Path::new("/run/systemd/system").exists() {
-        crate::skipped::skipped("this machine is run by systemd");
-        return;
+        use nix::mount::{MsFlags, mount};
+        if nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNS).is_err() {
+            return crate::skipped::skipped("needs root, to hide systemd");
+        }
+        let none = None::<&str>;
+        mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none).expect("private mounts");
+        mount(none, "/run/systemd", Some("tmpfs"), MsFlags::empty(), none).expect("an empty directory");
     }
     run(&["service", "install"]).matches("service-no-systemd", &[]);
 }

@@ -207,6 +207,11 @@ fn a_second_interrupt_ends_at_once_and_what_runs_is_found_again() {
     on_own_network(|| {
         // busybox as the first process ignores SIGTERM: a stop takes its whole grace.
         let mut node = shop(2);
+        let httpd = ["httpd", "-f", "-p", "8080", "-h", "/www"];
+        let directory = node.data.parent().expect("a parent");
+        let archive = crate::image::busybox_with_stop_signal(directory, "shop:2", &httpd, None);
+        node.ok(&["image", "load", archive.to_str().expect("UTF-8")]);
+        node.ok(&["deploy", "--image", "shop:2", "--name", "shop"]);
         let status = node.interrupt_twice();
         assert_eq!(status.code(), Some(130));
         node.start_again(&[]);

@@ -5,11 +5,17 @@ use std::path::{Path, PathBuf};
 
 /// A docker-save archive of busybox that runs `command`, named `name`.
 pub fn busybox(dir: &Path, name: &str, command: &[&str]) -> PathBuf {
+    // As process 1, httpd ignores SIGTERM, so every stop would wait out the grace period.
+    let is_httpd = command.iter().any(|word| *word == "httpd" || word.contains("exec httpd"));
+    busybox_with_stop_signal(dir, name, command, is_httpd.then_some("SIGKILL"))
+}
+
+pub fn busybox_with_stop_signal(dir: &Path, name: &str, command: &[&str], signal: Option<&str>) -> PathBuf {
     let layer = layer();
     let config = serde_json::json!({
         "architecture": if cfg!(target_arch = "x86_64") { "amd64" } else { "arm64" },
         "os": "linux",
-        "config": { "Env": ["PATH=/bin"], "Cmd": command, "WorkingDir": "/" },
+        "config": { "Env": ["PATH=/bin"], "Cmd": command, "WorkingDir": "/", "StopSignal": signal },
         "rootfs": { "type": "layers", "diff_ids": [format!("sha256:{}", hex::encode(Sha256::digest(&layer)))] },
     })
     .to_string();

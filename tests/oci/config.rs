@@ -128,6 +128,7 @@ fn programs_are_found_by_path() {
 
 /// config.md, "POSIX process", rlimits: as they are asked for, though nobody may raise one in a user namespace.
 #[test]
+#[ignore = "needs CAP_SYS_RESOURCE: just test-full runs it in the VM"]
 fn limits_above_the_callers_hold_in_a_user_namespace() {
     if cannot_run() {
         return;

@@ -446,7 +446,7 @@ async fn a_signal_of_the_launch_wins_over_the_images() {
 /// Run by the test below, in a mount namespace where the v2 tree is not mounted.
 #[tokio::test]
 #[ignore = "run by the test below, in a process that does not see the v2 tree"]
-async fn what_libcontainer_cannot_do_is_told() {
+async fn child_process_reports_a_libcontainer_error() {
     let host = Host::new().await;
     let mut launch = host.launch(1, "true");
     let nowhere = oci_spec::image::ConfigBuilder::default().working_dir("/proc/nowhere").build();
@@ -466,7 +466,7 @@ async fn a_host_with_v1_groups_alone_tells_why_a_container_was_not_made() {
     if !std::path::Path::new("/sys/fs/cgroup/unified/cgroup.controllers").exists() {
         return; // nothing is left out on a host that is not hybrid
     }
-    let script = "umount /sys/fs/cgroup/unified && exec \"$0\" --ignored --exact lifecycle::what_libcontainer_cannot_do_is_told";
+    let script = "umount /sys/fs/cgroup/unified && exec \"$0\" --ignored --exact lifecycle::child_process_reports_a_libcontainer_error";
     let mut command = tokio::process::Command::new("unshare");
     command.args(["--mount", "--propagation", "private", "sh", "-c", script]);
     let output =

@@ -37,7 +37,7 @@ fn config(dir: &Path, tag: &str, wiring: Arc<dyn Wiring>) -> Config {
 /// A node for the tests below: NODE_DIR, NODE_TAG, and NODE_STUCK to hang before the start.
 #[tokio::test]
 #[ignore = "run by other tests, as a process to be killed"]
-async fn a_node() {
+async fn child_process_node() {
     let dir = PathBuf::from(std::env::var("NODE_DIR").expect("NODE_DIR"));
     let tag = std::env::var("NODE_TAG").expect("NODE_TAG");
     let sign = dir.join("sign");
@@ -61,7 +61,7 @@ async fn a_node() {
 
 fn spawn_node(host: &Host, stuck: bool) -> Child {
     let mut command = Command::new(std::env::current_exe().expect("this test"));
-    command.args(["--ignored", "--exact", "node_killed::a_node"]);
+    command.args(["--ignored", "--exact", "node_killed::child_process_node"]);
     command.env("NODE_DIR", host.dir.path()).env("NODE_TAG", &host.tag);
     if stuck {
         command.env("NODE_STUCK", "1");
@@ -79,7 +79,7 @@ impl OtherNode {
         let sign = host.dir.path().join("sign");
         let _ = std::fs::remove_file(&sign);
         let mut command = Command::new(std::env::current_exe().expect("this test"));
-        command.args(["--ignored", "--exact", "node_killed::a_node"]);
+        command.args(["--ignored", "--exact", "node_killed::child_process_node"]);
         command.env("NODE_DIR", host.dir.path()).env("NODE_TAG", &host.tag);
         command
             .env("NODE_INSTANCE", instance.to_string())

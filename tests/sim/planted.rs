@@ -42,6 +42,7 @@ impl Drop for Planted {
 }
 
 #[test]
+#[ignore = "long: just test-full"]
 fn every_planted_bug_is_noticed() {
     let mut missed = Vec::new();
     for (bug, watchers) in BUGS {

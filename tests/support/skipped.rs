@@ -1,13 +1,12 @@
-//! What a machine lacks for a test.
+//! Reports a test that cannot run because a prerequisite is missing.
 
-use std::collections::BTreeSet;
 use std::io::Write;
-use std::sync::Mutex;
 
-/// Says once why tests are skipped: past the test harness, which keeps what a passing test prints to itself.
+/// Fails the test in CI. Elsewhere it prints the test and the reason, bypassing output capture.
+#[track_caller]
 pub fn skipped(why: &str) {
-    static SAID: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
-    if SAID.lock().expect("nobody panics in here").insert(why.to_owned()) {
-        let _ = writeln!(std::io::stderr(), "skipped: {why}");
-    }
+    let is_ci = std::env::var("CI").is_ok_and(|value| !matches!(&*value, "" | "0" | "false"));
+    assert!(!is_ci, "CI does not skip tests: {why}");
+    let thread = std::thread::current();
+    let _ = writeln!(std::io::stderr(), "skipped: {why} ({})", thread.name().unwrap_or("part of a test"));
 }

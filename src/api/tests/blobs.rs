@@ -157,7 +157,7 @@ fn image(store: &Store, name: &str) -> crate::images::Imported {
 fn is_root() -> bool {
     let is_root = rustix::process::geteuid().is_root();
     if !is_root {
-        eprintln!("skipped: needs root");
+        crate::skipped::skipped("needs root");
     }
     is_root
 }

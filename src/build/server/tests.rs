@@ -221,7 +221,7 @@ fn an_attribute_that_is_a_hash_becomes_the_etag() {
         rustix::fs::setxattr(site.root.join(name), super::super::ETAG_ATTRIBUTE, value, flags)
     };
     if set("style.css", b"0123456789abcdef").is_err() {
-        eprintln!("skipped: needs a file system with user attributes");
+        crate::skipped::skipped("needs a file system with user attributes");
         return;
     }
     set("digits", b"\"\r\nX-Evil: 1, 0123456789").unwrap();

@@ -22,7 +22,7 @@ fn nothing_acknowledged_is_lost_on_a_full_disk_and_a_start_while_it_is_full() {
     let dir = tempfile::tempdir().expect("a folder");
     let at = dir.path().to_owned();
     let done = std::thread::spawn(move || match small_disk(&at) {
-        Err(nix::errno::Errno::EPERM) => eprintln!("skipped: needs root, for a disk of its own"),
+        Err(nix::errno::Errno::EPERM) => crate::skipped::skipped("needs root, for a disk of its own"),
         Err(e) => panic!("a small disk could not be mounted: {e}"),
         Ok(()) => {
             let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();

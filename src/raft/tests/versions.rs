@@ -6,27 +6,14 @@ use super::super::hub::View;
 use super::super::mark::{Known, Mark};
 use super::super::open::open_store;
 use super::super::parts::Parts;
-use super::super::types::{
-    Encoded, Entry, LeaderId, LogId, Member, Membership, StoredMembership, Vote, log_id_to_wire, open_entry,
-    seal_entry,
-};
+use super::super::types::{LeaderId, LogId, Vote, log_id_to_wire, open_entry};
 use super::super::{Config, Error, open, snapshot};
-use super::support::{app_key, deploy, digest};
-use crate::model::app::DeploymentStatus;
-use crate::model::command::{Action, Change, ChangeKind, Command, Expect, ImageRecord, NodeFacts, Report};
-use crate::model::ids::{
-    DeploymentId, InstanceId, NodeId, NodeName, ProcessName, RaftId, ReleaseNumber, TenantName, Zone,
-};
-use crate::model::instance::{Exit, Observed, Phase};
-use crate::model::node::NodeStatus;
-use crate::model::resources::Resources;
-use crate::model::time::Timestamp;
+use super::support::deploy;
+use crate::model::command::Action;
 use crate::proto::v1;
 use bytes::Bytes;
 use openraft::EntryPayload;
-use openraft::entry::RaftEntry;
 use openraft::vote::{RaftLeaderId, RaftVote};
-use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -78,61 +65,6 @@ fn the_log_and_the_snapshot_of_the_first_format_are_still_read_and_mean_the_same
     assert_eq!((sizes, state.instances().count(), view.events.iter().count()), ([2, 3, 1, 1], 2, 30));
 }
 
-/// Wrote the fixtures, once. Run with NODECTL_WRITE_FIXTURES=1 for a new format, in a new
-/// folder; those of a released format are never written again.
-#[test]
-fn fixtures_are_written_on_request() {
-    if std::env::var_os("NODECTL_WRITE_FIXTURES").is_none() {
-        return;
-    }
-    let dir = fixtures();
-    fs::create_dir_all(dir.join("log")).expect("made");
-    let leader = LeaderId::new(3, 1);
-    let members =
-        BTreeMap::from([(1, Member { address: "10.0.0.1:7000".into(), node_id: format!("{:032x}", 1) })]);
-    let membership = Membership::new(vec![BTreeSet::from([1])], members).expect("one voter");
-    let mut entries = vec![
-        Entry::new(LogId::new(LeaderId::new(0, 0), 0), EntryPayload::Membership(membership.clone())),
-        Entry::new(LogId::new(leader, 1), EntryPayload::Blank),
-    ];
-    for (n, action) in (2..).zip(history()) {
-        let at = Timestamp::from_unix_ms(1_700_000_000_000 + n * 1000);
-        let command = Encoded::new(&Command::new(at, "operator", action));
-        entries.push(Entry::new(LogId::new(leader, n), EntryPayload::Normal(command)));
-    }
-    let records: Vec<(u64, Bytes)> =
-        entries.iter().map(|entry| (entry.log_id.index, seal_entry(entry))).collect();
-    for (index, record) in &records {
-        fs::write(dir.join(format!("log/{index}.entry")), record).expect("written");
-    }
-    let view = replay(&records);
-    let last = entries.last().map(|entry| entry.log_id);
-    let membership = StoredMembership::new(entries.first().map(|entry| entry.log_id), membership);
-    let file = snapshot::write(&dir, &snapshot::Applied { last, membership, view }).expect("written");
-    let pointer = file.to_pointer(last);
-    fs::rename(&file.path, dir.join("state.snapshot")).expect("renamed");
-    let id = |index| Some(log_id_to_wire(&LogId::new(leader, index)));
-    let identity =
-        v1::StoreIdentity { raft_id: 1, store_id: STORE_ID.into(), created_at_ms: 1_700_000_000_000 };
-    let vote = v1::Vote { leader: Some(v1::LeaderId { term: 3, raft_id: 1 }), committed: true };
-    let pointers = v1::SnapshotPointers { snapshots: vec![pointer] };
-    let named = |name: Name| name.as_str().as_bytes();
-    for (name, record) in [
-        (Name::Identity, seal(Kind::Identity, named(Name::Identity), &identity)),
-        (Name::Vote, seal(Kind::Vote, named(Name::Vote), &vote)),
-        (
-            Name::Committed,
-            seal(Kind::Committed, named(Name::Committed), &v1::CommittedRecord { log_id: id(17) }),
-        ),
-        (Name::Purged, seal(Kind::Purged, named(Name::Purged), &v1::PurgedRecord { log_id: id(5) })),
-        (Name::Snapshots, seal(Kind::SnapshotPointers, named(Name::Snapshots), &pointers)),
-    ] {
-        fs::write(dir.join(name.as_str()), record).expect("written");
-    }
-    let mut mark = Mark::create(&dir.join("mark"), STORE_ID).expect("made");
-    mark.write(marked()).expect("written");
-}
-
 const STORE_ID: &str = "0000000000000000000000000000002a";
 
 fn marked() -> Known {
@@ -147,117 +79,6 @@ fn the_mark_of_the_first_format_is_still_read() {
     fs::copy(fixtures().join("mark"), &path).expect("copied");
     assert_eq!(Mark::open(&path, STORE_ID).expect("sound").known, marked());
     assert!(Mark::open(&path, "another").is_err());
-}
-
-/// Each kind of command, and each kind of change, once at least; all of them accepted.
-fn history() -> Vec<Action> {
-    let (shop, blog) = (app_key("shop"), app_key("blog"));
-    let web = ProcessName::new("web").expect("a label");
-    let node = NodeId(1);
-    let facts = NodeFacts {
-        id: node,
-        name: NodeName::new("node-1").expect("a label"),
-        zone: Zone::new("zone-a").expect("a label"),
-        pool: "default".into(),
-        labels: [("disk".to_owned(), "fast".to_owned())].into(),
-        capacity: Resources { cpu_milli: 4000, memory_bytes: 8_000_000_000, disk_bytes: 1 },
-        platform: "linux/amd64".into(),
-        version: "0.1.0".into(),
-        addresses: vec!["10.0.0.1".into()],
-        hops: Vec::new(),
-        witness: false,
-        raft_id: Some(RaftId(1)),
-    };
-    let image = ImageRecord {
-        digest: digest(1),
-        size_bytes: 12_345,
-        platform: "linux/amd64".into(),
-        loaded_at: Timestamp::from_unix_ms(1_700_000_000_000),
-    };
-    let tenant = TenantName::default_tenant;
-    let set_image =
-        |name: &str| Action::SetImage { tenant: tenant(), name: name.into(), image: image.clone() };
-    let change = |expects, kind| Action::Apply { term: 3, changes: vec![Change { expects, kind }] };
-    let place = |slot| ChangeKind::Place {
-        app: shop.clone(),
-        process: web.clone(),
-        slot,
-        release: ReleaseNumber(1),
-        generation: 0,
-        node,
-        reason: "most free memory".into(),
-    };
-    let seen = |step, phase, ready| Observed {
-        attempt: 1,
-        step,
-        phase,
-        ready,
-        address: "10.209.0.5:8080".parse().ok(),
-        last_exit: Some(Exit::OutOfMemory { limit_bytes: 256_000_000 }),
-        message: "was killed".into(),
-        started_at: Some(Timestamp::from_unix_ms(5)),
-        log_tail: vec!["out of memory".into()],
-        ..Observed::default()
-    };
-    let report =
-        |id, observed| Action::Observe { node, reports: vec![Report { instance: InstanceId(id), observed }] };
-    let end = |id, status| ChangeKind::EndDeployment {
-        app: shop.clone(),
-        deployment: DeploymentId(id),
-        status,
-        message: "every instance is ready".into(),
-    };
-    vec![
-        Action::InitCluster { cluster_id: 0x0123_4567_89ab_cdef, timing: Default::default() },
-        Action::RegisterNode(facts),
-        Action::LabelNode {
-            node,
-            set: [("a".to_owned(), "b".to_owned())].into(),
-            remove: vec!["disk".into()],
-        },
-        Action::SetNodeMode {
-            node,
-            cordoned: Some(true),
-            draining: None,
-            drain_deadline: None,
-            drain_parallel: None,
-        },
-        Action::SetNodeMode {
-            node,
-            cordoned: Some(false),
-            draining: Some(false),
-            drain_deadline: None,
-            drain_parallel: None,
-        },
-        Action::SetNodeStatus { node, status: NodeStatus::Down },
-        Action::SetNodeStatus { node, status: NodeStatus::Up },
-        set_image("docker.io/library/shop:1"),
-        set_image("docker.io/library/gone:1"),
-        Action::RemoveImage { tenant: tenant(), name: "docker.io/library/gone:1".into() },
-        deploy("shop", 1, 20),
-        change(vec![Expect::Node(node, 8)], place(1)),
-        change(Vec::new(), place(2)),
-        change(Vec::new(), place(3)),
-        report(1, seen(1, Phase::Running, true)),
-        report(2, seen(1, Phase::Backoff, false)),
-        change(vec![Expect::Deployment(shop.clone(), DeploymentId(1), 12)], end(1, DeploymentStatus::Done)),
-        Action::Scale { app: shop.clone(), counts: [(web.clone(), 5)].into() },
-        Action::Restart { app: shop.clone(), process: Some(web), slot: Some(1) },
-        Action::Restart { app: shop.clone(), process: None, slot: None },
-        change(
-            vec![Expect::Instance(InstanceId(3), 15)],
-            ChangeKind::Stop { instance: InstanceId(3), reason: "scaled down".into() },
-        ),
-        change(Vec::new(), ChangeKind::Forget { instance: InstanceId(3), reason: "gone".into() }),
-        deploy("shop", 2, 20),
-        Action::CancelDeployment { app: shop.clone() },
-        Action::SetStopped { app: shop.clone(), stopped: true },
-        Action::SetStopped { app: shop, stopped: false },
-        deploy("blog", 3, 20),
-        deploy("old", 4, 20),
-        Action::RemoveApp { app: app_key("old"), volumes: false },
-        change(vec![Expect::App(blog, 28)], ChangeKind::ForgetApp { app: app_key("old") }),
-    ]
 }
 
 #[test]

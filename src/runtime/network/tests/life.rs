@@ -305,7 +305,7 @@ fn a_container_in_a_user_namespace_is_attached_like_any_other() {
     let scene = Scene::with_containers(0);
     let spawned = std::process::Command::new("unshare").args(["-U", "-r", "-n", "sleep", "1000"]).spawn();
     let Ok(child) = spawned.map(Child) else {
-        return eprintln!("skipped: needs the program unshare");
+        return crate::skipped::skipped("needs the program unshare");
     };
     let pid = child.0.id() as i32;
     let namespace = |pid: &str| std::fs::read_link(format!("/proc/{pid}/ns/net")).ok();

@@ -20,7 +20,7 @@ use space::{Host, Space};
 fn is_root() -> bool {
     let root = nix::unistd::geteuid().is_root();
     if !root {
-        eprintln!("skipped: needs root");
+        crate::skipped::skipped("needs root");
     }
     root
 }

@@ -10,7 +10,7 @@ fn try_run(host: &Host, program: &'static str, line: &str) -> Option<String> {
     let arguments: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
     let output = host.space.run(move || Command::new(program).args(arguments).output());
     let Ok(output) = output else {
-        eprintln!("skipped: needs the program {program}");
+        crate::skipped::skipped(&format!("needs the program {program}"));
         return None;
     };
     assert!(output.status.success(), "{program} {line}: {}", String::from_utf8_lossy(&output.stderr));
@@ -22,7 +22,7 @@ fn call_iptables_from_bridges(host: &Host) -> bool {
     let path = "/proc/sys/net/bridge/bridge-nf-call-iptables";
     let set = host.space.run(move || std::fs::write(path, "1")).is_ok();
     if !set {
-        eprintln!("skipped in part: needs br_netfilter");
+        crate::skipped::skipped("needs br_netfilter");
     }
     set
 }
