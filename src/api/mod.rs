@@ -37,6 +37,7 @@ mod raft_store;
 mod releases;
 mod roll;
 mod secrets;
+mod settings;
 mod show;
 mod simulate;
 mod status;
@@ -61,6 +62,7 @@ pub use host::{
 };
 pub use machine::{Machine, Remote};
 pub use members::{Gatekeeper, is_member};
+pub use settings::write_settings;
 pub use status::Fault;
 pub use store::{Leader, Store, StoreError, Watch};
 

@@ -164,8 +164,7 @@ impl Api {
         if state.data_key().is_none() {
             return Err(Fault::Conflict("there is no secret yet, and no key to replace".into()));
         }
-        let mut values = state.secrets.values().flat_map(|secret| secret.versions.values());
-        let has_broken_off = values.any(|version| version.sealed.data_key != state.data_key);
+        let has_broken_off = state.sealed_values().any(|sealed| sealed.data_key != state.data_key);
         let new = if has_broken_off {
             state.data_key
         } else {
@@ -196,7 +195,7 @@ impl Api {
                 }
             }
             if items.is_empty() {
-                return Ok(v1::RotateKeyReply { values: resealed });
+                return Ok(v1::RotateKeyReply { values: resealed + self.reseal_settings().await? });
             }
             resealed += items.len() as u64;
             self.store.propose(&self.by(), Action::Reseal { items }).await?;

@@ -146,6 +146,7 @@ impl ClusterState {
             Action::SetSecret { id, version, sealed } => self.set_secret(fx, id, *version, sealed),
             Action::RemoveSecret { id } => self.remove_secret(fx, id),
             Action::Reseal { items } => self.reseal(fx, items),
+            Action::ChangeSettings(changes) => self.change_settings(changes),
             Action::SetImage { tenant, name, image } => {
                 fx.event(
                     EventKind::ImageChanged,

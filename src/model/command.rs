@@ -13,6 +13,7 @@ use super::members::{Timing, Token, Wish};
 use super::node::NodeStatus;
 use super::resources::Resources;
 use super::secret::{DataKey, Sealed, SecretId};
+use super::settings::SettingChange;
 use super::time::Timestamp;
 use super::trial::{Judgement, Weights};
 use std::collections::{BTreeMap, BTreeSet};
@@ -195,6 +196,8 @@ pub enum Action {
     Reseal {
         items: Vec<(SecretId, u64, Sealed)>,
     },
+    /// Changes several cluster settings atomically.
+    ChangeSettings(Vec<SettingChange>),
 
     SetImage {
         tenant: TenantName,

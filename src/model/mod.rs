@@ -30,6 +30,7 @@ pub mod resources;
 pub mod routes;
 pub mod secret;
 mod secrets;
+pub mod settings;
 pub mod shared;
 mod stages;
 pub mod state;

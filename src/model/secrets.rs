@@ -231,13 +231,19 @@ impl ClusterState {
         versions.map(|(_, version)| version.sealed.text.bytes.len()).sum()
     }
 
+    /// Every encrypted value in the state: secret versions and settings.
+    pub(crate) fn sealed_values(&self) -> impl Iterator<Item = &Sealed> {
+        let versions = self.secrets.values().flat_map(|secret| secret.versions.values());
+        let settings = self.settings.values().filter_map(|setting| setting.secret.as_ref());
+        versions.map(|version| &version.sealed).chain(settings)
+    }
+
     /// Forgets keys that seal nothing, and are not what new values are sealed under.
-    fn drop_data_keys(&mut self) {
+    pub(super) fn drop_data_keys(&mut self) {
         if self.data_keys.len() <= 1 {
             return;
         }
-        let values = self.secrets.values().flat_map(|secret| secret.versions.values());
-        let mut used: BTreeSet<u64> = values.map(|version| version.sealed.data_key).collect();
+        let mut used: BTreeSet<u64> = self.sealed_values().map(|sealed| sealed.data_key).collect();
         used.insert(self.data_key);
         let unused: Vec<u64> = self.data_keys.keys().copied().filter(|id| !used.contains(id)).collect();
         for id in unused {

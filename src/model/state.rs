@@ -17,6 +17,7 @@ use super::node::{Node, NodeStatus};
 use super::planted::{Bug, is_planted};
 use super::resources::Resources;
 use super::secret::{DataKey, Secret, SecretId};
+use super::settings::Setting;
 use super::time::Timestamp;
 use super::volume::{VolumeKey, VolumeRecord};
 use imbl::{OrdMap, OrdSet};
@@ -63,6 +64,8 @@ pub struct ClusterState {
     pub data_key: u64,
     /// The highest version of those that were removed: later ones go on from there.
     pub secret_floor: u64,
+    /// Cluster-wide records by key; see `settings.rs`.
+    pub settings: OrdMap<String, Arc<Setting>>,
     pub images: OrdMap<(TenantName, String), Arc<ImageRecord>>,
     /// Nodes that hold an image durably; see `holders.rs`. No entry is empty.
     pub holders: OrdMap<Digest, OrdSet<NodeId>>,

@@ -19,6 +19,7 @@ mod outcome;
 mod placement;
 pub mod routes;
 pub mod secret;
+pub(crate) mod settings;
 #[cfg(test)]
 mod tests;
 pub mod trial;

@@ -207,6 +207,9 @@ fn write_records(out: &mut impl Write, applied: &Applied) -> io::Result<()> {
     for key in state.data_keys.values() {
         put(Record::DataKey((&**key).into()))?;
     }
+    for (key, setting) in &state.settings {
+        put(Record::Setting(convert::settings::to_record(key, setting)))?;
+    }
     for volume in state.volumes.values() {
         put(Record::Volume((&**volume).into()))?;
     }
@@ -370,6 +373,7 @@ fn restore(
             state.configs.insert(config.key.clone(), Arc::new(config));
         }
         Record::Secret(record) => convert::secret::restore_secret(state, record).map_err(sense)?,
+        Record::Setting(record) => convert::settings::restore(state, record).map_err(sense)?,
         Record::DataKey(key) => {
             let key = DataKey::try_from(key).map_err(sense)?;
             state.data_keys.insert(key.id, Arc::new(key));

@@ -19,6 +19,7 @@ use crate::model::ids::{
 use crate::model::instance::{Exit, Observed, Phase};
 use crate::model::resources::Resources;
 use crate::model::secret::{Ciphertext, DataKey, Sealed, SecretId, SecretRef};
+use crate::model::settings::SettingChange;
 use crate::model::time::Timestamp;
 use openraft::vote::RaftLeaderId;
 use proptest::collection::{btree_map, vec};
@@ -144,6 +145,10 @@ fn configs_and_secrets() -> impl Strategy<Value = Action> {
         6 => (id(), 1..5u64, sealed()).prop_map(|(id, version, sealed)| Action::SetSecret { id, version, sealed }),
         1 => id().prop_map(|id| Action::RemoveSecret { id }),
         1 => vec((id(), 1..5u64, sealed()), 1..3).prop_map(|items| Action::Reseal { items }),
+        2 => (0..3u8, sealed()).prop_map(|(key, secret)| {
+            let change = SettingChange::set(format!("test/{key}"), "value").with_secret(secret);
+            Action::ChangeSettings(vec![change, SettingChange::remove(format!("test/{}", key + 1))])
+        }),
         // One that pins a secret.
         4 => (0..3u8, name(), 1..4u64).prop_map(|(app, name, version)| {
             let mut action = deploy(&format!("app-{app}"), 100 + version, 10);
