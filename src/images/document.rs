@@ -16,8 +16,18 @@ pub(crate) const OCI_CONFIG: &str = "application/vnd.oci.image.config.v1+json";
 pub(crate) const OCI_LAYER: &str = "application/vnd.oci.image.layer.v1.tar";
 const DOCKER_LIST: &str = "application/vnd.docker.distribution.manifest.list.v2+json";
 const DOCKER_MANIFEST: &str = "application/vnd.docker.distribution.manifest.v2+json";
+pub(crate) const MANIFEST_TYPES: [&str; 4] = [OCI_INDEX, OCI_MANIFEST, DOCKER_LIST, DOCKER_MANIFEST];
 const DOCKER_CONFIG: &str = "application/vnd.docker.container.image.v1+json";
-const DOCKER_LAYER: &str = "application/vnd.docker.image.rootfs.diff.tar";
+/// Early Docker registries give configurations this type.
+const LEGACY_CONFIG: &str = "application/octet-stream";
+/// Without the compression suffix. The `urls` of a foreign layer are never followed: its blob has
+/// to be in the archive or the registry, like any other.
+const LAYER_TYPES: [&str; 4] = [
+    OCI_LAYER,
+    "application/vnd.oci.image.layer.nondistributable.v1.tar",
+    "application/vnd.docker.image.rootfs.diff.tar",
+    "application/vnd.docker.image.rootfs.foreign.diff.tar",
+];
 
 /// One image of one platform, its documents parsed and found to fit each other.
 #[derive(Clone, Debug)]
@@ -33,6 +43,19 @@ pub struct Image {
     pub size_bytes: u64,
 }
 
+impl Image {
+    /// For each layer, an id of it and all layers below (image-spec, config.md#layer-chainid).
+    pub(crate) fn chain_ids(&self) -> impl Iterator<Item = Digest> {
+        self.layers.iter().scan(None, |chain: &mut Option<Digest>, layer| {
+            *chain = Some(match chain.take() {
+                None => layer.diff_id.clone(),
+                Some(below) => digest_bytes(format!("{below} {}", layer.diff_id).as_bytes()),
+            });
+            chain.clone()
+        })
+    }
+}
+
 /// One layer of an image.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Layer {
@@ -45,6 +68,11 @@ pub struct Layer {
 }
 
 impl Layer {
+    /// Whether two descriptors of the same blob contradict each other.
+    pub(crate) fn conflicts_with(&self, other: &Layer) -> bool {
+        self.blob_bytes != other.blob_bytes || self.diff_id != other.diff_id
+    }
+
     /// As OCI names it (image-spec, media-types.md).
     pub fn media_type(&self) -> &'static str {
         match self.compression {
@@ -106,7 +134,9 @@ pub(crate) fn parse(bytes: &[u8], declared: &str, what: &str) -> Result<Document
     if holds_index && (shape.layers.is_some() || shape.config.is_some()) {
         refuse!("{what} is an index and a manifest at once");
     }
-    if let Some(inner) = shape.media_type.as_deref().filter(|inner| *inner != declared) {
+    if let Some(inner) =
+        shape.media_type.as_deref().filter(|inner| is_index_type(inner) != is_index_type(declared))
+    {
         refuse!(
             "conflicting media types: {what} is listed as {declared} and calls itself {}",
             shown(inner.as_bytes())
@@ -121,6 +151,15 @@ pub(crate) fn parse(bytes: &[u8], declared: &str, what: &str) -> Result<Document
         }
         None => refuse!("{what} is of the media type {}, no image", shown(declared.as_bytes())),
     }
+}
+
+/// A descriptor of a manifest or an index, from its bytes alone.
+pub(crate) fn describe(bytes: &[u8]) -> Result<Descriptor, Fault> {
+    let shape: Shape = json(bytes, "the manifest")?;
+    let by_shape = if shape.manifests.is_some() { OCI_INDEX } else { OCI_MANIFEST };
+    let media_type = shape.media_type.as_deref().unwrap_or(by_shape);
+    let digest: oci_spec::image::Digest = digest_bytes(bytes).as_str().parse().expect("a SHA-256 digest");
+    Ok(Descriptor::new(media_type.into(), bytes.len() as u64, digest))
 }
 
 /// A manifest that nothing but its digest told of, and its configuration's digest.
@@ -145,6 +184,29 @@ pub(crate) fn parse_root_index(bytes: &[u8]) -> Result<ImageIndex, Fault> {
     }
 }
 
+/// Why a manifest is not a container image but a signature, an attestation, a chart or the like.
+pub(crate) fn artifact_reason(manifest: &ImageManifest) -> Option<String> {
+    let config_type = manifest.config().media_type().to_string();
+    if !matches!(&*config_type, OCI_CONFIG | DOCKER_CONFIG | LEGACY_CONFIG) {
+        let media_type = shown(config_type.as_bytes());
+        return Some(format!("its configuration is of the media type {media_type}: not a container image"));
+    }
+    let other = manifest.layers().iter().find(|layer| compression_of(layer).is_none())?;
+    let media_type = shown(other.media_type().to_string().as_bytes());
+    Some(format!("layer {} is of the media type {media_type}, no layer that we read", other.digest()))
+}
+
+/// The declared compression; `None` if the descriptor is not a file system layer.
+fn compression_of(layer: &Descriptor) -> Option<Compression> {
+    let media_type = layer.media_type().to_string();
+    match LAYER_TYPES.iter().find_map(|known| media_type.strip_prefix(known))? {
+        "" => Some(Compression::None),
+        "+gzip" | ".gzip" => Some(Compression::Gzip),
+        "+zstd" | ".zstd" => Some(Compression::Zstd),
+        _ => None,
+    }
+}
+
 /// Puts a manifest and its configuration together.
 pub(crate) fn image(
     manifest_bytes: &[u8],
@@ -152,12 +214,8 @@ pub(crate) fn image(
     config_bytes: &[u8],
     limits: &Limits,
 ) -> Result<Image, Fault> {
-    let config_type = manifest.config().media_type().to_string();
-    if !matches!(&*config_type, OCI_CONFIG | DOCKER_CONFIG) {
-        refuse!(
-            "its configuration is of the media type {}: not a container image",
-            shown(config_type.as_bytes())
-        );
+    if let Some(reason) = artifact_reason(manifest) {
+        refuse!("{reason}");
     }
     let config: ImageConfiguration = json(config_bytes, "the image's configuration")?;
     let (config_digest, config_size) = pointer(manifest.config())?;
@@ -190,23 +248,7 @@ pub(crate) fn image(
 
 fn layer(descriptor: &Descriptor, diff_id: Digest) -> Result<Layer, Fault> {
     let (blob, blob_bytes) = pointer(descriptor)?;
-    let media_type = descriptor.media_type().to_string();
-    if media_type.contains("nondistributable") || media_type.contains("foreign") {
-        refuse!("layer {blob} is foreign ({media_type}): its bytes are elsewhere, and may not be passed on");
-    }
-    if descriptor.urls().as_ref().is_some_and(|urls| !urls.is_empty()) {
-        refuse!("layer {blob} is to be fetched from an address, which is not done");
-    }
-    let compression =
-        match media_type.strip_prefix(OCI_LAYER).or_else(|| media_type.strip_prefix(DOCKER_LAYER)) {
-            Some("") => Compression::None,
-            Some("+gzip" | ".gzip") => Compression::Gzip,
-            Some("+zstd" | ".zstd") => Compression::Zstd,
-            _ => refuse!(
-                "layer {blob} is of the media type {}, no layer that we read",
-                shown(media_type.as_bytes())
-            ),
-        };
+    let compression = compression_of(descriptor).expect("artifacts were refused before");
     Ok(Layer { blob, blob_bytes, diff_id, compression })
 }
 
@@ -224,7 +266,11 @@ pub(crate) fn diff_ids(config: &ImageConfiguration) -> Result<Vec<Digest>, Fault
 
 pub(crate) fn platform_of(config: &ImageConfiguration) -> Platform {
     let variant = config.variant().as_deref();
-    Platform::new(&config.os().to_string(), &config.architecture().to_string(), variant)
+    // Tools that append a layer to an empty base leave both blank.
+    let or = |text: String, default: String| if text.is_empty() { default } else { text };
+    let machine = Platform::of_this_machine();
+    let architecture = or(config.architecture().to_string(), machine.architecture);
+    Platform::new(&or(config.os().to_string(), machine.os), &architecture, variant)
 }
 
 /// Parses JSON; the error says where it stops being what it should be.

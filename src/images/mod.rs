@@ -1,18 +1,21 @@
 //! Images on this machine: a content-addressed store of blobs and unpacked layers, and
-//! loading archives and folders into it, or what other nodes have (`fetch/mod.rs`). Start at `store/mod.rs` for what is on disk, at
+//! loading archives and folders into it, or what other nodes have (`fetch/mod.rs`), or a
+//! registry (`pull/mod.rs`). Start at `store/mod.rs` for what is on disk, at
 //! `import/mod.rs` for how it gets there, at `unpack/mod.rs` for what makes it safe.
 //!
 //! Everything here blocks; callers in async code use `spawn_blocking`. Not here: names in
-//! use (the cluster's state knows which name is which digest), mounting, registries.
+//! use (the cluster's state knows which name is which digest), mounting.
 
 mod document;
 mod error;
+mod export;
 mod fetch;
 mod import;
 mod limits;
 pub mod name;
 mod paths;
 mod platform;
+pub(crate) mod pull;
 mod source;
 mod store;
 mod streams;

@@ -12,6 +12,9 @@
 use crate::model::ids::Digest;
 use std::fmt;
 
+/// The registry of names that mention none.
+pub(crate) const DOCKER_HUB: &str = "docker.io";
+
 /// Why a text is no image name; fit to show to its author.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("image name {name:?} {problem}; write it like shop, shop:1.2 or ghcr.io/acme/shop:1.2")]
@@ -78,6 +81,29 @@ impl ImageName {
     pub fn digest(&self) -> Option<&Digest> {
         self.digest.as_ref()
     }
+
+    /// The registry's `HOST[:PORT]`.
+    pub(crate) fn registry(&self) -> &str {
+        self.repository
+            .split_once('/')
+            .filter(|(first, _)| is_host(first))
+            .map_or(DOCKER_HUB, |(host, _)| host)
+    }
+
+    /// The repository as its registry knows it: `library/postgres`.
+    pub(crate) fn remote_path(&self) -> String {
+        match self.repository.split_once('/') {
+            Some((first, path)) if is_host(first) => path.to_owned(),
+            Some(_) => self.repository.clone(),
+            None => format!("library/{}", self.repository),
+        }
+    }
+
+    /// The name with nothing left out: `docker.io/library/postgres:17`.
+    pub(crate) fn qualified(&self) -> String {
+        let repository = format!("{}/{}", self.registry(), self.remote_path());
+        ImageName { repository, ..self.clone() }.to_string()
+    }
 }
 
 impl fmt::Display for ImageName {
@@ -106,6 +132,18 @@ impl std::str::FromStr for ImageName {
 /// As [`ImageName::parse`].
 pub fn normalise(text: &str) -> Result<String, NameError> {
     ImageName::parse(text).map(|name| name.to_string())
+}
+
+/// A registry's `HOST[:PORT]` as it appears in image names, from a host or a URL.
+pub(crate) fn normalise_registry(text: &str) -> Result<String, String> {
+    let address = text.split_once("://").map_or(text, |(_, rest)| rest);
+    let host = address.split('/').next().unwrap_or_default().trim().to_ascii_lowercase();
+    match check_host(&host) {
+        Ok(()) if is_docker_hub(&host) => Ok(DOCKER_HUB.to_owned()),
+        Ok(()) => Ok(host),
+        // The text is not repeated: a URL may contain a password.
+        Err(_) => Err("invalid registry: write HOST or HOST:PORT, such as ghcr.io".to_owned()),
+    }
 }
 
 fn normalise_repository(text: &str) -> Result<String, &'static str> {
@@ -151,8 +189,8 @@ fn is_docker_hub(host: &str) -> bool {
 
 fn check_host(host: &str) -> Result<(), &'static str> {
     let (name, port) = match host.rsplit_once(':') {
-        Some((name, port)) => (name, Some(port)),
-        None => (host, None),
+        Some((name, port)) if !host.ends_with(']') => (name, Some(port)),
+        _ => (host, None),
     };
     if port.is_some_and(|port| port.parse::<u16>().is_err() || port.starts_with('+')) {
         return Err("has a registry port that is not a number up to 65535");
@@ -163,7 +201,13 @@ fn check_host(host: &str) -> Result<(), &'static str> {
             && !label.ends_with('-')
             && label.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-')
     };
-    if name.split('.').all(is_label) { Ok(()) } else { Err("has a registry that is not a host name") }
+    let bracketed = name.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
+    let is_ipv6 = bracketed.is_some_and(|address| address.parse::<std::net::Ipv6Addr>().is_ok());
+    if is_ipv6 || name.split('.').all(is_label) {
+        Ok(())
+    } else {
+        Err("has a registry that is not a host name")
+    }
 }
 
 /// Lower-case letters and digits, joined by one dot, one or two underscores, or hyphens.
@@ -226,6 +270,22 @@ mod tests {
             assert_eq!(normalise(typed).as_deref(), Ok(kept), "{typed}");
             assert_eq!(normalise(kept).as_deref(), Ok(kept), "{kept} is its own normal form");
         }
+    }
+
+    #[test]
+    fn names_and_registries_follow_dockers_rules() {
+        for (typed, qualified) in [
+            ("postgres:17", "docker.io/library/postgres:17"),
+            ("my.app", "docker.io/library/my.app:latest"),
+            ("acme/shop", "docker.io/acme/shop:latest"),
+            ("localhost/shop", "localhost/shop:latest"),
+            ("[::1]:5000/a/b:1", "[::1]:5000/a/b:1"),
+        ] {
+            assert_eq!(ImageName::parse(typed).unwrap().qualified(), qualified);
+        }
+        assert_eq!(normalise_registry("https://index.docker.io/v1/").unwrap(), "docker.io");
+        assert_eq!(normalise_registry("GHCR.io:443/acme").unwrap(), "ghcr.io:443");
+        assert!(normalise_registry("https://ann:secret@ghcr.io").is_err());
     }
 
     #[test]

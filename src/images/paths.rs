@@ -15,6 +15,8 @@ const OPAQUE: &[u8] = b".wh..wh..opq";
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Place {
     Root,
+    /// AUFS bookkeeping (`.wh..wh.plnk`), or an entry below a deleted directory.
+    Ignored,
     At {
         parent: Vec<u8>,
         name: Vec<u8>,
@@ -30,19 +32,19 @@ pub(crate) enum Place {
     },
 }
 
-/// Checks and classifies an entry's path.
+/// Checks and classifies an entry's path. An absolute one counts from the layer's root.
 pub(crate) fn place(raw: &[u8], limits: &Limits) -> Result<Place, Fault> {
     let mut components = components(raw, limits)?;
     let Some(name) = components.pop() else { return Ok(Place::Root) };
-    if let Some(odd) = components.iter().find(|c| c.starts_with(WHITEOUT)) {
-        refuse!("{} has {} as a folder, and whiteouts have nothing inside", shown(raw), shown(odd));
+    if components.iter().any(|c| c.starts_with(WHITEOUT)) {
+        return Ok(Place::Ignored);
     }
     let parent = components.join(&b'/');
     if name == OPAQUE {
         return Ok(Place::Opaque { folder: parent });
     }
     if name.starts_with(RESERVED) {
-        refuse!("{} is a reserved whiteout name", shown(raw));
+        return Ok(Place::Ignored);
     }
     match name.strip_prefix(WHITEOUT) {
         None => Ok(Place::At { parent, name: name.to_vec() }),
@@ -56,16 +58,15 @@ pub(crate) fn hard_link_target(raw: &[u8], limits: &Limits) -> Result<(Vec<u8>, 
     match place(raw, limits).map_err(|fault| fault.within("hard link target"))? {
         Place::At { parent, name } => Ok((parent, name)),
         Place::Root => refuse!("hard link target {} is the root", shown(raw)),
-        Place::Whiteout { .. } | Place::Opaque { .. } => {
+        Place::Whiteout { .. } | Place::Opaque { .. } | Place::Ignored => {
             refuse!("hard link target {} is a whiteout", shown(raw))
         }
     }
 }
 
-/// Checks the target of a symbolic link at `parent/…`. Absolute targets mean the
-/// container's own root and are kept; a relative one must not climb above it (Docker
-/// refuses the same ones).
-pub(crate) fn symlink_target(parent: &[u8], target: &[u8], limits: &Limits) -> Result<(), Fault> {
+/// Checks that the kernel can store a symbolic link's target. It may point anywhere: the
+/// container resolves it inside its own root.
+pub(crate) fn check_symlink_target(target: &[u8], limits: &Limits) -> Result<(), Fault> {
     if target.is_empty() {
         refuse!("a symbolic link has no target");
     }
@@ -79,33 +80,13 @@ pub(crate) fn symlink_target(parent: &[u8], target: &[u8], limits: &Limits) -> R
             limits.max_path_bytes
         );
     }
-    if target.starts_with(b"/") {
-        return Ok(());
-    }
-    let mut depth = parent.split(|b| *b == b'/').filter(|c| !c.is_empty()).count();
-    for component in target.split(|b| *b == b'/') {
-        match component {
-            b"" | b"." => {}
-            b".." if depth == 0 => {
-                refuse!("symbolic link target {} leads out of the root", shown(target))
-            }
-            b".." => depth -= 1,
-            _ => depth += 1,
-        }
-    }
     Ok(())
 }
 
-/// The components of a relative path without `.`; everything else odd is refused.
+/// The components of a path, with `.`, `..` and a leading slash resolved lexically.
 pub(crate) fn components<'a>(raw: &'a [u8], limits: &Limits) -> Result<Vec<&'a [u8]>, Fault> {
-    if raw.is_empty() {
-        refuse!("an entry has an empty name");
-    }
     if raw.contains(&0) {
         refuse!("the name {} has a NUL byte", shown(raw));
-    }
-    if raw.starts_with(b"/") {
-        refuse!("the name {} is absolute", shown(raw));
     }
     if raw.len() > limits.max_path_bytes {
         refuse!("a name has {} bytes, and {} are the limit", raw.len(), limits.max_path_bytes);
@@ -114,7 +95,8 @@ pub(crate) fn components<'a>(raw: &'a [u8], limits: &Limits) -> Result<Vec<&'a [
     for component in raw.split(|b| *b == b'/') {
         match component {
             b"" | b"." => continue,
-            b".." => refuse!("the name {} has a `..`", shown(raw)),
+            b".." if kept.is_empty() => refuse!("the name {} has a `..` that leaves the root", shown(raw)),
+            b".." => drop(kept.pop()),
             long if long.len() > limits.max_name_bytes => {
                 refuse!("{} has a component of {} bytes", shown(raw), long.len())
             }
@@ -156,6 +138,11 @@ mod tests {
             ("a/b/.wh..wh..opq", Place::Opaque { folder: "a/b".into() }),
             (".who", at("", ".who")),
             ("..a", at("", "..a")),
+            ("/etc/passwd", at("etc", "passwd")),
+            ("a/../b", at("", "b")),
+            ("/", Place::Root),
+            (".wh..wh.plnk", Place::Ignored),
+            (".wh.a/b", Place::Ignored),
         ] {
             assert_eq!(place(raw.as_bytes(), &limits).unwrap(), expected, "{raw}");
         }
@@ -167,39 +154,16 @@ mod tests {
         let long = "x".repeat(256);
         let deep = "d/".repeat(300);
         for (raw, expected) in [
-            ("", "empty name"),
-            ("/etc/passwd", "absolute"),
             ("../x", "`..`"),
-            ("a/../b", "`..`"),
-            ("a/..", "`..`"),
             ("a\0b", "NUL"),
             (long.as_str(), "256 bytes"),
             (deep.as_str(), "300 folders deep"),
             (".wh.", "no name"),
             (".wh..", "no name"),
             (".wh...", "no name"),
-            (".wh..wh.x", "reserved"),
-            (".wh.a/b", "nothing inside"),
         ] {
             let text = reason(place(raw.as_bytes(), &limits));
             assert!(text.contains(expected), "{raw}: {text}");
-        }
-    }
-
-    #[test]
-    fn symbolic_links_stay_inside_or_are_absolute() {
-        let limits = Limits::default();
-        for (parent, target) in
-            [("", "a"), ("a", "../b"), ("a/b", "../../c"), ("", "/etc/x"), ("a", "b/../../c")]
-        {
-            assert!(
-                symlink_target(parent.as_bytes(), target.as_bytes(), &limits).is_ok(),
-                "{parent} {target}"
-            );
-        }
-        for (parent, target) in [("", ".."), ("a", "../../b"), ("a/b", "../../../etc"), ("", "a/../../b")] {
-            let text = reason(symlink_target(parent.as_bytes(), target.as_bytes(), &limits));
-            assert!(text.contains("out of the root"), "{parent} {target}: {text}");
         }
     }
 }

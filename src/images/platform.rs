@@ -24,8 +24,8 @@ impl fmt::Display for Platform {
 impl Platform {
     pub fn new(os: &str, architecture: &str, variant: Option<&str>) -> Self {
         Platform {
-            os: os.to_owned(),
-            architecture: architecture.to_owned(),
+            os: os.to_ascii_lowercase(),
+            architecture: go_architecture(&architecture.to_ascii_lowercase()).to_owned(),
             variant: variant.filter(|v| !v.is_empty()).map(str::to_owned),
         }
     }
@@ -52,9 +52,9 @@ impl Platform {
     }
 }
 
-/// Rust's name of an architecture in Go's words.
-fn go_architecture(rust: &'static str) -> &'static str {
-    match rust {
+/// Go's name for an architecture that Rust or `uname` calls `name`.
+fn go_architecture(name: &str) -> &str {
+    match name {
         "x86_64" => "amd64",
         "x86" => "386",
         "aarch64" => "arm64",
@@ -95,7 +95,7 @@ fn amd64_level() -> &'static str {
 /// A variant as a number; within an architecture a processor runs every lower one. No
 /// variant means the least that the architecture's images are commonly built for.
 fn level(architecture: &str, variant: Option<&str>) -> Option<u32> {
-    let digits = |v: &str| v.strip_prefix('v').and_then(|n| n.parse().ok());
+    let digits = |v: &str| v.trim_start_matches('v').trim_end_matches(".0").parse().ok();
     match (architecture, variant) {
         ("amd64", None) => Some(1),
         ("arm64", None) => Some(8),

@@ -180,11 +180,12 @@ fn follow(link: &[u8], target: &[u8], limits: &Limits) -> Result<Vec<u8>, Fault>
     if target.starts_with(b"/") {
         refuse!("{} is a link out of the archive, to {}", shown(link), shown(target));
     }
-    paths::symlink_target(parent, target, limits)?;
+    paths::check_symlink_target(target, limits)?;
     let mut path: Vec<&[u8]> = parent.split(|b| *b == b'/').filter(|c| !c.is_empty()).collect();
     for component in target.split(|b| *b == b'/') {
         match component {
             b"" | b"." => {}
+            b".." if path.is_empty() => refuse!("the link {} leads out of the root", shown(link)),
             b".." => drop(path.pop()),
             plain => path.push(plain),
         }
@@ -217,9 +218,11 @@ fn list(file: &Arc<File>, limits: &Limits) -> Result<BTreeMap<Vec<u8>, Listed>, 
                 )
             }
         };
-        if members.insert(path.clone(), listed).is_some() {
-            refuse!("the archive has {} twice", shown(&path));
-        }
+        // Some builders write a repeated layer twice. The last one counts, as with `tar -x`.
+        members.insert(path, listed);
+    }
+    if reader.skip_trailer()? {
+        refuse!("there are bytes after the end of the archive; load concatenated archives one by one");
     }
     Ok(members)
 }

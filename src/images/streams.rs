@@ -5,6 +5,7 @@
 //! source ─► Metered (blob digest, copy to the store) ─► inflate ─► Metered (diff id) ─► tar
 //! ```
 
+use super::document::Layer;
 use super::error::{Doing, Fault, Refusal, refuse};
 use super::limits::Limits;
 use crate::model::ids::Digest;
@@ -137,44 +138,59 @@ impl<W: Write> Write for HashingWriter<W> {
     }
 }
 
-/// What one pass over a layer found out.
-pub(crate) struct Passed<T> {
-    pub blob: Digest,
-    pub blob_bytes: u64,
-    pub diff_id: Digest,
-    pub result: T,
-}
-
-/// Runs a layer's bytes through `consume`, which sees them inflated and must read to the
-/// end. Nothing is compared here; the caller holds the digests against what was promised.
+/// Runs a layer's bytes through `consume`, which sees them inflated and must read to the end,
+/// and verifies the layer's size and both of its digests.
 pub(crate) fn pass_layer<T>(
+    layer: &Layer,
     source: impl Read,
     copy: Option<File>,
-    compression: Compression,
     limits: &Limits,
     consume: impl FnOnce(&mut dyn Read) -> Result<T, Fault>,
-) -> Result<Passed<T>, Fault> {
+) -> Result<T, Fault> {
     let mut raw = Metered::new(source, copy);
-    let raw_bytes = raw.passed.clone();
-    let (result, diff_id) = {
-        let inflated = inflate(BufReader::with_capacity(BUFFER_BYTES, &mut raw), compression)?;
-        let bounded = Bounded { inner: inflated, compressed_bytes: raw_bytes, bytes: 0, limits };
-        let bounded = BufReader::with_capacity(BUFFER_BYTES, bounded);
-        // An uncompressed layer is hashed once: both digests are of the same bytes.
-        let mut plain = match compression {
-            Compression::None => Metered::unhashed(bounded),
-            _ => Metered::new(bounded, None),
-        };
-        let result = consume(&mut plain)?;
-        (result, plain.finish().0)
+    let consumed = match consume_inflated(&mut raw, limits, consume) {
+        Err(io @ Fault::Io { .. }) => return Err(io),
+        consumed => consumed,
     };
-    if raw.read(&mut [0; 16]).doing(|| "read the layer".to_owned())? != 0 {
-        refuse!("there are bytes after the end of the compressed data");
-    }
+    // Damage in transit first shows as a broken archive. The digest names the real cause.
+    io::copy(&mut raw, &mut io::sink()).doing(|| "read the layer".to_owned())?;
     let (blob, blob_bytes) = raw.finish();
     let blob = blob.expect("the outer meter hashes");
-    let diff_id = diff_id.unwrap_or_else(|| blob.clone());
-    Ok(Passed { blob, blob_bytes, diff_id, result })
+    if blob != layer.blob {
+        refuse!("bad digest: it holds {blob}");
+    }
+    if blob_bytes != layer.blob_bytes {
+        refuse!("wrong size: it has {blob_bytes} bytes, its descriptor says {}", layer.blob_bytes);
+    }
+    let (result, diff_id) = consumed?;
+    let diff_id = diff_id.unwrap_or(blob);
+    if diff_id != layer.diff_id {
+        refuse!("wrong diff id: rootfs.diff_ids says {}, the layer is {diff_id}", layer.diff_id);
+    }
+    Ok(result)
+}
+
+/// Returns the result of `consume` and, for a compressed layer, the digest of the plain bytes.
+fn consume_inflated<T>(
+    raw: &mut Metered<impl Read>,
+    limits: &Limits,
+    consume: impl FnOnce(&mut dyn Read) -> Result<T, Fault>,
+) -> Result<(T, Option<Digest>), Fault> {
+    let compressed_bytes = raw.passed.clone();
+    // The content decides, because builders and registries mislabel layers.
+    let mut start = Vec::new();
+    raw.by_ref().take(8).read_to_end(&mut start).doing(|| "read the layer".to_owned())?;
+    let compression = Compression::of(&start)?;
+    let whole = BufReader::with_capacity(BUFFER_BYTES, start.as_slice().chain(raw));
+    let bounded = Bounded { inner: inflate(whole, compression)?, compressed_bytes, bytes: 0, limits };
+    let bounded = BufReader::with_capacity(BUFFER_BYTES, bounded);
+    // An uncompressed layer is hashed once: both digests are of the same bytes.
+    let mut plain = match compression {
+        Compression::None => Metered::unhashed(bounded),
+        _ => Metered::new(bounded, None),
+    };
+    let result = consume(&mut plain)?;
+    Ok((result, plain.finish().0))
 }
 
 /// The plain bytes of a compressed stream. Several members or frames in a row are one

@@ -13,8 +13,8 @@ mod blob;
 pub(crate) use blob::Fetches;
 
 use super::document::{self, Image, Layer};
-use super::error::{Doing, Error, Fault, refuse};
-use super::import::{check_compression, check_sum};
+use super::error::{Error, Fault, refuse};
+use super::import::check_sum;
 use super::limits::Limits;
 use super::store::{Pin, Store};
 use super::unpack::Unpacked;
@@ -207,11 +207,6 @@ impl Asking<'_> {
         }
         let part = self.download(&layer.blob, Some(layer.blob_bytes), &mut slot)?;
         let add = || -> Result<Unpacked, Fault> {
-            let mut start = Vec::new();
-            let opened =
-                std::fs::File::open(part.path()).and_then(|file| file.take(8).read_to_end(&mut start));
-            opened.doing(|| "read what was fetched".to_owned())?;
-            check_compression(layer, &start)?;
             let unpacked = staging.adopt_layer(layer, part.path(), !has_folder, self.limits)?;
             staging.publish(&[])?;
             Ok(unpacked)
@@ -231,9 +226,9 @@ fn distinct<'a>(image: &'a Image, limits: &Limits) -> Result<Vec<&'a Layer>, Fau
         }
         match seen.insert(&layer.blob, layer) {
             None => layers.push(layer),
-            Some(previous) if previous == layer => {}
+            Some(previous) if !previous.conflicts_with(layer) => {}
             Some(_) => {
-                refuse!("layer {} is listed twice with conflicting sizes, types or diff ids", layer.blob)
+                refuse!("layer {} is listed twice with conflicting sizes or diff ids", layer.blob)
             }
         }
     }

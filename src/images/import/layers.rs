@@ -1,11 +1,9 @@
 //! The layers of what is being loaded: which are new, and reading those, several at once.
 
 use super::super::document::Layer;
-use super::super::error::{Fault, refuse};
+use super::super::error::{Doing, Fault, refuse};
 use super::super::limits::Limits;
-use super::super::source::Member;
 use super::super::store::Staging;
-use super::super::streams::Compression;
 use super::super::unpack::Unpacked;
 use super::{Found, LayerSource, Progress};
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,7 +12,7 @@ use std::sync::Mutex;
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::thread;
 
-/// More would only make the disk seek.
+/// Enough to overlap downloads with unpacking; more would only make the disk seek.
 const MAX_WORKERS: usize = 4;
 /// A report each time this much of a layer was read.
 const REPORT_BYTES: u64 = 1 << 20;
@@ -22,7 +20,7 @@ const REPORT_BYTES: u64 = 1 << 20;
 /// One blob to read.
 struct Job {
     layer: Layer,
-    member: Member,
+    source: LayerSource,
     /// Another blob of the same content may already give the folder.
     unpack: bool,
 }
@@ -47,7 +45,7 @@ pub(super) fn stage(
         bytes_done: 0,
     };
     progress(state);
-    let workers = thread::available_parallelism().map_or(1, usize::from).min(MAX_WORKERS).min(jobs.len());
+    let workers = jobs.len().min(MAX_WORKERS);
     let queue = Mutex::new(jobs.into_iter());
     let staging = &*staging;
     thread::scope(|scope| {
@@ -104,29 +102,24 @@ fn plan(staging: &mut Staging, found: &[Found]) -> Result<Vec<Job>, Fault> {
     let every = found.iter().flat_map(|one| one.image.layers.iter().zip(&one.layers));
     for (layer, source) in every {
         if let Some(previous) = planned.insert(layer.blob.clone(), layer.clone()) {
-            if previous != *layer {
-                refuse!("layer {} is listed twice with conflicting sizes, types or diff ids", layer.blob);
+            if previous.conflicts_with(layer) {
+                refuse!("layer {} is listed twice with conflicting sizes or diff ids", layer.blob);
             }
             continue;
         }
-        let member = match source {
-            LayerSource::Member(member) => {
-                check_size(layer, member.size())?;
-                Some(member)
-            }
-            LayerSource::Absent => None,
-        };
+        if let LayerSource::Member(member) = source {
+            check_size(layer, member.size())?;
+        }
         let has_blob = staging.has_blob(layer)?;
         let has_folder = staging.has_layer(&layer.diff_id);
         if has_blob && has_folder {
             continue;
         }
-        let Some(member) = member else {
-            refuse!("layer {} is listed and absent", layer.blob);
-        };
         let unpack = !has_folder && unpacking.insert(layer.diff_id.clone());
-        jobs.push(Job { layer: layer.clone(), member: member.clone(), unpack });
+        jobs.push(Job { layer: layer.clone(), source: source.clone(), unpack });
     }
+    // The largest layer decides how long the whole takes, so it starts first.
+    jobs.sort_by_key(|job| std::cmp::Reverse(job.layer.blob_bytes));
     Ok(jobs)
 }
 
@@ -150,10 +143,10 @@ fn work(
 ) -> Result<(), Fault> {
     loop {
         let job = queue.lock().unwrap_or_else(|poisoned| poisoned.into_inner()).next();
-        let Some(Job { layer, member, unpack }) = job else { return Ok(()) };
-        check_compression(&layer, &member.start()?)?;
-        let reported = Reported { inner: member, events, unreported: 0 };
-        match staging.add_layer(&layer, reported, unpack, limits) {
+        let Some(Job { layer, source, unpack }) = job else { return Ok(()) };
+        let add =
+            |inner| staging.add_layer(&layer, Reported { inner, events, unreported: 0 }, unpack, limits);
+        match open(&source, &layer).and_then(add) {
             Ok(unpacked) => drop(events.send(Event::Done(unpacked))),
             Err(fault) => {
                 // The others stop at their next job; what they have is thrown away.
@@ -164,24 +157,19 @@ fn work(
     }
 }
 
-/// The media type and the bytes, of which these are the first, must say the same.
-pub(crate) fn check_compression(layer: &Layer, start: &[u8]) -> Result<(), Fault> {
-    let actual =
-        Compression::of(start).map_err(|fault| fault.within(format_args!("layer {}", layer.blob)))?;
-    if actual != layer.compression {
-        refuse!(
-            "conflicting media types: layer {} is listed as {} and holds {} data",
-            layer.blob,
-            layer.compression.named(),
-            actual.named()
-        );
+fn open<'a>(source: &'a LayerSource, layer: &Layer) -> Result<Box<dyn Read + 'a>, Fault> {
+    match source {
+        LayerSource::Member(member) => Ok(Box::new(member.clone())),
+        LayerSource::Remote(remote) => {
+            remote.layer(&layer.blob, layer.blob_bytes).doing(|| format!("open layer {}", layer.blob))
+        }
+        LayerSource::Absent => refuse!("it is listed and absent"),
     }
-    Ok(())
 }
 
 /// Tells of the bytes read now and then.
 struct Reported<'a> {
-    inner: Member,
+    inner: Box<dyn Read + 'a>,
     events: &'a SyncSender<Event>,
     unreported: u64,
 }

@@ -11,6 +11,8 @@ mod assemble;
 mod docker;
 mod layers;
 mod oci;
+mod remote;
+mod select;
 
 use super::document::Image;
 use super::error::{Error, Fault, refuse, shown};
@@ -18,12 +20,15 @@ use super::limits::Limits;
 use super::name;
 use super::platform::Platform;
 use super::source::{Member, NO_IMAGE, Source};
-use super::store::{Pin, Store};
+use super::store::{Pin, Staging, Store};
 use crate::model::ids::Digest;
 use std::path::Path;
+use std::sync::Arc;
 
 pub use assemble::LayerWriter;
-pub(crate) use layers::{check_compression, check_sum};
+pub(crate) use layers::check_sum;
+pub(crate) use remote::BlobSource;
+pub(crate) use select::DocumentKind;
 
 /// How far a load is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,8 +68,10 @@ pub(super) struct Found {
     pub tag: Option<String>,
 }
 
+#[derive(Clone)]
 pub(super) enum LayerSource {
     Member(Member),
+    Remote(Arc<dyn BlobSource>),
     /// Listed and not there; the store may have it.
     Absent,
 }
@@ -98,20 +105,30 @@ impl Store {
     ) -> Result<Vec<Imported>, Error> {
         let what = source.display().to_string();
         let mut run = || -> Result<Vec<Imported>, Problem> {
-            let mut staging = self.stage()?;
+            let staging = self.stage()?;
             let source = Source::open(source, limits, || staging.scratch_file())?;
             let found = find(&source, limits)?;
-            layers::stage(&mut staging, &found, limits, progress)?;
-            for one in &found {
-                staging.add_document(&one.image.config_digest, &one.config_bytes)?;
-                staging.add_document(&one.image.manifest, &one.manifest_bytes)?;
-            }
-            let manifests: Vec<_> = found.iter().map(|one| one.image.manifest.clone()).collect();
-            let pin = staging.publish(&manifests)?;
-            Ok(found.into_iter().map(|one| one.into_imported(&pin)).collect())
+            Ok(store_images(staging, found, limits, progress)?)
         };
         run().map_err(|problem| problem.into_error(&what, self.root()))
     }
+}
+
+/// Unpacks the missing layers and publishes all images at once.
+fn store_images(
+    mut staging: Staging,
+    found: Vec<Found>,
+    limits: &Limits,
+    progress: &mut dyn FnMut(Progress),
+) -> Result<Vec<Imported>, Fault> {
+    layers::stage(&mut staging, &found, limits, progress)?;
+    for one in &found {
+        staging.add_document(&one.image.config_digest, &one.config_bytes)?;
+        staging.add_document(&one.image.manifest, &one.manifest_bytes)?;
+    }
+    let manifests: Vec<_> = found.iter().map(|one| one.image.manifest.clone()).collect();
+    let pin = staging.publish(&manifests)?;
+    Ok(found.into_iter().map(|one| one.into_imported(&pin)).collect())
 }
 
 impl Found {

@@ -54,6 +54,14 @@ impl Store {
         roots: impl FnOnce() -> BTreeSet<Digest>,
     ) -> Result<BTreeSet<Key>, Error> {
         let mut keep: BTreeSet<Key> = names.pins.keys().cloned().collect();
+        // A pinned image may have gained folders since it was pinned: see `Store::unpack`.
+        for key in names.pins.keys() {
+            if let Key::Blob(digest) = key
+                && let Ok(image) = self.image(digest)
+            {
+                keep.extend(keys_of(&image));
+            }
+        }
         for root in roots() {
             if self.contains(&root) {
                 keep.extend(keys_of(&self.image(&root)?));
@@ -120,5 +128,5 @@ pub(super) fn keys_of(image: &Image) -> BTreeSet<Key> {
     let documents = [&image.manifest, &image.config_digest].map(|digest| Key::Blob(digest.clone()));
     let layers = image.layers.iter();
     let layers = layers.flat_map(|layer| [Key::Blob(layer.blob.clone()), Key::Layer(layer.diff_id.clone())]);
-    documents.into_iter().chain(layers).collect()
+    documents.into_iter().chain(layers).chain(image.chain_ids().map(Key::Layer)).collect()
 }

@@ -3,6 +3,7 @@
 //! ```text
 //! ROOT/blobs/sha256/HEX     manifests, configurations, layers: exactly the bytes of their digest
 //! ROOT/layers/HEX/          a layer unpacked, by diff id: a lower folder for overlayfs
+//!                           (also by chain id, if it inherits directories from the layers below)
 //! ROOT/layers/HEX.json      what that took (record.rs)
 //! ROOT/manifests/HEX        empty: this image is whole; made last, removed first
 //! ROOT/tmp/                 work in progress, emptied at every start
@@ -106,10 +107,12 @@ pub struct Usage {
 }
 
 /// Kept beside an unpacked layer, so that nobody has to walk it to know its size.
-#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct Record {
     unpacked_bytes: u64,
     entries: u64,
+    #[serde(default)]
+    implied_parents: unpack::ImpliedParents,
 }
 
 impl Store {
@@ -184,37 +187,36 @@ impl Store {
     pub fn unpack(&self, manifest: &Digest) -> Result<Vec<PathBuf>, Error> {
         let image = self.image(manifest)?;
         let mut folders = Vec::new();
-        for layer in image.layers.iter().rev() {
-            let folder = self.layer_folder(&layer.diff_id);
-            if !folder.is_dir() {
-                self.unpack_again(layer)?;
+        for (layer, chain_id) in image.layers.iter().zip(image.chain_ids()) {
+            let mut folder = self.ensure_unpacked(layer, &layer.diff_id, &[])?;
+            if unpack::is_opaque(&folder).map_err(|fault| self.damaged(&layer.diff_id, fault))? {
+                folders.clear();
             }
-            if folders.contains(&folder) {
-                continue;
+            if self.record(&layer.diff_id).implied_parents.depend_on(&folders) {
+                folder = self.ensure_unpacked(layer, &chain_id, &folders)?;
             }
-            let is_opaque =
-                unpack::is_opaque(&folder).map_err(|fault| self.damaged(&layer.diff_id, fault))?;
-            folders.push(folder);
-            if is_opaque {
-                break;
-            }
+            folders.retain(|lower| *lower != folder);
+            folders.insert(0, folder);
         }
         Ok(folders)
     }
 
-    fn unpack_again(&self, layer: &Layer) -> Result<(), Error> {
-        let _one_at_a_time = self.0.repairing.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
-        if self.layer_folder(&layer.diff_id).is_dir() {
-            return Ok(());
+    /// The layer folder `id`, unpacked on top of `lower` if it does not exist.
+    fn ensure_unpacked(&self, layer: &Layer, id: &Digest, lower: &[PathBuf]) -> Result<PathBuf, Error> {
+        let folder = self.layer_folder(id);
+        if folder.is_dir() {
+            return Ok(folder);
         }
+        let _one_at_a_time = self.0.repairing.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
         let run = || -> Result<(), Fault> {
             let staging = self.stage()?;
-            let blob =
-                File::open(self.blob_path(&layer.blob)).doing(|| format!("open layer {}", layer.blob))?;
-            staging.add_layer(layer, blob, true, &Limits::default())?;
+            staging.unpack_layer_over(layer, id, lower, &Limits::default())?;
             staging.publish(&[]).map(drop)
         };
-        run().map_err(|fault| self.damaged(&layer.blob, fault))
+        if !folder.is_dir() {
+            run().map_err(|fault| self.damaged(&layer.blob, fault))?;
+        }
+        Ok(folder)
     }
 
     /// The images that are here.

@@ -113,9 +113,20 @@ impl Staging {
 
     /// Unpacks a layer whose blob the store has.
     pub fn unpack_layer(&self, layer: &Layer, limits: &Limits) -> Result<Unpacked, Fault> {
+        self.unpack_layer_over(layer, &layer.diff_id, &[], limits)
+    }
+
+    /// Unpacks a stored layer into the folder `id`, taking unlisted parents from `lower`.
+    pub fn unpack_layer_over(
+        &self,
+        layer: &Layer,
+        id: &Digest,
+        lower: &[PathBuf],
+        limits: &Limits,
+    ) -> Result<Unpacked, Fault> {
         let blob = File::open(self.store.blob_path(&layer.blob));
         let blob = blob.doing(|| format!("open blob {}", layer.blob))?;
-        self.read_layer(layer, blob, None, true, limits)
+        pass_layer(layer, blob, None, limits, |plain| self.unpack_into(id, plain, lower, limits))
     }
 
     fn read_layer(
@@ -126,39 +137,31 @@ impl Staging {
         unpacking: bool,
         limits: &Limits,
     ) -> Result<Unpacked, Fault> {
-        let making = || format!("make layer {}", layer.diff_id);
-        let passed = pass_layer(source, copy, layer.compression, limits, |plain| match unpacking {
-            true => {
-                let folder = self.layer_folder(&layer.diff_id);
-                DirBuilder::new().mode(0o700).create(&folder).doing(making)?;
-                unpack(plain, File::open(&folder).doing(making)?.as_fd(), limits)
-            }
+        pass_layer(layer, source, copy, limits, |plain| match unpacking {
+            true => self.unpack_into(&layer.diff_id, plain, &[], limits),
             false => {
                 std::io::copy(plain, &mut std::io::sink()).doing(|| "read the layer".to_owned())?;
                 Ok(Unpacked::default())
             }
-        })?;
-        // The plain digest first: without compression the two are one, and the diff id is
-        // the name that means something to the image's maker.
-        if passed.diff_id != layer.diff_id {
-            refuse!("wrong diff id: rootfs.diff_ids says {}, the layer is {}", layer.diff_id, passed.diff_id);
-        }
-        if passed.blob != layer.blob {
-            refuse!("bad digest: it holds {}", passed.blob);
-        }
-        if passed.blob_bytes != layer.blob_bytes {
-            refuse!(
-                "wrong size: it has {} bytes, its descriptor says {}",
-                passed.blob_bytes,
-                layer.blob_bytes
-            );
-        }
-        if unpacking {
-            let record = Record { unpacked_bytes: passed.result.bytes, entries: passed.result.entries };
-            let record = serde_json::to_vec(&record).map_err(std::io::Error::from).doing(making)?;
-            fs::write(self.record_path(&layer.diff_id), record).doing(making)?;
-        }
-        Ok(passed.result)
+        })
+    }
+
+    fn unpack_into(
+        &self,
+        id: &Digest,
+        archive: &mut dyn Read,
+        lower: &[PathBuf],
+        limits: &Limits,
+    ) -> Result<Unpacked, Fault> {
+        let making = || format!("make layer {id}");
+        let folder = self.layer_folder(id);
+        DirBuilder::new().mode(0o700).create(&folder).doing(making)?;
+        let (unpacked, implied_parents) =
+            unpack(archive, File::open(&folder).doing(making)?.as_fd(), lower, limits)?;
+        let record = Record { unpacked_bytes: unpacked.bytes, entries: unpacked.entries, implied_parents };
+        let record = serde_json::to_vec(&record).map_err(std::io::Error::from).doing(making)?;
+        fs::write(self.record_path(id), record).doing(making)?;
+        Ok(unpacked)
     }
 
     /// Makes everything staged part of the store, and `manifests` images of it. The pin

@@ -108,8 +108,7 @@ impl<'a, R: Read> Reader<'a, R> {
         Reader { inner, limits, position: 0, payload_left: 0, padding: 0, headers: 0, max_headers }
     }
 
-    /// The next member, or `None` at the end of the archive, where everything up to the
-    /// end of the stream has been read and found to be zeros.
+    /// The next member, or `None` at the end of the archive; then call [`Reader::skip_trailer`].
     pub fn next(&mut self) -> Result<Option<Entry>, Fault> {
         self.skip_payload()?;
         let mut extensions = Extensions::default();
@@ -133,12 +132,8 @@ impl<'a, R: Read> Reader<'a, R> {
                     let pax = Pax::parse(&self.extension(&header)?)?;
                     set_once(&mut extensions.pax, pax, "two PAX headers")?;
                 }
-                EntryType::XGlobalHeader => {
-                    let pax = Pax::parse(&self.extension(&header)?)?;
-                    if !pax.is_commentary() {
-                        refuse!("a global PAX header changes later entries, which is not supported");
-                    }
-                }
+                // Ignored, as by Docker and containerd.
+                EntryType::XGlobalHeader => drop(self.extension(&header)?),
                 _ => return self.entry(&header, extensions).map(Some),
             }
         }
@@ -174,8 +169,9 @@ impl<'a, R: Read> Reader<'a, R> {
         let raw_link = header.link_name_bytes().map(|link| link.into_owned()).unwrap_or_default();
         let link = agree(pax.link.take(), long_link, "link names")?.unwrap_or(raw_link);
         let kind = kind_of(header.entry_type(), &path)?;
-        if kind != Kind::File && size != 0 {
-            refuse!("{} is {} and yet has {size} bytes of data", shown(&path), kind.named());
+        // Some writers record a size for directories and links, but no data follows those.
+        if kind != Kind::File {
+            size = 0;
         }
         let id = |said: Option<u32>, field: &[u8], name| match said {
             Some(id) => Ok(id),
@@ -210,7 +206,6 @@ impl<'a, R: Read> Reader<'a, R> {
             return Ok(None);
         }
         if is_zeros(header.as_bytes()) {
-            self.expect_zeros_to_the_end()?;
             return Ok(None);
         }
         self.headers += 1;
@@ -224,14 +219,14 @@ impl<'a, R: Read> Reader<'a, R> {
         Ok(Some(header))
     }
 
-    /// One zero block should be followed by a second; many writers end without it.
-    fn expect_zeros_to_the_end(&mut self) -> Result<(), Fault> {
+    /// Reads from the end marker to the end of the stream; `true` if that was not all zeros.
+    pub fn skip_trailer(&mut self) -> Result<bool, Fault> {
         let mut buffer = [0; 16 * 1024];
+        let mut has_data = false;
         loop {
             match self.read_some(&mut buffer)? {
-                0 => return Ok(()),
-                read if is_zeros(&buffer[..read]) => {}
-                _ => refuse!("there are bytes after the end of the archive"),
+                0 => return Ok(has_data),
+                read => has_data |= !is_zeros(&buffer[..read]),
             }
         }
     }
@@ -277,7 +272,8 @@ impl<'a, R: Read> Reader<'a, R> {
         let mut padding = std::mem::take(&mut self.padding) as usize;
         while padding > 0 {
             match self.read_some(&mut buffer[..padding])? {
-                0 => refuse!("the archive is truncated: it ends inside an entry's padding"),
+                // `umoci insert` ends its layers right after the last file's data.
+                0 => break,
                 read => padding -= read,
             }
         }

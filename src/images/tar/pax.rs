@@ -15,7 +15,6 @@ pub(super) struct Pax {
     pub mtime: Option<(i64, u32)>,
     pub xattrs: Vec<(Vec<u8>, Vec<u8>)>,
     pub sparse: PaxSparse,
-    touches_entries: bool,
 }
 
 impl Pax {
@@ -36,14 +35,10 @@ impl Pax {
         Ok(pax)
     }
 
-    /// Whether nothing in it changes an entry (comments of `git archive`, character sets).
-    pub fn is_commentary(&self) -> bool {
-        !self.touches_entries
-    }
-
     fn apply(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
-        self.touches_entries = true;
         match key {
+            // An empty value leaves the header's own field in force.
+            b"path" | b"linkpath" | b"size" | b"uid" | b"gid" | b"mtime" if value.is_empty() => {}
             b"path" => self.path = Some(name(value, "path")?),
             b"linkpath" => self.link = Some(name(value, "linkpath")?),
             b"size" => self.size = Some(decimal(value, "size")?),
@@ -54,7 +49,7 @@ impl Pax {
                 (Some(xattr), _) => self.xattrs.push((xattr.to_vec(), value.to_vec())),
                 (_, Some(sparse)) => self.sparse.apply(sparse, value)?,
                 // Access times, names of users, comments: nothing a layer needs.
-                _ => self.touches_entries = false,
+                _ => {}
             },
         }
         Ok(())
@@ -141,7 +136,7 @@ mod tests {
         assert_eq!(pax.path.as_deref(), Some(&b"a"[..]));
         assert_eq!(pax.mtime, Some((-2, 750_000_000)));
         assert_eq!(pax.xattrs, [(b"user.k".to_vec(), b"a\nb=".to_vec())]);
-        assert!(parse(b"13 comment=x\n").unwrap().is_commentary());
+        assert_eq!(parse(b"13 comment=x\n8 path=\n").unwrap().path, None);
     }
 
     #[test]
@@ -155,7 +150,6 @@ mod tests {
             b"5 =a\n",
             b"9 path=a\n9 path=b\n",
             b"10 path=a\0\n",
-            b"8 path=\n",
             b"9 size=x\n",
             b"10 size=-1\n",
             b"10 size=+1\n",

@@ -87,13 +87,13 @@ fn every_form_of_an_archive_gives_the_same_folders() {
 }
 
 /// Loads an image of the one layer and gives its folder.
-fn unpacked(store: &Store, at: &Path, tar: &[u8]) -> PathBuf {
+pub(super) fn unpacked(store: &Store, at: &Path, tar: &[u8]) -> PathBuf {
     let layout = Layout::of(&[BuiltLayer::new(PLAIN, tar)]);
     let imported = import(store, &write(at, "image.tar", &layout.tar())).unwrap();
     store.unpack(&imported[0].manifest).unwrap().remove(0)
 }
 
-fn attribute(path: &Path, name: &str) -> Option<Vec<u8>> {
+pub(super) fn attribute(path: &Path, name: &str) -> Option<Vec<u8>> {
     let mut value = [0; 64];
     let length = rustix::fs::lgetxattr(path, name, &mut value[..]).ok()?;
     Some(value[..length].to_vec())
@@ -121,7 +121,7 @@ fn owners_modes_times_and_attributes_are_the_archives() {
         .entry_with("sticky", EntryType::Directory, "", b"", owned(0o1777, 0, 0))
         .file("sticky/in", b"")
         .entry_with("owned", EntryType::Regular, "", b"x", owned(0o640, 1000, 2000))
-        .pax(&[("uid", b"70000"), ("mtime", b"1234567890.5"), ("SCHILY.xattr.user.note", b"a\0b")])
+        .pax(&[("uid", b"60000"), ("mtime", b"1234567890.5"), ("SCHILY.xattr.user.note", b"a\0b")])
         .file("pax", b"x")
         .pax(&[("SCHILY.xattr.security.capability", capability), ("SCHILY.xattr.security.selinux", b"x")])
         .entry_with("capable", EntryType::Regular, "", b"x", owned(0o755, 7, 7))
@@ -136,7 +136,7 @@ fn owners_modes_times_and_attributes_are_the_archives() {
         ("su", 0o104755, 0, 0, 1_700_000_000),
         ("sticky", 0o41777, 0, 0, 1_700_000_000),
         ("owned", 0o100640, 1000, 2000, 1_700_000_000),
-        ("pax", 0o100644, 70_000, 0, 1_234_567_890),
+        ("pax", 0o100644, 60_000, 0, 1_234_567_890),
         ("capable", 0o100755, 7, 7, 1_700_000_000),
         ("pipe", 0o10622, 3, 4, 1_700_000_000),
         ("link", 0o120777, 8, 9, 1_700_000_000),

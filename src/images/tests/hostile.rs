@@ -1,5 +1,5 @@
-//! Every hostile or broken source is refused with its reason and leaves nothing: not in
-//! the store, not beside it. The tables are in the two files below.
+//! A hostile or broken source is either neutralised, or refused with its reason and leaves
+//! nothing in the store. The host is untouched either way. The tables are in the two files below.
 
 mod documents;
 mod layers;
@@ -10,6 +10,9 @@ use super::{is_root, open};
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+
+/// In place of a reason: the source loads, and the host is still untouched.
+const LOADS: &str = "(loads)";
 
 /// A source to be made in the given folder, and a part of the reason it is refused for.
 struct Case {
@@ -98,6 +101,11 @@ fn run(cases: Vec<Case>) {
                 }
             }
             Err(error) => failures.push(format!("{name}: failed instead of being refused: {error:?}")),
+            Ok(loaded) if reason == LOADS => {
+                store.unpack(&loaded[0].manifest).unwrap();
+                drop(loaded);
+                store.gc(Default::default).unwrap();
+            }
             Ok(_) => failures.push(format!("{name}: accepted")),
         }
         if (snapshot(&host), snapshot(&at.join("images"))) != before {
@@ -109,14 +117,14 @@ fn run(cases: Vec<Case>) {
 }
 
 #[test]
-fn hostile_layers_are_refused_and_leave_nothing() {
+fn hostile_layers_are_neutralised_or_refused_and_leave_nothing() {
     let cases = layers::cases();
     assert!(cases.len() >= 45, "{}", cases.len());
     run(cases);
 }
 
 #[test]
-fn hostile_documents_and_archives_are_refused_and_leave_nothing() {
+fn hostile_documents_and_archives_are_neutralised_or_refused_and_leave_nothing() {
     let cases = documents::cases();
     assert!(cases.len() >= 45, "{}", cases.len());
     run(cases);

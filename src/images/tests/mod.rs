@@ -2,9 +2,11 @@
 //! archives are built here, byte by byte where it matters.
 
 mod build;
+mod builders;
 mod fetch;
 mod good;
 mod hostile;
+mod pull;
 mod random;
 mod store;
 mod tools;

@@ -10,7 +10,7 @@ use proptest::prelude::*;
 use std::os::fd::AsFd;
 use std::path::Path;
 
-// Few of each, so that they meet: without RESOLVE_BENEATH this test fails at once. All that
+// Few of each, so that they meet: if the kernel followed a link, this test fails at once. All that
 // leads out leads to the test's own folder, which is where a mistake would write.
 const NAMES: &[&str] = &[
     "a",
@@ -91,7 +91,7 @@ proptest! {
             std::fs::create_dir(at.join("layer")).unwrap();
             let folder = std::fs::File::open(at.join("layer")).unwrap();
             let archive = next.clone().end();
-            let result = unpack::unpack(&mut archive.as_slice(), folder.as_fd(), &Limits::default());
+            let result = unpack::unpack(&mut archive.as_slice(), folder.as_fd(), &[], &Limits::default());
             prop_assert_eq!(outside(at), before.clone());
             if result.is_ok() {
                 good = next;

@@ -1,48 +1,62 @@
 //! Owner, mode, times and extended attributes of what was unpacked. The order matters: a
 //! change of owner clears setuid bits and capabilities.
 
-use super::super::error::{Doing, Fault, refuse, shown};
+use super::super::error::{Doing, Fault, shown};
 use super::super::tar::{Entry, Kind};
 use super::timespec;
 use rustix::fs::{self, AtFlags, Gid, Mode, Timestamps, Uid, XattrFlags};
 use rustix::io::Errno;
 use std::os::fd::BorrowedFd;
+use std::os::unix::fs::MetadataExt;
 
-pub(super) struct Owner {
-    pub uid: u32,
-    pub gid: u32,
+/// The highest id that a container's user namespace maps.
+const MAX_MAPPED_ID: u32 = 65_535;
+
+/// Not even the container's root could open a file with an unmapped owner, so such files become
+/// root's. They come from archives made on Windows or under a directory service.
+fn owner(entry: &Entry) -> (Option<Uid>, Option<Gid>) {
+    let mapped = |id| if id > MAX_MAPPED_ID { 0 } else { id };
+    (Some(Uid::from_raw(mapped(entry.uid))), Some(Gid::from_raw(mapped(entry.gid))))
 }
 
-impl Owner {
-    fn ids(&self) -> (Option<Uid>, Option<Gid>) {
-        // The tar reader has refused u32::MAX, the one value that is no id.
-        (Some(Uid::from_raw(self.uid)), Some(Gid::from_raw(self.gid)))
+/// A file that [`owner`] gave to root must not become setuid or setgid root.
+fn permissions(entry: &Entry) -> Mode {
+    let mut mode = Mode::from_raw_mode(entry.mode);
+    if entry.uid > MAX_MAPPED_ID {
+        mode.remove(Mode::SUID);
     }
+    if entry.gid > MAX_MAPPED_ID {
+        mode.remove(Mode::SGID);
+    }
+    mode
+}
+
+/// Gives an implied parent the owner and mode of the same directory in a lower layer.
+pub(super) fn inherit(fd: BorrowedFd<'_>, lower: &std::fs::Metadata) -> Result<(), Fault> {
+    fs::fchown(fd, Some(Uid::from_raw(lower.uid())), Some(Gid::from_raw(lower.gid())))
+        .and_then(|()| fs::fchmod(fd, Mode::from_raw_mode(lower.mode())))
+        .doing(|| "copy a directory's owner and mode from a lower layer".to_owned())
 }
 
 /// Everything but times, on a file or a folder.
 pub(super) fn set_on_descriptor(fd: BorrowedFd<'_>, entry: &Entry) -> Result<(), Fault> {
-    let (uid, gid) = Owner::of(entry).ids();
+    let (uid, gid) = owner(entry);
     fs::fchown(fd, uid, gid).doing(|| format!("give {} to its owner", shown(&entry.path)))?;
-    fs::fchmod(fd, Mode::from_raw_mode(entry.mode))
-        .doing(|| format!("set the mode of {}", shown(&entry.path)))?;
+    fs::fchmod(fd, permissions(entry)).doing(|| format!("set the mode of {}", shown(&entry.path)))?;
     for (name, value) in &entry.xattrs {
         set_xattr(fd, entry, name, value)?;
     }
     Ok(())
 }
 
-/// Everything, on what cannot be opened: links and fifos. A link has no mode.
+/// Owner, mode and time of a link or a fifo. A link has no mode; extended attributes are dropped.
 pub(super) fn set_by_name(
     folder: BorrowedFd<'_>,
     name: &[u8],
     entry: &Entry,
     mode: Option<Mode>,
 ) -> Result<(), Fault> {
-    if let Some((xattr, _)) = entry.xattrs.iter().find(|(xattr, _)| policy(xattr) != Policy::Drop) {
-        refuse!("it is {} with the attribute {}", entry.kind.named(), shown(xattr));
-    }
-    let (uid, gid) = Owner::of(entry).ids();
+    let (uid, gid) = owner(entry);
     fs::chownat(folder, name, uid, gid, AtFlags::SYMLINK_NOFOLLOW)
         .doing(|| format!("give {} to its owner", shown(&entry.path)))?;
     if let Some(mode) = mode {
@@ -72,42 +86,30 @@ pub(super) fn set_opaque(folder: BorrowedFd<'_>) -> Result<(), Fault> {
     fs::fsetxattr(folder, OPAQUE, b"y", XattrFlags::empty()).doing(|| "mark a folder as opaque".to_owned())
 }
 
+pub(super) fn is_opaque(folder: BorrowedFd<'_>) -> bool {
+    fs::fgetxattr(folder, OPAQUE, &mut [0u8; 1][..]).is_ok()
+}
+
 /// What overlayfs reads (kernel documentation, overlayfs.rst, "whiteouts and opaque
 /// directories").
 pub(crate) const OPAQUE: &str = "trusted.overlay.opaque";
 
-#[derive(Debug, PartialEq, Eq)]
-enum Policy {
-    Set,
-    /// Says something about the machine it comes from, nothing about the file.
-    Drop,
-    /// Would steer overlayfs, or something else that only the host may say.
-    Refuse,
-}
-
-fn policy(name: &[u8]) -> Policy {
-    let starts = |prefix: &str| name.starts_with(prefix.as_bytes());
-    match name {
-        _ if name.contains(&0) || name.is_empty() => Policy::Refuse,
-        _ if starts("trusted.overlay.") || starts("user.overlay.") => Policy::Refuse,
-        b"security.capability" | b"system.posix_acl_access" | b"system.posix_acl_default" => Policy::Set,
-        _ if starts("user.") => Policy::Set,
-        _ => Policy::Drop, // security.selinux, security.ima, trusted.*, system.nfs4_acl, com.apple.*
-    }
+/// Other attributes would steer overlayfs (`trusted.overlay.*`, `user.overlay.*`) or describe the
+/// machine that built the image (`security.selinux`, `com.apple.*`).
+fn is_kept(name: &[u8]) -> bool {
+    matches!(name, b"security.capability" | b"system.posix_acl_access" | b"system.posix_acl_default")
+        || name.starts_with(b"user.") && !name.starts_with(b"user.overlay.")
 }
 
 fn set_xattr(fd: BorrowedFd<'_>, entry: &Entry, name: &[u8], value: &[u8]) -> Result<(), Fault> {
-    match policy(name) {
-        Policy::Drop => return Ok(()),
-        Policy::Refuse => refuse!("the attribute {} is the host's to set", shown(name)),
-        Policy::Set => {}
+    if !is_kept(name) {
+        return Ok(());
     }
     match fs::fsetxattr(fd, name, value, XattrFlags::empty()) {
         // File systems without user attributes (older tmpfs) still run every program.
         Err(Errno::OPNOTSUPP) if name.starts_with(b"user.") => Ok(()),
-        Err(Errno::INVAL | Errno::RANGE | Errno::TOOBIG) => {
-            refuse!("the attribute {} has a value that the kernel does not take", shown(name))
-        }
+        // The kernel rejects the name or the value; the file is usable without it.
+        Err(Errno::INVAL | Errno::RANGE | Errno::TOOBIG) => Ok(()),
         result => result.doing(|| format!("set attribute {} of {}", shown(name), shown(&entry.path))),
     }
 }

@@ -5,33 +5,32 @@
 //! by a path that the archive could have bent: `root.rs` holds the folder descriptors.
 //!
 //! Decided here, where readers of tar archives differ:
-//! * An entry below a symbolic link of the same layer (`lib -> usr/lib`, then `lib/x`)
-//!   follows the link if it is relative and leads to a folder in this layer. Absolute links
-//!   and links to nowhere are refused as parents: what is meant lies in another layer or
-//!   nowhere.
-//! * A second entry of the same name and kind replaces the first, as `tar -x` does; one of
-//!   another kind is refused.
+//! * An entry below a symbolic link (`lib -> /usr/lib`, then `lib/x`) follows the link, with
+//!   the layer as the root directory.
+//! * A second entry of the same name replaces the first; two directories merge.
+//! * Device nodes are skipped: a container gets its own `/dev`.
 //! * A whiteout hides what lower layers have and never what its own layer has (OCI): beside
 //!   a folder of the same name it makes that folder opaque, beside a file it is void.
-//! * Missing parents are made as root's, mode 0755, time 0.
+//! * Missing parents are made as root's, mode 0755, unless a lower layer has them (`lower.rs`).
 
 mod attributes;
+mod lower;
 mod root;
+
+pub(crate) use lower::ImpliedParents;
 
 use super::error::{Doing, Fault, refuse, shown};
 use super::limits::Limits;
 use super::paths::{self, Place};
 use super::tar::{Entry, Kind, Reader};
-use attributes::Owner;
-use root::{Found, Root};
+use root::{Directory, Found, Root};
 use rustix::fs::{self, AtFlags, FileType, Mode, OFlags, Timespec};
 use rustix::io::Errno;
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{Read, Seek, SeekFrom, Write};
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::path::Path;
-use std::rc::Rc;
+use std::os::fd::{AsFd, BorrowedFd};
+use std::path::{Path, PathBuf};
 
 /// What came of a layer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -43,66 +42,56 @@ pub(crate) struct Unpacked {
 
 /// Unpacks the archive that `source` yields into the empty folder `into`, reading to the
 /// end. On an error `into` holds part of a layer and is the caller's to remove.
+/// `lower` holds the folders of the layers below, top first, or nothing.
 pub(crate) fn unpack(
     source: &mut dyn Read,
     into: BorrowedFd<'_>,
+    lower: &[PathBuf],
     limits: &Limits,
-) -> Result<Unpacked, Fault> {
+) -> Result<(Unpacked, ImpliedParents), Fault> {
     let mut reader = Reader::new(source, limits, limits.max_layer_entries);
-    let mut unpacker = Unpacker::new(into, limits)?;
+    let mut unpacker = Unpacker {
+        root: Root::new(into, lower, limits)?,
+        limits,
+        skipped_devices: BTreeSet::new(),
+        so_far: Unpacked::default(),
+        buffer: vec![0; super::streams::BUFFER_BYTES],
+    };
     while let Some(entry) = reader.next()? {
         unpacker.add(&entry, &mut reader)?;
     }
-    unpacker.finish()
+    // Bytes after the end marker are no entries, but they count towards the digest.
+    reader.skip_trailer()?;
+    Ok((unpacker.so_far, unpacker.root.finish()?))
 }
 
 struct Unpacker<'a> {
-    root: Root,
+    root: Root<'a>,
     limits: &'a Limits,
-    /// Times of folders, set when nothing is added to them any more.
-    folder_times: BTreeMap<Vec<u8>, (i64, u32)>,
-    folder_path_bytes: u64,
+    /// Hard links to these are skipped too.
+    skipped_devices: BTreeSet<Vec<u8>>,
     so_far: Unpacked,
     buffer: Vec<u8>,
 }
 
-impl<'a> Unpacker<'a> {
-    fn new(into: BorrowedFd<'_>, limits: &'a Limits) -> Result<Self, Fault> {
-        let root = Root::new(into)?;
-        let mut folder_times = BTreeMap::new();
-        folder_times.insert(Vec::new(), (0, 0));
-        let buffer = vec![0; super::streams::BUFFER_BYTES];
-        let so_far = Unpacked::default();
-        Ok(Unpacker { root, limits, folder_times, folder_path_bytes: 0, so_far, buffer })
-    }
-
+impl Unpacker<'_> {
     fn add(&mut self, entry: &Entry, reader: &mut Reader<'_, impl Read>) -> Result<(), Fault> {
         self.so_far.entries += 1;
         match paths::place(&entry.path, self.limits)? {
-            Place::Root => self.set_root(entry),
+            Place::Root if entry.kind == Kind::Folder => self.set_root(entry),
+            Place::Root | Place::Ignored => Ok(()),
             Place::At { parent, name } => {
                 self.make(entry, &parent, &name, reader).map_err(|fault| fault.within(shown(&entry.path)))
             }
-            Place::Whiteout { parent, name } => {
-                check_whiteout(entry)?;
-                self.whiteout(&parent, &name)
-            }
-            Place::Opaque { folder } => {
-                check_whiteout(entry)?;
-                let folder = self.folder(&folder)?;
-                attributes::set_opaque(folder.as_fd())
-            }
+            Place::Whiteout { parent, name } => self.whiteout(&parent, &name),
+            Place::Opaque { folder } => attributes::set_opaque(self.root.folder(&folder)?.as_fd()),
         }
     }
 
     /// The archive's `./`: the root folder's own owner, mode and time.
     fn set_root(&mut self, entry: &Entry) -> Result<(), Fault> {
-        if entry.kind != Kind::Folder {
-            refuse!("the root of the layer is {} instead of a folder", entry.kind.named());
-        }
-        self.folder_times.insert(Vec::new(), entry.mtime);
-        let root = self.folder(b"")?;
-        attributes::set_on_descriptor(root.as_fd(), entry)
+        self.root.record_time(Vec::new(), Some(entry.mtime))?;
+        attributes::set_on_descriptor(self.root.folder(b"")?.as_fd(), entry)
     }
 
     fn make(
@@ -112,49 +101,44 @@ impl<'a> Unpacker<'a> {
         name: &[u8],
         reader: &mut Reader<'_, impl Read>,
     ) -> Result<(), Fault> {
-        let folder = self.folder(parent)?;
-        let folder = folder.as_fd();
+        let parent = self.root.folder(parent)?;
+        let folder = parent.as_fd();
         match entry.kind {
-            Kind::Device => refuse!("it is a device node, and images may not have any"),
-            Kind::Folder => self.make_folder(entry, folder, parent, name),
+            Kind::Device => {
+                let path = parent.join(name);
+                self.root.count_remembered(&path)?;
+                self.skipped_devices.insert(path);
+                Ok(())
+            }
+            Kind::Folder => self.make_folder(entry, &parent, name),
             Kind::File => {
-                self.clear(folder, name, FileType::RegularFile)?;
+                self.root.remove(folder, name)?;
                 self.make_file(entry, folder, name, reader)
             }
             Kind::Symlink => {
-                paths::symlink_target(parent, &entry.link, self.limits)?;
-                self.clear(folder, name, FileType::Symlink)?;
+                paths::check_symlink_target(&entry.link, self.limits)?;
+                self.root.remove(folder, name)?;
                 fs::symlinkat(&*entry.link, folder, name).doing(|| format!("make link {}", shown(name)))?;
                 attributes::set_by_name(folder, name, entry, None)
             }
             Kind::Fifo => {
-                self.clear(folder, name, FileType::Fifo)?;
+                self.root.remove(folder, name)?;
                 let mode = Mode::from_raw_mode(entry.mode);
                 fs::mknodat(folder, name, FileType::Fifo, mode, 0)
                     .doing(|| format!("make fifo {}", shown(name)))?;
                 attributes::set_by_name(folder, name, entry, Some(mode))
             }
-            Kind::HardLink => self.make_hard_link(entry, folder, parent, name),
+            Kind::HardLink => self.make_hard_link(entry, folder, name),
         }
     }
 
-    fn make_folder(
-        &mut self,
-        entry: &Entry,
-        parent: BorrowedFd<'_>,
-        parent_path: &[u8],
-        name: &[u8],
-    ) -> Result<(), Fault> {
-        let made = match root::look(parent, name)? {
-            Found::Some(FileType::Directory) => root::open_folder(parent, name)?,
-            Found::Some(other) => refuse!("it appears twice, as {} and as a folder", root::named(other)),
-            Found::Nothing => root::make_folder(parent, name)?,
-            Found::Whiteout => self.root.replace_whiteout(parent, name)?,
+    fn make_folder(&mut self, entry: &Entry, parent: &Directory, name: &[u8]) -> Result<(), Fault> {
+        let made = match root::look(parent.as_fd(), name)? {
+            Found::Some(FileType::Directory) => root::open_folder(parent.as_fd(), name)?,
+            Found::Nothing => root::make_folder(parent.as_fd(), name)?,
+            Found::Some(_) | Found::Whiteout => self.root.replace_with_folder(parent.as_fd(), name)?,
         };
-        let path = join(parent_path, name);
-        self.folder_path_bytes += path.len() as u64;
-        self.folder_times.insert(path, entry.mtime);
-        self.check_folder_paths()?;
+        self.root.record_time(parent.join(name), Some(entry.mtime))?;
         attributes::set_on_descriptor(made.as_fd(), entry)
     }
 
@@ -219,56 +203,35 @@ impl<'a> Unpacker<'a> {
         Ok(())
     }
 
-    fn make_hard_link(
-        &mut self,
-        entry: &Entry,
-        folder: BorrowedFd<'_>,
-        parent: &[u8],
-        name: &[u8],
-    ) -> Result<(), Fault> {
+    fn make_hard_link(&mut self, entry: &Entry, folder: BorrowedFd<'_>, name: &[u8]) -> Result<(), Fault> {
+        let missing =
+            || refuse!("it is a hard link to {}, which the layer does not have", shown(&entry.link));
         let (target_parent, target_name) = paths::hard_link_target(&entry.link, self.limits)?;
-        let Some(target_folder) = self.root.existing_folder(&target_parent)? else {
-            refuse!("it is a hard link to {}, which the layer does not have", shown(&entry.link));
-        };
-        let target_folder = target_folder.as_fd();
-        let kind = match root::look(target_folder, &target_name)? {
-            Found::Some(kind @ (FileType::RegularFile | FileType::Fifo)) => kind,
-            // The link's text counts from where it stands: check it again for here.
-            Found::Some(FileType::Symlink) => {
-                let text = root::read_link(target_folder, &target_name)?;
-                if text.starts_with(b"/") {
-                    refuse!("it is a hard link to {}, a symbolic link that points out", shown(&entry.link));
-                }
-                paths::symlink_target(parent, &text, self.limits)?;
-                FileType::Symlink
-            }
+        let Some(target_parent) = self.root.existing_folder(&target_parent)? else { return missing() };
+        let target_folder = target_parent.as_fd();
+        match root::look(target_folder, &target_name)? {
+            // `linkat` links a symbolic link itself, never its target.
+            Found::Some(FileType::RegularFile | FileType::Fifo | FileType::Symlink) => {}
             Found::Some(other) => refuse!("it is a hard link to {}", root::named(other)),
             Found::Whiteout => refuse!("it is a hard link to {}, a whiteout", shown(&entry.link)),
-            Found::Nothing => {
-                refuse!("it is a hard link to {}, which the layer does not have", shown(&entry.link))
+            Found::Nothing if self.skipped_devices.contains(&target_parent.join(&target_name)) => {
+                return Ok(());
             }
-        };
+            Found::Nothing => return missing(),
+        }
         if root::same_file(folder, name, target_folder, &target_name)? {
             return Ok(());
         }
-        self.clear(folder, name, kind)?;
-        fs::linkat(target_folder, &*target_name, folder, name, AtFlags::empty())
-            .doing(|| format!("link {} to {}", shown(&entry.path), shown(&entry.link)))
-    }
-
-    /// Makes room for an entry of the given kind.
-    fn clear(&mut self, folder: BorrowedFd<'_>, name: &[u8], kind: FileType) -> Result<(), Fault> {
-        match root::look(folder, name)? {
-            Found::Nothing => Ok(()),
-            Found::Some(found) if found != kind => {
-                refuse!("it appears twice, as {} and as {}", root::named(found), root::named(kind))
-            }
-            Found::Some(_) | Found::Whiteout => self.root.unlink(folder, name),
+        self.root.remove(folder, name)?;
+        match fs::linkat(target_folder, &*target_name, folder, name, AtFlags::empty()) {
+            // The target was inside the directory that the link replaces.
+            Err(Errno::NOENT) => missing(),
+            result => result.doing(|| format!("link {} to {}", shown(&entry.path), shown(&entry.link))),
         }
     }
 
     fn whiteout(&mut self, parent: &[u8], name: &[u8]) -> Result<(), Fault> {
-        let folder = self.folder(parent)?;
+        let folder = self.root.folder(parent)?;
         let folder = folder.as_fd();
         match root::look(folder, name)? {
             Found::Nothing => root::make_whiteout(folder, name),
@@ -277,34 +240,6 @@ impl<'a> Unpacker<'a> {
             }
             Found::Some(_) | Found::Whiteout => Ok(()),
         }
-    }
-
-    /// The folder at `path`, with its missing parents made.
-    fn folder(&mut self, path: &[u8]) -> Result<Rc<OwnedFd>, Fault> {
-        let (folder_times, folder_path_bytes) = (&mut self.folder_times, &mut self.folder_path_bytes);
-        let folder = self.root.folder(path, |made| {
-            *folder_path_bytes += made.len() as u64;
-            folder_times.entry(made.to_vec()).or_insert((0, 0));
-        })?;
-        self.check_folder_paths()?;
-        Ok(folder)
-    }
-
-    fn check_folder_paths(&self) -> Result<(), Fault> {
-        if self.folder_path_bytes > self.limits.max_folder_path_bytes {
-            refuse!("the paths of its folders have more than {} bytes", self.limits.max_folder_path_bytes);
-        }
-        Ok(())
-    }
-
-    fn finish(mut self) -> Result<Unpacked, Fault> {
-        for (path, time) in std::mem::take(&mut self.folder_times) {
-            // A folder listed below a link that was replaced since may be gone.
-            if let Some(folder) = self.root.existing_folder(&path)? {
-                attributes::set_time_on_descriptor(folder.as_fd(), time)?;
-            }
-        }
-        Ok(self.so_far)
     }
 }
 
@@ -323,28 +258,8 @@ impl DoingWith for CopyResult {
     }
 }
 
-fn check_whiteout(entry: &Entry) -> Result<(), Fault> {
-    if entry.kind != Kind::File || entry.real_size() != 0 {
-        refuse!("the whiteout {} is {} instead of an empty file", shown(&entry.path), entry.kind.named());
-    }
-    Ok(())
-}
-
-fn join(parent: &[u8], name: &[u8]) -> Vec<u8> {
-    match parent {
-        b"" => name.to_vec(),
-        parent => [parent, b"/", name].concat(),
-    }
-}
-
 fn timespec((seconds, nanos): (i64, u32)) -> Timespec {
     Timespec { tv_sec: seconds, tv_nsec: nanos.into() }
-}
-
-impl Owner {
-    fn of(entry: &Entry) -> Self {
-        Owner { uid: entry.uid, gid: entry.gid }
-    }
 }
 
 /// Whether a layer hides everything below it.

@@ -1,20 +1,29 @@
-//! The layer's folder as descriptors. Every path is resolved by the kernel below the
-//! root's descriptor (openat2: RESOLVE_BENEATH, no magic links, no other mounts), and every
-//! name is then used relative to its parent's descriptor without following links: there is
-//! no moment at which the archive's content decides where we write.
+//! Path resolution inside the layer being unpacked.
+//!
+//! The kernel never follows a link here. Directories are opened one name at a time with
+//! `O_NOFOLLOW`, and a link's text is resolved by [`Root::walk`] as if the layer were `/`, so
+//! no archive can direct a write outside it.
 
 use super::super::error::{Doing, Fault, refuse, shown};
+use super::super::limits::Limits;
 use super::attributes;
+use super::lower::{ImpliedParents, Lower, LowerEntry};
 use rustix::fs::{self, AtFlags, FileType, Mode, OFlags, ResolveFlags};
 use rustix::io::Errno;
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::collections::BTreeMap;
+use std::ffi::OsStr;
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
+use std::path::PathBuf;
 use std::rc::Rc;
 
 const FOLDER: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
-const BENEATH: ResolveFlags =
-    ResolveFlags::BENEATH.union(ResolveFlags::NO_MAGICLINKS).union(ResolveFlags::NO_XDEV);
-/// An implied parent's mode.
-const FOLDER_MODE: u32 = 0o755;
+const NO_LINKS: ResolveFlags =
+    ResolveFlags::BENEATH.union(ResolveFlags::NO_SYMLINKS).union(ResolveFlags::NO_XDEV);
+/// The mode of an implied parent that no lower layer has.
+pub(super) const FOLDER_MODE: u32 = 0o755;
+/// Links followed in one path; the kernel's own limit.
+const MAX_LINKS: usize = 40;
 
 /// What stands at a name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,126 +34,218 @@ pub(super) enum Found {
     Whiteout,
 }
 
-pub(super) struct Root {
-    root: Rc<OwnedFd>,
-    /// Archives list a folder's content together: remember the last parent. Forgotten when
-    /// anything is removed, since that may be a link on its path.
-    last: Option<(Vec<u8>, Rc<OwnedFd>)>,
+/// An open directory of the layer.
+pub(super) struct Directory {
+    fd: OwnedFd,
+    /// Relative to the root, with all links resolved.
+    path: Vec<u8>,
 }
 
-impl Root {
-    pub fn new(folder: BorrowedFd<'_>) -> Result<Self, Fault> {
-        let root = folder.try_clone_to_owned().doing(|| "hold the layer's folder".to_owned())?;
-        fs::fchmod(&root, Mode::from_raw_mode(FOLDER_MODE)).doing(|| "set the layer's mode".to_owned())?;
-        Ok(Root { root: Rc::new(root), last: None })
+impl AsFd for Directory {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.fd.as_fd()
     }
+}
 
-    /// The folder at `path`, making what is missing; `made` hears of each new one.
-    pub fn folder(&mut self, path: &[u8], mut made: impl FnMut(&[u8])) -> Result<Rc<OwnedFd>, Fault> {
-        if let Some(folder) = self.existing_folder(path)? {
-            return Ok(folder);
-        }
-        let mut above = self.root.clone();
-        for end in component_ends(path) {
-            let prefix = &path[..end];
-            above = match self.resolve(prefix)? {
-                Resolved::Folder(folder) => Rc::new(folder),
-                Resolved::Nothing | Resolved::NoFolder => {
-                    let name = prefix.rsplit(|b| *b == b'/').next().unwrap_or(prefix);
-                    let folder = self.make_parent(above.as_fd(), name, prefix)?;
-                    made(prefix);
-                    Rc::new(folder)
-                }
-            };
-        }
-        self.last = Some((path.to_vec(), above.clone()));
-        Ok(above)
+impl Directory {
+    /// The path of the entry `name` in this directory.
+    pub fn join(&self, name: &[u8]) -> Vec<u8> {
+        if self.path.is_empty() { name.to_vec() } else { [&self.path[..], b"/", name].concat() }
     }
+}
 
-    /// The folder at `path` if there is one.
-    pub fn existing_folder(&mut self, path: &[u8]) -> Result<Option<Rc<OwnedFd>>, Fault> {
-        if path.is_empty() {
-            return Ok(Some(self.root.clone()));
-        }
-        if let Some((last, folder)) = &self.last
-            && last == path
-        {
-            return Ok(Some(folder.clone()));
-        }
-        Ok(match self.resolve(path)? {
-            Resolved::Folder(folder) => {
-                let folder = Rc::new(folder);
-                self.last = Some((path.to_vec(), folder.clone()));
-                Some(folder)
-            }
-            Resolved::Nothing | Resolved::NoFolder => None,
+/// The treatment of a directory that does not exist yet.
+#[derive(Clone, Copy, PartialEq)]
+enum Missing {
+    Create,
+    Stop,
+}
+
+pub(super) struct Root<'a> {
+    root: Rc<Directory>,
+    lower: Lower,
+    limits: &'a Limits,
+    /// Archives list a folder's content together: remember the last parent. Forgotten when
+    /// anything is removed, since that may be a link on its path.
+    last: Option<(Vec<u8>, Rc<Directory>)>,
+    /// Modification times, set at the end because adding a file changes them. `None` marks a
+    /// directory that the archive has not listed.
+    times: BTreeMap<Vec<u8>, Option<(i64, u32)>>,
+    remembered_bytes: u64,
+}
+
+impl<'a> Root<'a> {
+    pub fn new(folder: BorrowedFd<'_>, lower: &[PathBuf], limits: &'a Limits) -> Result<Self, Fault> {
+        let fd = folder.try_clone_to_owned().doing(|| "hold the layer's folder".to_owned())?;
+        fs::fchmod(&fd, Mode::from_raw_mode(FOLDER_MODE)).doing(|| "set the layer's mode".to_owned())?;
+        Ok(Root {
+            root: Rc::new(Directory { fd, path: Vec::new() }),
+            lower: Lower(lower.to_vec()),
+            limits,
+            last: None,
+            times: [(Vec::new(), Some((0, 0)))].into(),
+            remembered_bytes: 0,
         })
     }
 
-    fn resolve(&self, path: &[u8]) -> Result<Resolved, Fault> {
-        match rustix::io::retry_on_intr(|| openat2_again(&self.root, path)) {
-            Ok(folder) => Ok(Resolved::Folder(folder)),
-            Err(Errno::NOENT) => Ok(Resolved::Nothing),
-            Err(Errno::NOTDIR) => Ok(Resolved::NoFolder),
-            Err(Errno::XDEV) => {
-                refuse!(
-                    "its parent {} is a symbolic link that is absolute or leads out of the root",
-                    shown(path)
-                )
-            }
-            Err(Errno::LOOP) => refuse!("its parent {} is a loop of symbolic links", shown(path)),
-            Err(error) => Err(error).doing(|| format!("open folder {}", shown(path))),
-        }
+    /// The directory at `path`, created with its parents if necessary.
+    pub fn folder(&mut self, path: &[u8]) -> Result<Rc<Directory>, Fault> {
+        Ok(self.resolve(path, Missing::Create)?.expect("missing directories are created"))
     }
 
-    /// A parent that no entry has made yet.
-    fn make_parent(&mut self, above: BorrowedFd<'_>, name: &[u8], path: &[u8]) -> Result<OwnedFd, Fault> {
-        match look(above, name)? {
-            Found::Nothing => make_folder(above, name),
-            Found::Whiteout => self.replace_whiteout(above, name),
-            Found::Some(FileType::Symlink) => {
-                refuse!("its parent {} is a symbolic link to no folder of this layer", shown(path))
-            }
-            Found::Some(other) => refuse!("its parent {} is {}", shown(path), named(other)),
-        }
+    /// The directory at `path`, if there is one.
+    pub fn existing_folder(&mut self, path: &[u8]) -> Result<Option<Rc<Directory>>, Fault> {
+        self.resolve(path, Missing::Stop)
     }
 
-    /// The layer hides a name and then has a folder there: nothing below shines through.
-    pub fn replace_whiteout(&mut self, above: BorrowedFd<'_>, name: &[u8]) -> Result<OwnedFd, Fault> {
-        self.unlink(above, name)?;
+    fn resolve(&mut self, path: &[u8], missing: Missing) -> Result<Option<Rc<Directory>>, Fault> {
+        if let Some((last, directory)) = &self.last
+            && last == path
+        {
+            return Ok(Some(directory.clone()));
+        }
+        let found = match self.open_without_links(path) {
+            Some(directory) => Some(directory),
+            None => self.walk(path, missing)?,
+        };
+        self.last = found.clone().map(|directory| (path.to_vec(), directory));
+        Ok(found)
+    }
+
+    /// The common case, in one system call.
+    fn open_without_links(&self, path: &[u8]) -> Option<Rc<Directory>> {
+        if path.is_empty() {
+            return Some(self.root.clone());
+        }
+        let fd = fs::openat2(&self.root.fd, path, FOLDER, Mode::empty(), NO_LINKS).ok()?;
+        Some(Rc::new(Directory { fd, path: path.to_vec() }))
+    }
+
+    /// Resolves `path` one component at a time, through the links of this layer and lower ones.
+    fn walk(&mut self, path: &[u8], missing: Missing) -> Result<Option<Rc<Directory>>, Fault> {
+        let reversed = |path: &[u8]| -> Vec<Vec<u8>> {
+            path.rsplit(|b| *b == b'/').filter(|name| !matches!(*name, b"" | b".")).map(Vec::from).collect()
+        };
+        let mut pending = reversed(path);
+        let mut stack = vec![(self.root.clone(), self.lower.clone())];
+        let mut links = 0;
+        while let Some(name) = pending.pop() {
+            if name == b".." {
+                stack.truncate((stack.len() - 1).max(1));
+                continue;
+            }
+            if stack.len() > self.limits.max_path_depth || name.len() > self.limits.max_name_bytes {
+                refuse!("its parent {} resolves to a path that is too long", shown(path));
+            }
+            let (parent, lower) = stack.last().expect("the root is never popped");
+            let below = match lower.0.is_empty() || attributes::is_opaque(parent.as_fd()) {
+                true => LowerEntry::Other,
+                false => lower.entry(&name),
+            };
+            let target = match (look(parent.as_fd(), &name)?, below) {
+                (Found::Some(FileType::Symlink), _) => read_link(parent.as_fd(), &name)?,
+                (Found::Nothing, LowerEntry::Symlink(target)) => target,
+                (found, _) if missing == Missing::Stop && found != Found::Some(FileType::Directory) => {
+                    return Ok(None);
+                }
+                (found, below) => {
+                    let child = self.enter(parent, &name, found, below)?;
+                    stack.push(child);
+                    continue;
+                }
+            };
+            links += 1;
+            if links > MAX_LINKS {
+                refuse!("its parent {} is a loop of symbolic links", shown(path));
+            }
+            if target.starts_with(b"/") {
+                stack.truncate(1);
+            }
+            pending.extend(reversed(&target));
+        }
+        Ok(stack.pop().map(|(directory, _)| directory))
+    }
+
+    /// Opens a subdirectory, or creates it with the mode and owner that it has below.
+    fn enter(
+        &mut self,
+        parent: &Directory,
+        name: &[u8],
+        found: Found,
+        below: LowerEntry,
+    ) -> Result<(Rc<Directory>, Lower), Fault> {
+        let path = parent.join(name);
+        let fd = match found {
+            Found::Some(FileType::Directory) => open_folder(parent.as_fd(), name)?,
+            Found::Some(other) => refuse!("its parent {} is {}", shown(&path), named(other)),
+            Found::Whiteout => {
+                self.record_time(path.clone(), Some((0, 0)))?;
+                self.replace_with_folder(parent.as_fd(), name)?
+            }
+            Found::Nothing => {
+                self.record_time(path.clone(), None)?;
+                let fd = make_folder(parent.as_fd(), name)?;
+                if let LowerEntry::Directory(_, metadata) = &below {
+                    attributes::inherit(fd.as_fd(), metadata)?;
+                }
+                fd
+            }
+        };
+        let lower = if let LowerEntry::Directory(lower, _) = below { lower } else { Lower::default() };
+        Ok((Rc::new(Directory { fd, path }), lower))
+    }
+
+    pub fn record_time(&mut self, path: Vec<u8>, time: Option<(i64, u32)>) -> Result<(), Fault> {
+        self.count_remembered(&path)?;
+        self.times.insert(path, time);
+        Ok(())
+    }
+
+    /// Counts a path that stays in memory until the end of the layer.
+    pub fn count_remembered(&mut self, path: &[u8]) -> Result<(), Fault> {
+        self.remembered_bytes += path.len() as u64;
+        if self.remembered_bytes > self.limits.max_folder_path_bytes {
+            refuse!("the paths of its folders have more than {} bytes", self.limits.max_folder_path_bytes);
+        }
+        Ok(())
+    }
+
+    /// Replaces a whiteout or a file. Either one hid the lower layers, so the directory is opaque.
+    pub fn replace_with_folder(&mut self, above: BorrowedFd<'_>, name: &[u8]) -> Result<OwnedFd, Fault> {
+        self.remove(above, name)?;
         let folder = make_folder(above, name)?;
         attributes::set_opaque(folder.as_fd())?;
         Ok(folder)
     }
 
-    pub fn unlink(&mut self, folder: BorrowedFd<'_>, name: &[u8]) -> Result<(), Fault> {
+    /// Removes the entry `name` if it exists, a directory with its content.
+    pub fn remove(&mut self, folder: BorrowedFd<'_>, name: &[u8]) -> Result<(), Fault> {
+        let removed = match fs::unlinkat(folder, name, AtFlags::empty()) {
+            Err(Errno::NOENT) => return Ok(()),
+            Err(Errno::ISDIR) => {
+                // `remove_dir_all` follows no links, and has no variant that takes a descriptor.
+                let parent = PathBuf::from(format!("/proc/self/fd/{}", folder.as_raw_fd()));
+                std::fs::remove_dir_all(parent.join(OsStr::from_bytes(name)))
+            }
+            result => result.map_err(Into::into),
+        };
         self.last = None;
-        fs::unlinkat(folder, name, AtFlags::empty()).doing(|| format!("replace {}", shown(name)))
+        removed.doing(|| format!("replace {}", shown(name)))
     }
-}
 
-/// EAGAIN: something else on the machine was renamed while `..` was resolved, so the kernel
-/// could not vouch for the answer (openat2(2)). Rare, and over at once.
-fn openat2_again(root: &OwnedFd, path: &[u8]) -> Result<OwnedFd, Errno> {
-    for _ in 0..1000 {
-        match fs::openat2(root, path, FOLDER, Mode::empty(), BENEATH) {
-            Err(Errno::AGAIN) => {}
-            result => return result,
+    /// Sets the times of all directories and returns those that the archive never listed.
+    pub fn finish(mut self) -> Result<ImpliedParents, Fault> {
+        let mut implied = ImpliedParents::default();
+        for (path, time) in std::mem::take(&mut self.times) {
+            // A later entry may have replaced it.
+            let Some(directory) = self.open_without_links(&path) else { continue };
+            attributes::set_time_on_descriptor(directory.as_fd(), time.unwrap_or_default())?;
+            if time.is_none() {
+                implied.add(path);
+            }
         }
+        Ok(implied)
     }
-    Err(Errno::AGAIN)
-}
-
-enum Resolved {
-    Folder(OwnedFd),
-    Nothing,
-    NoFolder,
-}
-
-/// Where each component of `path` ends: 1, 3, 5 for `a/b/c`.
-fn component_ends(path: &[u8]) -> impl Iterator<Item = usize> {
-    let slashes = path.iter().enumerate().filter(|(_, b)| **b == b'/').map(|(at, _)| at);
-    slashes.chain(std::iter::once(path.len())).collect::<Vec<_>>().into_iter()
 }
 
 pub(super) fn look(folder: BorrowedFd<'_>, name: &[u8]) -> Result<Found, Fault> {
@@ -194,7 +295,7 @@ pub(super) fn make_whiteout(folder: BorrowedFd<'_>, name: &[u8]) -> Result<(), F
     attributes::set_time_by_name(folder, name, (0, 0))
 }
 
-pub(super) fn read_link(folder: BorrowedFd<'_>, name: &[u8]) -> Result<Vec<u8>, Fault> {
+fn read_link(folder: BorrowedFd<'_>, name: &[u8]) -> Result<Vec<u8>, Fault> {
     let text = fs::readlinkat(folder, name, Vec::new()).doing(|| format!("read link {}", shown(name)))?;
     Ok(text.into_bytes())
 }

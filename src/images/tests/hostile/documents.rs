@@ -1,7 +1,7 @@
 //! What is wrong around the layers: digests, sizes, documents, the archive itself.
 
 use super::super::build::*;
-use super::{Case, case};
+use super::{Case, LOADS, case};
 use ::tar::EntryType;
 use serde_json::{Value, json};
 use std::os::unix::fs::symlink;
@@ -213,16 +213,16 @@ fn documents() -> Vec<Case> {
             }
             layout.index(&[inner]);
         }),
-        layout("two images of one name", "2 different images called shop:1", |layout| {
+        layout("two images of one name", LOADS, |layout| {
             let first = layout.image(&[one()], &architecture());
             let second = layout.image(&[BuiltLayer::new(PLAIN, &tar())], &architecture());
             layout.index(&[named(first, "shop:1"), named(second, "shop:1")]);
         }),
-        layout("a name that is none", "it names an image", |layout| {
+        layout("a name that is none", LOADS, |layout| {
             let manifest = layout.image(&[one()], &architecture());
             layout.index(&[named(manifest, "../../Shop:1")]);
         }),
-        layout("a tag that is none", "no name or tag", |layout| {
+        layout("a tag that is none", LOADS, |layout| {
             let manifest = layout.image(&[one()], &architecture());
             layout.index(&[named(manifest, "a b")]);
         }),
@@ -266,16 +266,16 @@ fn media_types() -> Vec<Case> {
         manifest("a layer of an unknown type", "no layer that we read", |_, manifest| {
             manifest["layers"][0]["mediaType"] = "application/vnd.oci.image.layer.v1.tar+lzma".into();
         }),
-        manifest("a foreign layer", "is foreign", |_, manifest| {
+        manifest("a foreign layer", LOADS, |_, manifest| {
             manifest["layers"][0]["mediaType"] =
                 "application/vnd.docker.image.rootfs.foreign.diff.tar.gzip".into();
         }),
-        manifest("a layer that may not be distributed", "is foreign", |_, manifest| {
+        manifest("a layer that may not be distributed", LOADS, |_, manifest| {
             manifest["layers"][0]["mediaType"] =
                 "application/vnd.oci.image.layer.nondistributable.v1.tar+gzip".into();
         }),
-        manifest("a layer to be fetched", "fetched from an address", |_, manifest| {
-            manifest["layers"][0]["urls"] = json!(["https://example.com/layer"]);
+        manifest("a layer to be fetched", LOADS, |_, manifest| {
+            manifest["layers"][0]["urls"] = json!(["https://layers.invalid/layer"]);
         }),
     ]
 }
@@ -356,7 +356,7 @@ fn docker() -> Vec<Case> {
         saved("a layer's path that climbs", "has a `..`", |_, listing| {
             listing[0]["Layers"][0] = "../../../etc/passwd".into();
         }),
-        saved("a layer's path that is absolute", "is absolute", |_, listing| {
+        saved("a layer's path that is absolute", "listed and absent", |_, listing| {
             listing[0]["Layers"][0] = "/etc/passwd".into();
         }),
         saved("a configuration's path that climbs", "has a `..`", |_, listing| {
@@ -372,7 +372,7 @@ fn docker() -> Vec<Case> {
             let first = listing[0]["Layers"][0].clone();
             listing[0]["Layers"].as_array_mut().unwrap().push(first);
         }),
-        saved("a layer of other content", "wrong diff id", |archive, listing| {
+        saved("a layer of other content", "bad digest", |archive, listing| {
             let name = listing[0]["Layers"][0].as_str().unwrap().to_owned();
             archive.files.insert(name, Tar::new().file("f", b"other").end());
         }),
@@ -448,9 +448,7 @@ fn outer() -> Vec<Case> {
             packed
         }),
         file("a bomb around it", "decompression bomb", || gzip(&vec![0; 8 << 20])),
-        file("a member twice", "twice", || {
-            Tar::new().file("index.json", b"{}").file("index.json", b"{}").end()
-        }),
+        file("a member twice", LOADS, move || [Tar::new().file("index.json", b"{}").0, good()].concat()),
         file("a device as a member", "use `docker save`", || {
             Tar::new().entry("x", EntryType::Char, "", b"").end()
         }),

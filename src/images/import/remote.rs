@@ -1,0 +1,55 @@
+//! Imports an image whose blobs are read on demand. Layers are unpacked as they arrive, and as
+//! with an archive, a failure leaves the store unchanged.
+
+use super::super::document;
+use super::super::error::{Doing, Error, Fault};
+use super::super::limits::Limits;
+use super::super::store::Store;
+use super::select::{DocumentKind, Selector};
+use super::{Imported, LayerSource, Problem, Progress};
+use crate::model::ids::Digest;
+use std::io::{self, Read};
+use std::sync::Arc;
+
+/// A source of blobs. The import verifies everything that it returns.
+pub(crate) trait BlobSource: Send + Sync {
+    /// A manifest, index or configuration; `None` if the source lacks it.
+    fn document(&self, digest: &Digest, kind: DocumentKind) -> io::Result<Option<Vec<u8>>>;
+
+    /// A reader of at most `size_bytes` of a layer.
+    fn layer(&self, digest: &Digest, size_bytes: u64) -> io::Result<Box<dyn Read + '_>>;
+}
+
+impl Store {
+    /// Imports this machine's image of the manifest or index `root`. `what` names it in errors.
+    pub(crate) fn import_from(
+        &self,
+        what: &str,
+        root: &[u8],
+        source: Arc<dyn BlobSource>,
+        progress: &mut dyn FnMut(Progress),
+    ) -> Result<Imported, Error> {
+        let limits = Limits::default();
+        let mut run = || -> Result<Imported, Problem> {
+            let descriptor = document::describe(root)?;
+            let (root_digest, _) = document::pointer(&descriptor)?;
+            let read = |digest: &Digest, kind| -> Result<Option<Vec<u8>>, Fault> {
+                if *digest == root_digest {
+                    return Ok(Some(root.to_vec()));
+                }
+                source.document(digest, kind).doing(|| format!("read {digest}"))
+            };
+            let mut selector = Selector::new(&read, &limits);
+            let Some(mut found) = selector.select(&[descriptor], 1)?.pop() else {
+                return Err(selector.into_problem());
+            };
+            if found.image.size_bytes > limits.max_archive_bytes {
+                let reason = format!("it is larger than the limit of {} bytes", limits.max_archive_bytes);
+                return Err(Fault::Refused(reason).into());
+            }
+            found.layers = vec![LayerSource::Remote(source.clone()); found.image.layers.len()];
+            Ok(super::store_images(self.stage()?, vec![found], &limits, progress)?.remove(0))
+        };
+        run().map_err(|problem| problem.into_error(what, self.root()))
+    }
+}

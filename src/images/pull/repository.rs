@@ -1,0 +1,166 @@
+//! One repository of a registry as a source of manifests and resumable blob downloads.
+
+use super::super::import::{BlobSource, DocumentKind};
+use super::super::limits::Limits;
+use super::super::name::ImageName;
+use super::super::streams::digest_bytes;
+use super::client::{Client, MAX_ATTEMPTS, backoff, cause};
+use super::{Endpoint, Error};
+use crate::model::ids::Digest;
+use bytes::{Buf, Bytes};
+use reqwest::Response;
+use std::io::{self, Read};
+use std::sync::Mutex;
+use tokio_util::sync::CancellationToken;
+
+pub(super) struct Repository {
+    client: Client,
+    path: String,
+    cancel: CancellationToken,
+    /// The first failure. The import sees only an `io::Error`, so the real one is kept here.
+    failure: Mutex<Option<Error>>,
+}
+
+impl Repository {
+    pub fn connect(endpoint: Endpoint, name: &ImageName, cancel: CancellationToken) -> Result<Self, Error> {
+        let path = format!("{}{}", endpoint.path_prefix, name.remote_path());
+        let client = Client::connect(endpoint, Some(path.clone()), cancel.clone())?;
+        Ok(Repository { client, path, cancel, failure: Mutex::default() })
+    }
+
+    /// The manifest or index that `name` refers to. A digest takes precedence over a tag.
+    pub fn resolve(&self, name: &ImageName) -> Result<Vec<u8>, Error> {
+        let host = self.client.host();
+        let (kind, reference) = match name.digest() {
+            Some(digest) => ("digest", digest.as_str()),
+            None => ("tag", name.tag().expect("a name has a tag or a digest")),
+        };
+        let Some(bytes) = self.read_document("manifests", reference)? else {
+            return Err(Error::NotFound(format!(
+                "{kind} {reference} of {} was not found on {host}",
+                self.path
+            )));
+        };
+        let actual = digest_bytes(&bytes);
+        if name.digest().is_some_and(|expected| *expected != actual) {
+            return Err(Error::Registry(format!("bad digest: {host} sent {actual} for {reference}")));
+        }
+        Ok(bytes)
+    }
+
+    pub fn take_failure(&self) -> Option<Error> {
+        self.failure.lock().expect("no panic while it is locked").take()
+    }
+
+    fn read_document(&self, collection: &str, reference: &str) -> Result<Option<Vec<u8>>, Error> {
+        let path = format!("{}/{collection}/{reference}", self.path);
+        let mut attempt = 1;
+        loop {
+            let Some(response) = self.client.get(&path, 0)? else { return Ok(None) };
+            match self.client.read_body(response, Limits::default().max_document_bytes) {
+                Err(Error::Registry(_)) if attempt < MAX_ATTEMPTS => self.client.sleep(backoff(attempt))?,
+                result => return result.map(Some),
+            }
+            attempt += 1;
+        }
+    }
+
+    /// Records the failure and stops the other downloads.
+    fn fail(&self, error: Error) -> io::Error {
+        self.failure.lock().expect("no panic while it is locked").get_or_insert(error);
+        self.cancel.cancel();
+        io::Error::other("the download failed")
+    }
+}
+
+impl BlobSource for Repository {
+    fn document(&self, digest: &Digest, kind: DocumentKind) -> io::Result<Option<Vec<u8>>> {
+        let collection = if kind == DocumentKind::Manifest { "manifests" } else { "blobs" };
+        self.read_document(collection, digest.as_str()).map_err(|error| self.fail(error))
+    }
+
+    fn layer(&self, digest: &Digest, size_bytes: u64) -> io::Result<Box<dyn Read + '_>> {
+        let digest = digest.clone();
+        Ok(Box::new(Download {
+            repository: self,
+            digest,
+            size_bytes,
+            received: 0,
+            response: None,
+            chunk: Bytes::new(),
+        }))
+    }
+}
+
+/// A blob as one stream, however many connections it takes.
+struct Download<'a> {
+    repository: &'a Repository,
+    digest: Digest,
+    size_bytes: u64,
+    received: u64,
+    /// The open response, and the offset in the blob of its next byte.
+    response: Option<(Response, u64)>,
+    chunk: Bytes,
+}
+
+impl Download<'_> {
+    /// The next new bytes. Only failures without progress in between count as attempts.
+    fn next_chunk(&mut self) -> Result<Bytes, Error> {
+        let client = &self.repository.client;
+        let mut attempt = 0;
+        loop {
+            let (mut response, offset) = match self.response.take() {
+                Some(open) => open,
+                None => self.request()?,
+            };
+            let reason = match client.wait(response.chunk())? {
+                Ok(Some(chunk)) => {
+                    let end = offset + chunk.len() as u64;
+                    self.response = Some((response, end));
+                    // A server that ignores `Range` repeats bytes that are already here.
+                    if end <= self.received {
+                        continue;
+                    }
+                    let new = self.received - offset..end.min(self.size_bytes) - offset;
+                    self.received = offset + new.end;
+                    return Ok(chunk.slice(new.start as usize..new.end as usize));
+                }
+                Ok(None) => "the response ended early".to_owned(),
+                Err(error) => cause(error),
+            };
+            attempt += 1;
+            if attempt == MAX_ATTEMPTS {
+                let Download { digest, received, size_bytes, .. } = self;
+                return Err(Error::Registry(format!(
+                    "the download of layer {digest} stopped at {received} of {size_bytes} bytes: {reason}"
+                )));
+            }
+            client.sleep(backoff(attempt))?;
+        }
+    }
+
+    /// Always asks the registry again, because a URL of blob storage expires.
+    fn request(&self) -> Result<(Response, u64), Error> {
+        let Repository { client, path, .. } = self.repository;
+        let Some(response) = client.get(&format!("{path}/blobs/{}", self.digest), self.received)? else {
+            return Err(Error::Registry(format!(
+                "{} lists layer {} but does not have it",
+                client.host(),
+                self.digest
+            )));
+        };
+        let offset = if response.status() == http::StatusCode::PARTIAL_CONTENT { self.received } else { 0 };
+        Ok((response, offset))
+    }
+}
+
+impl Read for Download<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if self.chunk.is_empty() && self.received < self.size_bytes {
+            self.chunk = self.next_chunk().map_err(|error| self.repository.fail(error))?;
+        }
+        let count = self.chunk.len().min(buffer.len());
+        self.chunk.copy_to_slice(&mut buffer[..count]);
+        Ok(count)
+    }
+}
