@@ -2,7 +2,8 @@
 //! command that is proposed.
 
 use super::host::Image;
-use super::{Api, Fault, StoreError, View, capacity, show, target, tenant};
+use super::registry::PullPolicy;
+use super::{Api, Fault, Progress, StoreError, View, capacity, show, target, tenant};
 use crate::model::ClusterState;
 use crate::model::Missing;
 use crate::model::app::AppSpec;
@@ -62,7 +63,10 @@ impl Api {
     async fn propose_deploy(&self, request: v1::DeployRequest) -> Result<(Prepared, Reply), Fault> {
         let mut tries = 1;
         loop {
-            let prepared = self.prepare_deploy(request.clone()).await?;
+            let mut prepared = self.prepare_deploy(request.clone()).await?;
+            prepared
+                .notes
+                .extend(self.prefetch_for_rollout(&prepared.state, &prepared.app, &prepared.image).await?);
             match self.store.propose(&self.by(), prepared.action.clone()).await {
                 Ok(reply) => return Ok((prepared, reply)),
                 Err(error) if tries < MERGE_TRIES && self.has_moved(&prepared.action, &error) => tries += 1,
@@ -86,8 +90,10 @@ impl Api {
             .source
             .ok_or_else(|| Fault::Invalid("nothing to deploy: give a manifest or an image".into()))?;
         let wish = Wish::read(source, request.image_override)?;
-        let View { state, .. } = self.view(false).await?;
-        let (image_name, record) = self.find_image(&state, &tenant, &wish.image)?;
+        let (image_name, record) =
+            self.ensure_image(&tenant, &wish.image, PullPolicy::IfMissing, &Progress::new().0).await?;
+        // Finding the image made a linearizable read, so the local view is current.
+        let View { state, .. } = self.store.view();
         check_platform(&state, &image_name, &record.platform)?;
         let image = self.host.image(&record.digest).await?;
         let resolved = wish.resolve(&image)?;
@@ -135,7 +141,11 @@ impl Api {
             return Ok((name.clone(), record.clone()));
         }
         let name = self.host.image_name(written).map_err(Fault::Invalid)?;
-        match state.images.get(&(tenant.clone(), name.clone())) {
+        let by_digest = || {
+            let (_, digest) = name.split_once('@')?;
+            own().map(|(_, record)| record).find(|record| record.digest.as_str() == digest)
+        };
+        match state.images.get(&(tenant.clone(), name.clone())).or_else(by_digest) {
             Some(record) => Ok((name, record.clone())),
             None => Err(no_image(&name, own().map(|((_, name), _)| name.as_str()))),
         }

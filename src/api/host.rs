@@ -3,6 +3,7 @@
 //!
 //! Every text in a [`HostError`] is read by a person.
 
+use crate::images;
 use crate::model::ids::{AppName, Digest, InstanceId, NodeId, ProcessName};
 use crate::model::manifest::ImageFacts;
 use crate::model::volume::VolumeRecord;
@@ -27,6 +28,21 @@ pub trait Host: Send + Sync + 'static {
 
     /// Reads a stored image.
     async fn image(&self, digest: &Digest) -> Result<Image, HostError>;
+
+    /// This node's image store; a host without one cannot pull.
+    fn image_store(&self) -> Option<images::Store> {
+        None
+    }
+
+    /// Pins the image in this node's store, after fetching it from other nodes if necessary.
+    async fn fetch_image(&self, digest: &Digest) -> Result<images::Fetched, HostError> {
+        Err(images::Error::NotFound(digest.clone()).into())
+    }
+
+    /// Has `node` fetch and unpack an image that it will run soon.
+    async fn prefetch_image(&self, _image: &Digest, _node: NodeId) -> Result<(), HostError> {
+        Ok(())
+    }
 
     /// Verifies, stores and unpacks an archive. The file stays the caller's. Dropping the
     /// future may leave content for [`Host::collect_garbage`], never a half image.
@@ -140,6 +156,8 @@ pub struct Progress(tokio::sync::watch::Sender<Step>);
 pub struct Step {
     pub stage: &'static str,
     pub bytes: u64,
+    /// 0 if unknown.
+    pub total_bytes: u64,
 }
 
 impl Progress {
@@ -149,7 +167,11 @@ impl Progress {
     }
 
     pub fn set(&self, stage: &'static str, bytes: u64) {
-        self.0.send_replace(Step { stage, bytes });
+        self.set_fraction(stage, bytes, 0);
+    }
+
+    pub(crate) fn set_fraction(&self, stage: &'static str, bytes: u64, total_bytes: u64) {
+        self.0.send_replace(Step { stage, bytes, total_bytes });
     }
 }
 
@@ -262,4 +284,19 @@ pub enum HostError {
     /// A command that the instance does not have (127) or can't execute (126).
     #[error("{text}")]
     Command { text: String, exit_status: u8 },
+}
+
+impl From<images::Error> for HostError {
+    fn from(error: images::Error) -> Self {
+        use images::Error;
+        let text = error.to_string();
+        match error {
+            Error::Refused { .. } | Error::WrongPlatform { .. } => HostError::Invalid(text),
+            Error::NotFound(_) => HostError::NotFound(text),
+            Error::NoSource { .. } | Error::NeedsRoot { .. } | Error::InUse { .. } => HostError::Unable(text),
+            Error::DiskFull { .. } => HostError::Exhausted(text),
+            Error::Damaged { .. } => HostError::Failed(text),
+            Error::Io { source, .. } => HostError::Failed(format!("{text}: {source}")),
+        }
+    }
 }

@@ -260,7 +260,7 @@ impl Api {
         secured
     }
 
-    async fn record_holders(&self, secured: &[(Digest, Secured)]) -> Result<(), Fault> {
+    pub(super) async fn record_holders(&self, secured: &[(Digest, Secured)]) -> Result<(), Fault> {
         let change = |(image, secured): &(Digest, Secured)| HolderChange {
             image: image.clone(),
             add: secured.holders.iter().copied().collect(),
@@ -273,7 +273,7 @@ impl Api {
         Ok(())
     }
 
-    async fn set_names(&self, tenant: &TenantName, loaded: &[Loaded]) -> Result<(), Fault> {
+    pub(super) async fn set_names(&self, tenant: &TenantName, loaded: &[Loaded]) -> Result<(), Fault> {
         for image in loaded {
             for name in &image.names {
                 let record = ImageRecord {
@@ -336,7 +336,7 @@ struct Import {
 }
 
 /// A progress bar needs no more than ten a second.
-const PROGRESS_EVERY: Duration = Duration::from_millis(100);
+pub(super) const PROGRESS_EVERY: Duration = Duration::from_millis(100);
 
 impl Import {
     async fn step(this: Option<Self>) -> Option<(Result<v1::LoadProgress, Fault>, Option<Self>)> {
@@ -374,7 +374,7 @@ fn done(brought: Brought, bytes: u64) -> v1::LoadProgress {
     v1::LoadProgress { stage: "done".into(), bytes, images: brought.images, notes: brought.notes }
 }
 
-fn loaded_image(state: &ClusterState, image: Loaded) -> v1::LoadedImage {
+pub(super) fn loaded_image(state: &ClusterState, image: Loaded) -> v1::LoadedImage {
     v1::LoadedImage {
         names: image.names,
         holders: holders(state, &image.digest),

@@ -32,8 +32,10 @@ mod metrics;
 mod nodes;
 mod panics;
 mod plan;
+mod prefetch;
 mod projection;
 mod raft_store;
+mod registry;
 mod releases;
 mod roll;
 mod secrets;
@@ -128,6 +130,7 @@ struct Api {
     /// Read while an image is on its way to a name or a release, written by the collection of
     /// what has neither: what is about to be used is not freed.
     naming: Arc<RwLock<()>>,
+    pull_locks: registry::PullLocks,
     vault: Option<Vault>,
     gatekeeper: Option<Gatekeeper>,
     heartbeats: Heartbeats,
@@ -178,6 +181,7 @@ pub fn routes(deps: Deps, stopping: CancellationToken) -> Result<Routes, ServeEr
         host: deps.host,
         uploads: Arc::new(uploads),
         naming: Arc::default(),
+        pull_locks: registry::PullLocks::default(),
         vault: deps.vault,
         gatekeeper: deps.gatekeeper,
         heartbeats: deps.heartbeats,
@@ -203,6 +207,7 @@ pub fn routes(deps: Deps, stopping: CancellationToken) -> Result<Routes, ServeEr
         .add_service(bounded!(v1::apps_server::AppsServer<Api>))
         .add_service(bounded!(v1::instances_server::InstancesServer<Api>))
         .add_service(bounded!(v1::images_server::ImagesServer<Api>))
+        .add_service(bounded!(v1::registry_server::RegistryServer<Api>))
         .add_service(bounded!(v1::nodes_server::NodesServer<Api>))
         .add_service(bounded!(v1::cluster_server::ClusterServer<Api>))
         .add_service(bounded!(v1::events_server::EventsServer<Api>))
@@ -248,6 +253,7 @@ const PUBLIC_SERVICES: &[&str] = &[
     "nodectl.v1.Apps",
     "nodectl.v1.Instances",
     "nodectl.v1.Images",
+    "nodectl.v1.Registry",
     "nodectl.v1.Nodes",
     "nodectl.v1.Cluster",
     "nodectl.v1.Events",

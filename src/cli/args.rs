@@ -204,6 +204,9 @@ pub enum Verb {
     /// Bring images in, list them, free their space
     #[command(subcommand)]
     Image(ImageVerb),
+    /// Log in to image registries, and set mirrors and private CAs
+    #[command(subcommand)]
+    Registry(super::registry::RegistryVerb),
     /// Why a thing is as it is, and what would change it
     #[command(
         after_help = "Examples:\n  nodectl why shop\n  nodectl why shop/web.3\n  nodectl why node-1     a node, by its name"

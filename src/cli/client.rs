@@ -11,6 +11,7 @@ use crate::proto::v1::events_client::EventsClient;
 use crate::proto::v1::images_client::ImagesClient;
 use crate::proto::v1::instances_client::InstancesClient;
 use crate::proto::v1::nodes_client::NodesClient;
+use crate::proto::v1::registry_client::RegistryClient;
 use crate::proto::v1::secrets_client::SecretsClient;
 use crate::proto::v1::tokens_client::TokensClient;
 use crate::proto::v1::volumes_client::VolumesClient;
@@ -53,6 +54,9 @@ impl Client {
     }
     pub async fn images(&self) -> anyhow::Result<ImagesClient<Channel>> {
         Ok(ImagesClient::new(self.channel().await?))
+    }
+    pub async fn registry(&self) -> anyhow::Result<RegistryClient<Channel>> {
+        Ok(RegistryClient::new(self.channel().await?))
     }
     pub async fn nodes(&self) -> anyhow::Result<NodesClient<Channel>> {
         Ok(NodesClient::new(self.channel().await?))

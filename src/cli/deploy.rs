@@ -2,7 +2,7 @@
 //! start the rollout. Following it is in `deploy_watch.rs`; what a manifest means is the server's to say.
 
 use super::args::{DeployArguments, WhatArguments};
-use super::client::{Client, request};
+use super::client::{Client, request, request_within};
 use super::deploy_plan;
 use super::deploy_watch::{self, Rollout};
 use super::failure::{Failure, from_status};
@@ -16,6 +16,9 @@ use crate::proto::v1::{self, BuildChunk, DeployRequest, ImageSource, ManifestSou
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use tokio_stream::StreamExt;
+
+/// The server first copies the image to the app's nodes, which takes minutes for a large one.
+const DEPLOY_WITHIN: std::time::Duration = std::time::Duration::from_secs(30 * 60);
 
 /// What is to be deployed, as it was found.
 #[derive(Debug)]
@@ -43,7 +46,13 @@ pub async fn run(
     if !args.yes {
         deploy_plan::confirm(&out, &plan)?;
     }
-    let reply = client.apps().await?.deploy(request(message)).await.map_err(from_status)?.into_inner();
+    let reply = client
+        .apps()
+        .await?
+        .deploy(request_within(message, DEPLOY_WITHIN))
+        .await
+        .map_err(from_status)?
+        .into_inner();
     // Told with the plan; what is new is what somebody has changed since.
     let news: Vec<String> = reply.notes.iter().filter(|note| !notes.contains(note)).cloned().collect();
     follow_started(&out, &client, reply, &news, "deploying", args.detach, leaves_on_interrupt).await
@@ -87,7 +96,9 @@ pub(super) async fn request_of(
         ))
         .into());
     }
-    prepare(args, source, client, out, notes).await
+    let message = prepare(args, source, client, out, notes).await?;
+    notes.extend(super::image_transfer::pull_for_deploy(&message, args.pull, client, out).await?);
+    Ok(message)
 }
 
 fn find(args: &WhatArguments, notes: &mut Vec<String>) -> anyhow::Result<Source> {

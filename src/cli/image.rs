@@ -110,7 +110,7 @@ fn name_of(path: &Path) -> Option<String> {
     target::label_from(name)
 }
 
-fn show_loaded(out: &Out, images: &[LoadedImage], notes: Vec<String>) -> anyhow::Result<()> {
+pub fn show_loaded(out: &Out, images: &[LoadedImage], notes: Vec<String>) -> anyhow::Result<()> {
     if out.is_json() {
         let images = images.iter().map(views::LoadedImage::new).collect();
         return out.json(&views::LoadedImages { images, notes });
@@ -172,7 +172,7 @@ pub async fn list(args: OutputOnly, client: Client) -> anyhow::Result<()> {
 }
 
 /// Enough of a digest to tell images apart.
-fn short_digest(digest: &str) -> String {
+pub fn short_digest(digest: &str) -> String {
     let hex = digest.strip_prefix("sha256:").unwrap_or(digest);
     hex.chars().take(12).collect()
 }

@@ -25,12 +25,14 @@ mod exec;
 mod failure;
 mod follow;
 mod image;
+mod image_transfer;
 mod lifecycle;
 mod login;
 mod logs;
 mod node;
 mod output;
 mod plan;
+mod registry;
 mod releases;
 mod roll;
 mod scale;
@@ -256,10 +258,13 @@ async fn run(verb: Verb, client: client::Client) -> anyhow::Result<ExitCode> {
         Verb::Simulate(args) => cluster::simulate(args, client).await?,
         Verb::Cluster(ClusterVerb::Status(args)) => cluster::status(args, client).await?,
         Verb::Image(ImageVerb::Load(args)) => image::load(args, client).await?,
+        Verb::Image(ImageVerb::Pull(args)) => image_transfer::pull(args, client).await?,
+        Verb::Image(ImageVerb::Save(args)) => image_transfer::save(args, client).await?,
         Verb::Image(ImageVerb::Ls(args)) => image::list(args, client).await?,
         Verb::Image(ImageVerb::Rm(args)) => image::remove(args, client).await?,
         Verb::Image(ImageVerb::Gc(args)) => image::gc(args, client).await?,
         Verb::Image(ImageVerb::Inspect(args)) => image::inspect(args, client).await?,
+        Verb::Registry(verb) => registry::run(verb, client).await?,
         Verb::Why(args) => why::run(args, client).await?,
         Verb::Service(ServiceVerb::Install(args)) => service::install(args)?,
         Verb::Completions(args) => completions::run(args)?,

@@ -114,6 +114,10 @@ impl TransferBar {
         self.0.inc(bytes as u64);
     }
 
+    pub fn set_position(&self, bytes: u64) {
+        self.0.set_position(bytes);
+    }
+
     /// What the node does now: `receiving`, `verifying`, `unpacking`.
     pub fn stage(&self, stage: &str) {
         let message = if stage == "receiving" { "sending" } else { stage };

@@ -37,6 +37,8 @@ pub struct Image {
     pub platform: Platform,
     /// What the image says about running it: entrypoint, environment, user, ports.
     pub config: ImageConfiguration,
+    /// The configuration as stored, with the fields that only Docker defines.
+    pub(crate) config_json: Vec<u8>,
     /// Lowest first, as in the manifest.
     pub layers: Vec<Layer>,
     /// Manifest, configuration and layers as they are stored, compressed or not.
@@ -243,6 +245,7 @@ pub(crate) fn image(
         layers,
         size_bytes: layer_bytes.saturating_add(manifest_bytes.len() as u64).saturating_add(config_size),
         config,
+        config_json: config_bytes.to_vec(),
     })
 }
 

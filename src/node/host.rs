@@ -54,19 +54,6 @@ impl Fresh {
     }
 }
 
-pub fn image_error(error: images::Error) -> HostError {
-    use images::Error;
-    let text = super::wiring::chain(error_ref(&error));
-    match error {
-        Error::Refused { .. } | Error::WrongPlatform { .. } => HostError::Invalid(text),
-        Error::NotFound(_) => HostError::NotFound(text),
-        Error::NoSource { .. } => HostError::Unable(text),
-        Error::DiskFull { .. } => HostError::Exhausted(text),
-        Error::NeedsRoot { .. } | Error::InUse { .. } => HostError::Unable(text),
-        _ => HostError::Failed(text),
-    }
-}
-
 /// The upload's own path says nothing to the one who sent it.
 fn of_the_upload(mut error: images::Error) -> images::Error {
     use images::Error::{Refused, WrongPlatform};
@@ -76,22 +63,11 @@ fn of_the_upload(mut error: images::Error) -> images::Error {
     error
 }
 
-/// The chain's text without giving the error away.
-fn error_ref(error: &images::Error) -> std::io::Error {
-    let mut text = error.to_string();
-    let mut source = std::error::Error::source(error);
-    while let Some(cause) = source {
-        text.push_str(&format!(": {cause}"));
-        source = cause.source();
-    }
-    std::io::Error::other(text)
-}
-
 pub async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, images::Error> + Send + 'static,
 ) -> Result<T, HostError> {
     match tokio::task::spawn_blocking(work).await {
-        Ok(result) => result.map_err(image_error),
+        Ok(result) => result.map_err(HostError::from),
         Err(error) => Err(HostError::Failed(format!("the image store failed: {error}"))),
     }
 }
@@ -126,6 +102,16 @@ impl Host for ThisHost {
         blocking(move || images.image(&digest)).await.map(shown)
     }
 
+    fn image_store(&self) -> Option<images::Store> {
+        Some(self.images.clone())
+    }
+
+    async fn fetch_image(&self, digest: &Digest) -> Result<images::Fetched, HostError> {
+        let (images, digest) = (self.images.clone(), digest.clone());
+        blocking(move || Ok(images::Fetched { pin: images.pin(&digest)?, image: images.image(&digest)? }))
+            .await
+    }
+
     async fn load_image(&self, archive: PathBuf, progress: Progress) -> Result<Vec<Loaded>, HostError> {
         let images = self.images.clone();
         let imported = blocking(move || {
@@ -141,7 +127,7 @@ impl Host for ThisHost {
         let build = move || build::static_site_archive(&images, &archive, &program, &Limits::default());
         match tokio::task::spawn_blocking(build).await {
             Ok(Ok(image)) => Ok(loaded(image, &self.fresh)),
-            Ok(Err(build::Error::Images(error))) => Err(image_error(error)),
+            Ok(Err(build::Error::Images(error))) => Err(HostError::from(error)),
             Ok(Err(error)) => Err(HostError::Invalid(super::wiring::chain(error))),
             Err(error) => Err(HostError::Failed(format!("the build failed: {error}"))),
         }
@@ -241,7 +227,7 @@ pub fn shown(image: images::Image) -> Image {
         env: config.env().clone().unwrap_or_default(),
         exposed_ports: config.exposed_ports().clone().unwrap_or_default(),
         labels: config.labels().clone().unwrap_or_default().into_iter().collect(),
-        config_json: serde_json::to_vec(&image.config).unwrap_or_default(),
+        config_json: image.config_json,
     }
 }
 

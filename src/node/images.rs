@@ -13,8 +13,8 @@ use crate::model::ids::{Digest, NodeId};
 use crate::model::node::{Node, NodeStatus};
 use crate::raft;
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex, Weak};
 
 /// Nodes that are asked to take a second copy before a load is answered without one.
 const SECURE_TRIES: usize = 3;
@@ -28,6 +28,33 @@ pub struct Images {
     pub dialer: Dialer,
     /// What was brought in a moment ago, until the state has it.
     pub fresh: Fresh,
+    pub grants: Grants,
+}
+
+/// Images that a worker may fetch from this server although none of its instances uses them yet.
+#[derive(Clone, Default)]
+pub struct Grants(Arc<Mutex<Vec<Weak<Grant>>>>);
+
+struct Grant {
+    worker: NodeId,
+    image: Digest,
+}
+
+impl Grants {
+    /// The grant ends when the returned value is dropped.
+    fn add(&self, worker: NodeId, image: Digest) -> Arc<Grant> {
+        let grant = Arc::new(Grant { worker, image });
+        let mut grants = self.0.lock().expect("no panic while it is locked");
+        grants.retain(|grant| grant.strong_count() > 0);
+        grants.push(Arc::downgrade(&grant));
+        grant
+    }
+
+    fn of(&self, worker: NodeId) -> BTreeSet<Digest> {
+        let grants = self.0.lock().expect("no panic while it is locked");
+        let live = grants.iter().filter_map(Weak::upgrade);
+        live.filter(|grant| grant.worker == worker).map(|grant| grant.image.clone()).collect()
+    }
 }
 
 impl Images {
@@ -47,7 +74,10 @@ impl Images {
             let progress = |bytes| {
                 progress.fetch_add(bytes, Ordering::Relaxed);
             };
-            store.fetch(&image, &peers, &Limits::default(), &progress)
+            let fetched = store.fetch(&image, &peers, &Limits::default(), &progress)?;
+            // Layers that inherit from lower ones need a second pass; better now than at the start.
+            store.unpack(&image)?;
+            Ok(fetched)
         })
         .await
     }
@@ -96,6 +126,22 @@ impl Images {
             "only {name} holds {image} now, and its loss would lose it: {why}; it is copied as soon as that can be done"
         );
         Secured { holders, note: Some(note) }
+    }
+
+    /// Has `node` fetch and unpack an image before it is assigned an instance of it.
+    ///
+    /// # Errors
+    /// As [`Images::bring`], or the node cannot be reached.
+    pub async fn prefetch_on(&self, node: &Node, image: &Digest) -> Result<(), HostError> {
+        // A worker fetches from this server, the only one that knows of the grant.
+        if node.id == self.node || node.raft_id.is_none() {
+            self.keep(image, &[], Keeping::default()).await?;
+        }
+        if node.id == self.node {
+            return Ok(());
+        }
+        let _grant = self.grants.add(node.id, image.clone());
+        self.remote(node).keep(image, &[self.node], |_| {}).await
     }
 
     /// Frees on every node what nobody needs there.
@@ -202,7 +248,7 @@ impl ImageSource for Images {
 impl ImageKeeper for Images {
     fn assigned(&self, worker: NodeId) -> BTreeSet<Digest> {
         match self.ground.store() {
-            Some(raft) => raft.view().state.images_run_on(worker),
+            Some(raft) => &raft.view().state.images_run_on(worker) | &self.grants.of(worker),
             None => BTreeSet::new(),
         }
     }

@@ -7,6 +7,7 @@ use crate::api::{
     ExecRequest, ExecSession, Freed, Host, HostError, Image, Loaded, LogQuery, LogSource, LogStream,
     Progress, Remote, Secured, VolumeUsage,
 };
+use crate::images;
 use crate::mesh::Dialer;
 use crate::model::ids::{AppName, Digest, InstanceId, NodeId};
 use crate::model::node::NodeStatus;
@@ -67,6 +68,21 @@ impl Host for EveryHost {
 
     async fn image(&self, digest: &Digest) -> Result<Image, HostError> {
         self.images.look_up(digest).await.map(super::host::shown)
+    }
+
+    fn image_store(&self) -> Option<images::Store> {
+        self.here.image_store()
+    }
+
+    async fn fetch_image(&self, digest: &Digest) -> Result<images::Fetched, HostError> {
+        self.images.bring(digest, &[], Default::default()).await
+    }
+
+    async fn prefetch_image(&self, image: &Digest, node: NodeId) -> Result<(), HostError> {
+        match self.raft.view().state.nodes.get(&node) {
+            Some(node) => self.images.prefetch_on(node, image).await,
+            None => Ok(()),
+        }
     }
 
     async fn load_image(&self, archive: PathBuf, progress: Progress) -> Result<Vec<Loaded>, HostError> {

@@ -349,6 +349,7 @@ impl Node {
             ground: ground.clone(),
             dialer: cluster.dialer.clone(),
             fresh: Default::default(),
+            grants: Default::default(),
         });
         if let Some(shared) = &shared {
             containers = containers.with_source(Arc::new(shared.clone()));

@@ -15,6 +15,12 @@ impl std::fmt::Debug for v1::SetSecretRequest {
     }
 }
 
+impl std::fmt::Debug for v1::RegistryLoginRequest {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "RegistryLoginRequest({}, {})", self.host, self.username)
+    }
+}
+
 impl std::fmt::Debug for v1::NodeSecret {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "NodeSecret({}, version {}, {} bytes)", self.name, self.version, self.value.len())

@@ -22,6 +22,7 @@ mod load;
 mod names;
 mod partitions;
 mod people;
+mod pull;
 mod recovery;
 mod restarts;
 mod secrets;

@@ -111,6 +111,7 @@ impl Stage {
             .args(["dev", "--nodes", &nodes.to_string(), "--http", HTTP, "--data-dir"])
             .arg(&self.data)
             .args(extra)
+            .env("NODECTL_NO_DOCKER_HUB", "1")
             .env_remove("NODECTL_ADDR")
             .stdin(Stdio::null())
             .stdout(Stdio::piped())

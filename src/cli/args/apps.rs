@@ -14,9 +14,12 @@ pub struct WhatArguments {
     /// The manifest [default: ./nodectl.toml]
     #[arg(short, long, value_name = "FILE", value_hint = ValueHint::FilePath, conflicts_with = "image")]
     pub file: Option<PathBuf>,
-    /// An image that was loaded, in place of a manifest
+    /// An image in place of a manifest; it is pulled if the cluster lacks it
     #[arg(long, value_name = "REF")]
     pub image: Option<String>,
+    /// Pull the image even if the cluster has one of that name
+    #[arg(long)]
+    pub pull: bool,
     /// The app's name, where no manifest gives it [default: the folder's or the image's name]
     #[arg(long, visible_alias = "app", visible_short_alias = 'a', value_name = "APP", value_parser = parse_app)]
     pub name: Option<String>,
@@ -221,6 +224,16 @@ pub enum ImageVerb {
         after_help = "Examples:\n  nodectl image load app.tar\n  docker save shop:1.4 | nodectl image load - --name shop:1.4"
     )]
     Load(ImageLoadArguments),
+    /// Download an image from a registry, or resolve its tag again
+    #[command(
+        after_help = "Examples:\n  nodectl image pull postgres:17\n  nodectl image pull ghcr.io/acme/shop:1.4"
+    )]
+    Pull(crate::cli::image_transfer::PullArguments),
+    /// Write images to an archive that `image load`, docker, podman and skopeo read
+    #[command(
+        after_help = "Examples:\n  nodectl image save shop:1.4 -o shop.tar\n  nodectl image save shop:1.4 | docker load"
+    )]
+    Save(crate::cli::image_transfer::SaveArguments),
     /// List images and what uses them
     #[command(after_help = "Example:\n  nodectl image ls")]
     Ls(OutputOnly),

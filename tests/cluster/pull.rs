@@ -1,0 +1,212 @@
+//! Pulls from the reference registry (Debian's docker-registry), which each test starts.
+
+use super::harness::{Node, get, on_own_network, text, wait_for};
+use super::image;
+use super::stage::{SOON, with_nodes};
+use std::io::Write;
+use std::net::{IpAddr, TcpStream, UdpSocket};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Output, Stdio};
+
+const PASSWORD: &str = "correct horse: battery";
+
+/// Whether the programs are installed; the test counts as skipped otherwise.
+pub fn has_programs(names: &[&str]) -> bool {
+    let missing = names.iter().find(|name| Command::new(name).arg("--version").output().is_err());
+    missing.inspect(|name| crate::skipped::skipped(&format!("needs {name}"))).is_none()
+}
+
+/// An archive of an image whose home page is `page`.
+pub fn web_image(folder: &Path, name: &str, page: &str) -> String {
+    let script = format!("echo -n {page} >/www/index.html; trap exit TERM; httpd -f -p 8080 -h /www & wait");
+    image::busybox(folder, name, &["sh", "-c", &script]).display().to_string()
+}
+
+pub fn skopeo(arguments: &[&str]) -> String {
+    let output = Command::new("skopeo")
+        .env("NO_PROXY", "*")
+        .arg("--insecure-policy")
+        .args(arguments)
+        .output()
+        .unwrap();
+    assert!(output.status.success(), "skopeo {arguments:?}: {}", text(&output.stderr));
+    text(&output.stdout)
+}
+
+struct Registry {
+    process: Child,
+    host: String,
+    folder: tempfile::TempDir,
+}
+
+impl Registry {
+    /// A private one has a self-signed certificate and requires the login of `ann`.
+    fn start(address: IpAddr, is_private: bool) -> Registry {
+        let folder = tempfile::tempdir().unwrap();
+        let write = |name: &str, content: String| std::fs::write(folder.path().join(name), content).unwrap();
+        let host = format!("{address}:5000");
+        let mut config = format!(
+            "version: 0.1\nstorage: {{filesystem: {{rootdirectory: data}}}}\nhttp:\n  addr: {host}\n"
+        );
+        if is_private {
+            let key = rcgen::KeyPair::generate().unwrap();
+            let mut params = rcgen::CertificateParams::new([address.to_string()]).unwrap();
+            params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+            write("cert.pem", params.self_signed(&key).unwrap().pem());
+            write("key.pem", key.serialize_pem());
+            write("users", format!("ann:{}\n", bcrypt::hash(PASSWORD, 4).unwrap()));
+            config += "  tls: {certificate: cert.pem, key: key.pem}\nauth: {htpasswd: {realm: test, path: users}}\n";
+        }
+        write("config.yml", config);
+        let process = Command::new("docker-registry")
+            .args(["serve", "config.yml"])
+            .current_dir(&folder)
+            .stdout(std::fs::File::create(folder.path().join("access.log")).unwrap())
+            .stderr(Stdio::null())
+            .spawn()
+            .unwrap();
+        let registry = Registry { process, host, folder };
+        wait_for("the registry", SOON, || {
+            TcpStream::connect(&registry.host).map_err(|error| error.to_string())
+        });
+        registry
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.folder.path().join(name)
+    }
+
+    /// Pushes an image that serves `page`, and returns its digest.
+    fn push(&self, name: &str, page: &str, format: &str) -> String {
+        skopeo(&[
+            "copy",
+            "--dest-tls-verify=false",
+            &format!("--format={format}"),
+            &format!("--dest-creds=ann:{PASSWORD}"),
+            &format!("--digestfile={}", self.path("digest").display()),
+            &format!("docker-archive:{}", web_image(self.folder.path(), "source:1", page)),
+            &format!("docker://{}/{name}", self.host),
+        ]);
+        std::fs::read_to_string(self.path("digest")).unwrap()
+    }
+}
+
+impl Drop for Registry {
+    fn drop(&mut self) {
+        _ = self.process.kill();
+        _ = self.process.wait();
+    }
+}
+
+fn assert_fails(output: Output, expected: &str) {
+    assert_eq!(output.status.code(), Some(1), "{expected}: {}", text(&output.stdout));
+    assert!(text(&output.stderr).contains(expected), "{expected}: {}", text(&output.stderr));
+}
+
+fn wait_for_page(expected: &str) {
+    wait_for(expected, SOON, || {
+        let page = get("shop.localhost", "/").map_err(|error| error.to_string())?.body_text();
+        if page == expected { Ok(()) } else { Err(page) }
+    });
+}
+
+#[test]
+fn deploy_pulls_a_missing_image_and_keeps_it_until_told_to_pull() {
+    if !has_programs(&["docker-registry", "skopeo"]) {
+        return;
+    }
+    on_own_network(|| {
+        let (node, registry) = (Node::start(), Registry::start([127, 0, 0, 1].into(), false));
+        let name = "127.0.0.1:5000/library/shop:1";
+        let first = registry.push("library/shop:1", "first", "v2s2");
+        node.ok(&["deploy", "--image", name]);
+        wait_for_page("first");
+
+        let second = registry.push("library/shop:1", "second", "oci");
+        node.ok(&["deploy", "--image", name]);
+        assert!(node.ok(&["image", "inspect", name]).contains(&first));
+        node.ok(&["deploy", "--image", name, "--pull"]);
+        wait_for_page("second");
+        assert!(node.ok(&["image", "pull", &format!("{name}@{first}")]).contains(&format!("  {first}")));
+        assert_fails(
+            node.run(&["deploy", "--image", &format!("{name}0")]),
+            "tag 10 of library/shop was not found",
+        );
+
+        // The first mirror lacks the image. A loaded image wins over both.
+        let mirrors = ["--mirror=127.0.0.1:5000/empty", "--mirror=http://127.0.0.1:5000"];
+        node.ok(&["registry", "set", "docker.io", mirrors[0], mirrors[1]]);
+        node.ok(&["image", "load", &web_image(registry.folder.path(), "shop:1", "loaded")]);
+        node.ok(&["deploy", "--image", "shop:1"]);
+        wait_for_page("loaded");
+        assert!(node.ok(&["image", "pull", "shop:1"]).contains(&second));
+
+        let saved = registry.path("saved.tar").display().to_string();
+        node.ok(&["image", "save", "shop:1", "-o", &saved]);
+        assert!(skopeo(&["inspect", &format!("oci-archive:{saved}")]).contains(&second));
+        skopeo(&[
+            "copy",
+            &format!("docker-archive:{saved}"),
+            &format!("dir:{}", registry.path("copy").display()),
+        ]);
+    });
+}
+
+#[test]
+fn a_login_serves_the_cluster_and_only_one_node_asks_the_registry() {
+    if !has_programs(&["docker-registry", "skopeo"]) {
+        return;
+    }
+    with_nodes(3, |stage| {
+        // The registry listens on the bridge that joins the nodes.
+        let (inside, first_node) = (stage.inside(), stage.addresses()["node-1"]);
+        let start = move || {
+            inside.enter();
+            let route = UdpSocket::bind("0.0.0.0:0").unwrap();
+            route.connect((first_node, 80)).unwrap();
+            let registry = Registry::start(route.local_addr().unwrap().ip(), true);
+            registry.push("shop:1", "first", "oci");
+            (registry.push("shop:2", "second", "oci"), registry)
+        };
+        let (second, registry) = std::thread::spawn(start).join().unwrap();
+        let (host, name) = (&*registry.host, |tag: u8| format!("{}/shop:{tag}", registry.host));
+        let login = |password: &str| {
+            let (input, mut writer) = std::io::pipe().unwrap();
+            writeln!(writer, "{password}").unwrap();
+            drop(writer);
+            let mut command = stage.person(registry.folder.path());
+            command.env("NODECTL_ADDR", format!("unix://{}", stage.socket("node-1").display()));
+            command.args(["registry", "login", host, "-u", "ann"]).stdin(input).output().unwrap()
+        };
+        assert_fails(login(PASSWORD), "--ca FILE");
+        stage
+            .ok_at("node-3", &["registry", "set", host, "--ca", registry.path("cert.pem").to_str().unwrap()]);
+        assert_fails(login("wrong"), "wrong username or password");
+        assert_fails(stage.at("node-2", &["image", "pull", &name(1)]), "needs `nodectl registry login");
+        assert!(login(PASSWORD).status.success());
+        let stored = Command::new("grep").args(["-rlsF", PASSWORD]).arg(&stage.data).output().unwrap();
+        assert_eq!(text(&stored.stdout), "", "the password is stored in the clear");
+
+        let manifest = registry.path("nodectl.toml");
+        let deploy = |tag: u8, flag: &str| {
+            let content =
+                format!("app = 'shop'\nimage = '{}'\n[process.web]\nport = 8080\ncount = 3\n", name(tag));
+            std::fs::write(&manifest, content).unwrap();
+            stage.ok_at("node-2", &["deploy", "-f", manifest.to_str().unwrap(), flag]);
+        };
+        deploy(1, "--yes");
+        deploy(2, "--detach");
+        for node in stage.names() {
+            let mark =
+                stage.socket(&node).with_file_name("images/manifests").join(&second["sha256:".len()..]);
+            assert!(mark.exists(), "{node} lacks the new image at the start of the rollout");
+        }
+        wait_for_page("second");
+        let log = std::fs::read_to_string(registry.path("access.log")).unwrap();
+        let downloads = log.lines().filter(|line| line.contains("/blobs/") && line.contains("nodectl/"));
+        assert_eq!(downloads.count(), 3, "two configurations and one shared layer: {log}");
+
+        stage.ok_at("node-3", &["registry", "logout", host]);
+        assert_fails(stage.at("node-2", &["image", "pull", &name(1)]), "denied access");
+    });
+}
