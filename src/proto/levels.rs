@@ -6,7 +6,7 @@
 //! optional string user = 21; // since level 2
 //! ```
 //!
-//! The comments are read from the compiled descriptors. `tests/compatibility.rs` fails when a
+//! The comments are read from the compiled descriptors. A test below fails when a
 //! replicated message gains a field without one.
 
 use prost::Message;
@@ -124,4 +124,47 @@ fn next_field<'a>(bytes: &mut &'a [u8]) -> Option<(i32, &'a [u8])> {
         decode_varint(&mut value).ok()?;
     }
     Some((number as i32, value))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::proto::v1;
+    use std::collections::BTreeSet;
+
+    fn schema(descriptors: &[u8]) -> Schema {
+        Schema::new(&FileDescriptorSet::decode(descriptors).unwrap())
+    }
+
+    fn members<'a>(schema: &'a Schema, name: &str) -> Option<&'a BTreeMap<i32, Member>> {
+        schema.messages.get(name).or(schema.enums.get(name))
+    }
+
+    #[test]
+    fn exactly_the_replicated_fields_added_since_the_release_are_gated() {
+        let released = schema(include_bytes!("../../tests/fixtures/release-0.1/descriptors.bin"));
+        let current = schema(crate::proto::DESCRIPTORS);
+        let (mut pending, mut seen, mut wrong) = (vec![".nodectl.v1.Command"], BTreeSet::new(), Vec::new());
+        while let Some(name) = pending.pop() {
+            let Some(old) = members(&released, name).filter(|_| seen.insert(name)) else { continue };
+            pending.extend(old.values().map(|member| member.type_name.as_str()));
+            let all = members(&current, name).unwrap().iter();
+            let mismatched = all.filter(|(number, member)| old.contains_key(number) != (member.level == 1));
+            wrong.extend(mismatched.map(|(_, member)| member.name.as_str()));
+        }
+        assert_eq!(wrong, ["Command.raise_feature_level"], "new fields need `// since level N`");
+    }
+
+    #[test]
+    fn nested_fields_and_enum_values_are_found() {
+        let mut schema = schema(crate::proto::DESCRIPTORS);
+        schema.enums.get_mut(".nodectl.v1.Timing").unwrap().get_mut(&1).unwrap().level = 3;
+        schema.messages.get_mut(".nodectl.v1.InitCluster").unwrap().get_mut(&1).unwrap().level = 2;
+        let init = v1::InitCluster { cluster_id: "7".into(), timing: v1::Timing::Wan.into() };
+        let action = Some(v1::command::Action::InitCluster(init));
+        let bytes = v1::Command { at_ms: 300, by: "test".into(), call: None, action }.encode_to_vec();
+        let found =
+            |level| schema.first_above(".nodectl.v1.Command", &bytes, level).map(|member| &*member.name);
+        assert_eq!([1, 2, 3].map(found), [Some("InitCluster.cluster_id"), Some("TIMING_WAN"), None]);
+    }
 }

@@ -63,41 +63,43 @@ fn bring_up_loopback() {
 
 pub struct Node {
     child: Option<Child>,
+    pub binary: PathBuf,
     pub data: PathBuf,
     _folder: tempfile::TempDir,
     pub ready: String,
 }
 
 impl Node {
-    pub fn start() -> Node {
+    /// A node whose data directory does not exist yet.
+    pub fn stopped() -> Node {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let data = folder.path().join("data");
-        let mut node = Node { child: None, data, _folder: folder, ready: String::new() };
+        Node { child: None, binary: BINARY.into(), data, _folder: folder, ready: String::new() }
+    }
+
+    pub fn start() -> Node {
+        let mut node = Node::stopped();
         node.start_again(&[]);
         node
     }
 
     /// On a data folder of the caller's.
     pub fn start_at(data: PathBuf) -> Node {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        let mut node = Node { child: None, data, _folder: folder, ready: String::new() };
+        let mut node = Node::stopped();
+        node.data = data;
         node.start_again(&[]);
         node
     }
 
     pub fn start_with(site: &Path) -> Node {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        let data = folder.path().join("data");
-        let mut node = Node { child: None, data, _folder: folder, ready: String::new() };
+        let mut node = Node::stopped();
         node.start_again(&[site.to_str().expect("UTF-8")]);
         node
     }
 
     /// A node of a cluster, by the verb and the arguments that make it one.
     pub fn start_as(arguments: &[&str]) -> Node {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        let data = folder.path().join("data");
-        let mut node = Node { child: None, data, _folder: folder, ready: String::new() };
+        let mut node = Node::stopped();
         node.start_by(arguments);
         node
     }
@@ -109,7 +111,7 @@ impl Node {
 
     pub fn start_by(&mut self, arguments: &[&str]) {
         assert!(self.child.is_none(), "it runs already");
-        let mut child = Command::new(BINARY)
+        let mut child = Command::new(&self.binary)
             .args(arguments)
             .args(["--data-dir", self.data.to_str().expect("UTF-8")])
             .stdin(Stdio::null())
@@ -181,7 +183,7 @@ impl Node {
     }
 
     pub fn command(&self, args: &[&str]) -> Command {
-        let mut command = Command::new(BINARY);
+        let mut command = Command::new(&self.binary);
         command.args(args).env("NODECTL_ADDR", format!("unix://{}/api.sock", self.data.display()));
         command
     }

@@ -5,6 +5,7 @@ mod bombs;
 mod busybox;
 mod certificates;
 mod clocks;
+mod compatibility;
 mod deploys;
 mod disks;
 mod drains;
