@@ -275,9 +275,17 @@ fn engine_config(config: &Config) -> openraft::Config {
         election_timeout_min: millis(config.election_timeout),
         election_timeout_max: 2 * millis(config.election_timeout),
         enable_pre_vote: Some(true),
+        // A restarted leader must win a new election. The commit index is persisted lazily, so a leader
+        // that resumed its old term would serve reads from a state that lacks acknowledged writes. It
+        // could also reuse the id of an entry that it had replicated but not yet synced.
+        enable_leader_restore: Some(false),
+        // A follower whose log shrank has lost its disk, and must rejoin under a new id.
+        allow_log_reversion: Some(false),
         snapshot_policy: SnapshotPolicy::LogsSinceLast(config.snapshot_every_entries),
         // Purging is ours (handle.rs): the log stays back to the older of the two snapshots.
         max_in_snapshot_log_to_keep: u64::MAX,
+        // The remaining defaults affect batching, queue sizes and timing, not safety. `network.rs`
+        // replaces the snapshot timeout, the chunk size and the backoff, and reads never use leases.
         ..openraft::Config::default()
     }
 }
