@@ -3,7 +3,7 @@
 //! order the steps go.
 
 use std::collections::BTreeSet;
-use std::fs::{self, File};
+use std::fs::File;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use nix::fcntl::{Flock, FlockArg};
 
 use super::foreign::{self, Warning};
+use super::forwarding;
 use super::inside::{self, Namespace, Plan, write_setting};
 use super::links;
 use super::netlink::Socket;
@@ -31,6 +32,8 @@ pub struct Host {
     allowed_gateway_ports: Vec<(Proto, u16)>,
     people: BTreeSet<u16>,
     inside: Mutex<Lead>,
+    /// Present if this node enabled forwarding.
+    forwarding_guard: Option<Table>,
     /// Other containers' bridges, as the tables that were last written have them.
     known_bridges: Mutex<Option<BTreeSet<String>>>,
 }
@@ -71,7 +74,7 @@ impl Host {
         if opened.is_err() && !existed {
             // Best effort: the first error is the one to tell.
             _ = remove(&bridge, &table_name(config));
-            _ = restore_forwarding(records, &[]);
+            _ = forwarding::restore(records, &[]);
         }
         opened
     }
@@ -88,8 +91,8 @@ impl Host {
         links::add_address(socket, index, gateway, subnet.prefix_len())
             .map_err(failed("give an address to"))?;
         records.put_subnet(subnet)?;
-        switch_forwarding_on(records)?;
         Ok(Host {
+            forwarding_guard: forwarding::enable(records)?,
             subnet,
             bridge: bridge.to_owned(),
             bridge_index: index,
@@ -185,7 +188,9 @@ impl Host {
             other_bridges: other_bridges.clone(),
             slots,
         };
-        Ok(Wanted { tables: rules::tables(&facts), other_bridges })
+        let mut tables = rules::tables(&facts);
+        tables.extend(self.forwarding_guard.clone());
+        Ok(Wanted { tables, other_bridges })
     }
 
     fn other_bridges(&self) -> Result<BTreeSet<String>, Error> {
@@ -254,7 +259,7 @@ impl Host {
             self.disconnect(slot)?;
         }
         remove(&self.bridge, &self.table)?;
-        restore_forwarding(records, &links::list(&mut route()?).map_err(kernel("list the network links"))?)
+        forwarding::restore(records, &links::list(&mut route()?).map_err(kernel("list the network links"))?)
     }
 }
 
@@ -286,28 +291,6 @@ fn find_subnet(socket: &mut Socket, bridge: &str, records: &Records) -> Result<S
     let others: Vec<Subnet> =
         in_use.into_iter().filter(|used| Some(used.1) != index).map(|used| used.0).collect();
     subnet::choose(records.subnet(), &others).ok_or(Error::NoFreeSubnet)
-}
-
-const FORWARDING: &str = "ipv4/ip_forward";
-
-fn switch_forwarding_on(records: &Records) -> Result<(), Error> {
-    let failed = || kernel("switch IP forwarding on (net.ipv4.ip_forward)");
-    let current = fs::read_to_string(format!("/proc/sys/net/{FORWARDING}")).map_err(failed())?;
-    if current.trim() == "0" {
-        records.put_switched_forwarding_on()?;
-        write_setting(FORWARDING, "1").map_err(failed())?;
-    }
-    Ok(())
-}
-
-/// Switches forwarding off again if it was us who switched it on, and no other bridge of
-/// containers has come since and relies on it.
-fn restore_forwarding(records: &Records, links: &[links::Link]) -> Result<(), Error> {
-    let in_need = links.iter().any(|link| rules::is_container_bridge(&link.name));
-    if records.has_switched_forwarding_on() && !in_need {
-        write_setting(FORWARDING, "0").map_err(kernel("switch IP forwarding off again"))?;
-    }
-    Ok(())
 }
 
 /// A lock that is exactly as wide as the network namespace, because it is on it; held by the

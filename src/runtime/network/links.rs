@@ -67,6 +67,7 @@ pub struct Link {
     pub is_operational: bool,
     /// Whether the bridge that it is a port of passes its packets on; `false` if it is no port.
     pub is_forwarding: bool,
+    pub is_bridge: bool,
 }
 
 pub fn list(socket: &mut Socket) -> io::Result<Vec<Link>> {
@@ -83,7 +84,9 @@ fn parse_link(payload: &[u8]) -> Option<Link> {
     let is_operational = find(attributes, LINK_STATE) == Some(OPERATIONAL);
     let port = find(attributes, LINK_INFO).and_then(|info| find(info, INFO_PORT_DATA));
     let is_forwarding = port.and_then(|port| find(port, PORT_STATE)) == Some(FORWARDING);
-    Some(Link { index, name, is_operational, is_forwarding })
+    let kind = find(attributes, LINK_INFO).and_then(|info| find(info, INFO_KIND));
+    let is_bridge = kind.is_some_and(|kind| text(kind) == "bridge");
+    Some(Link { index, name, is_operational, is_forwarding, is_bridge })
 }
 
 /// The link called `name`, or `None`.

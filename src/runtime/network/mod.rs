@@ -21,6 +21,7 @@
 //! networking lock, which a removal elsewhere may hold for a while.
 
 mod foreign;
+mod forwarding;
 mod host;
 mod inside;
 mod links;

@@ -10,6 +10,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use super::Error;
+use super::forwarding::Interface;
 use super::subnet::Subnet;
 
 #[derive(Debug, Clone)]
@@ -71,8 +72,13 @@ impl Records {
         self.run_dir.join("ip_forward").exists()
     }
 
-    pub fn put_switched_forwarding_on(&self) -> Result<(), Error> {
-        write(&self.run_dir.join("ip_forward"), "1")
+    /// The host's interfaces at the time this node enabled forwarding.
+    pub fn host_interfaces(&self) -> Option<Vec<Interface>> {
+        serde_json::from_slice(&fs::read(self.run_dir.join("ip_forward")).ok()?).ok()
+    }
+
+    pub fn put_switched_forwarding_on(&self, interfaces: &[Interface]) -> Result<(), Error> {
+        write(&self.run_dir.join("ip_forward"), &serde_json::json!(interfaces).to_string())
     }
 
     /// Forgets all but the subnet, at close.

@@ -1,0 +1,98 @@
+//! Enables IP forwarding for containers without turning the host into a router.
+//!
+//! If forwarding was off, a table drops traffic between the interfaces that existed then. Later
+//! ones, such as Docker's bridges, are not affected. The table is shared by all nodes of a host and
+//! stays for as long as forwarding does.
+
+use super::inside::write_setting;
+use super::links::{self, Link};
+use super::netlink::Socket;
+use super::nft::{self, Base, Chain, Family, Hook, Set, Table};
+use super::records::Records;
+use super::rule::{Rule, Side, interface_key};
+use super::rules::is_container_bridge;
+use super::{Error, kernel};
+use serde::{Deserialize, Serialize};
+use std::{fs, io};
+
+const SETTING: &str = "ipv4/ip_forward";
+const TABLE: &str = "nodectl-forwarding";
+const INTERFACES: &str = "host_interfaces";
+
+/// A host interface as it was before forwarding was enabled.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Interface {
+    name: String,
+    is_bridge: bool,
+    /// The administrator had enabled forwarding for this interface alone.
+    was_forwarding: bool,
+}
+
+/// Enables forwarding, and returns the table to keep in place if this node was the one to do so.
+pub fn enable(records: &Records) -> Result<Option<Table>, Error> {
+    let failed = || kernel("switch IP forwarding on (net.ipv4.ip_forward)");
+    let was_on = is_on(SETTING).map_err(failed())?;
+    if was_on && !records.has_switched_forwarding_on() {
+        return Ok(None);
+    }
+    // Version 0.1 recorded no interfaces.
+    let interfaces = match records.host_interfaces().filter(|_| was_on) {
+        Some(recorded) => recorded,
+        None => host_interfaces(was_on).map_err(failed())?,
+    };
+    records.put_switched_forwarding_on(&interfaces)?;
+    let table = table(&interfaces);
+    let mut socket = Socket::netfilter().map_err(failed())?;
+    nft::put(&mut socket, std::slice::from_ref(&table))
+        .map_err(kernel(format!("write the nftables table {TABLE}")))?;
+    write_setting(SETTING, "1").map_err(failed())?;
+    Ok(Some(table))
+}
+
+/// Disables forwarding if this node enabled it and no other container bridge relies on it.
+pub fn restore(records: &Records, links: &[Link]) -> Result<(), Error> {
+    if !records.has_switched_forwarding_on() || links.iter().any(|link| is_container_bridge(&link.name)) {
+        return Ok(());
+    }
+    let failed = || kernel("switch IP forwarding off again");
+    write_setting(SETTING, "0").map_err(failed())?;
+    nft::delete(&mut Socket::netfilter().map_err(failed())?, Family::Inet, TABLE).map_err(failed())
+}
+
+fn is_on(setting: &str) -> io::Result<bool> {
+    Ok(fs::read_to_string(format!("/proc/sys/net/{setting}"))?.trim() != "0")
+}
+
+fn host_interfaces(is_globally_on: bool) -> io::Result<Vec<Interface>> {
+    let links = links::list(&mut Socket::route()?)?;
+    let of_host = links.into_iter().filter(|link| link.name != "lo" && !is_container_bridge(&link.name));
+    let interface = |link: Link| Interface {
+        was_forwarding: !is_globally_on
+            && is_on(&format!("ipv4/conf/{}/forwarding", link.name)).unwrap_or(false),
+        is_bridge: link.is_bridge,
+        name: link.name,
+    };
+    Ok(of_host.map(interface).collect())
+}
+
+fn table(interfaces: &[Interface]) -> Table {
+    let block = |interface: &Interface| {
+        let mut rule = Rule::new().ipv4_only().interface_is(Side::In, &interface.name);
+        if interface.is_bridge {
+            // With br_netfilter, frames between two ports of a bridge pass this hook too.
+            rule = rule.interface_is_not(Side::Out, &interface.name);
+        }
+        rule.interface_in_set(Side::Out, INTERFACES).drop()
+    };
+    let names = interfaces.iter().map(|interface| interface_key(&interface.name)).collect();
+    Table {
+        family: Family::Inet,
+        name: TABLE.to_owned(),
+        sets: vec![Set { name: INTERFACES, key_types: &[41], key_len: 16, elements: Some(names) }],
+        chains: vec![Chain {
+            name: "forward",
+            base: Some(Base { kind: "filter", hook: Hook::Forward, priority: 0 }),
+            rules: interfaces.iter().filter(|interface| !interface.was_forwarding).map(block).collect(),
+        }],
+    }
+}
