@@ -113,6 +113,7 @@ impl Node {
         assert!(self.child.is_none(), "it runs already");
         let mut child = Command::new(&self.binary)
             .args(arguments)
+            .env("NODECTL_NO_DOCKER_HUB", "1")
             .args(["--data-dir", self.data.to_str().expect("UTF-8")])
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
