@@ -19,6 +19,7 @@ pub mod pki; // who is who on the wire: authority, identities, tokens, TLS
 pub mod proto; // the generated wire types, and their mapping to the model
 pub mod proxy; // the process that faces the internet
 pub mod raft; // makes the model durable and replicated
+mod registry; // pure: URLs, records and retention of the cluster's OCI registry
 pub mod runtime; // containers on this host: shims, networks, logs, exec
 pub mod scheduler; // pure: what should run where, and why not
 pub mod stage; // several nodes on one machine, and what can happen to them

@@ -129,7 +129,7 @@ where
         let caller = caller.unwrap_or(Caller::Stranger);
         let path = request.uri().path();
         // Not gRPC: it has an answer of its own for those who may not.
-        if path == super::metrics::PATH {
+        if super::http::is_mounted(path) {
             request.extensions_mut().insert(caller);
             return Box::pin(super::CALLER.scope(caller, self.inner.call(request)));
         }

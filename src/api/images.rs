@@ -129,6 +129,9 @@ impl v1::images_server::Images for Api {
             let text = "an image is being loaded or deployed: collect again when that is done";
             return Err(Fault::Conflict(text.into()).into());
         };
+        if !request.get_ref().dry_run {
+            self.expire_registry_records().await?;
+        }
         let view = self.view(false).await?;
         let keep = view.state.needed_images();
         let freed = self.host.collect_garbage(keep, request.get_ref().dry_run).await.map_err(Fault::from)?;

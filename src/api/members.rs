@@ -27,8 +27,8 @@ pub struct Gatekeeper {
 
 /// A token that is given away by hand is used soon; one that lies in a script may say otherwise.
 const TOKEN_LIFE: Duration = Duration::from_secs(24 * 3600);
-/// One that lies in the configuration of what reads metrics: a year, and then another.
-const METRICS_TOKEN_LIFE: Duration = Duration::from_secs(365 * 86_400);
+/// Metrics and push tokens live in the configuration of other systems, so they last a year.
+const HTTP_TOKEN_LIFE: Duration = Duration::from_secs(365 * 86_400);
 /// Strangers who present tokens, at a time: a guess costs a look at the state, no more.
 const STRANGERS_MAX: usize = 64;
 
@@ -185,13 +185,15 @@ impl Api {
             TokenKind::Worker => Kind::Worker,
             TokenKind::Operator => Kind::Operator,
             TokenKind::Metrics => Kind::Metrics,
+            TokenKind::Push => Kind::Push,
         };
         let token = Token::new(of_kind, clock::random_bytes(), gate.authority.certificate())
             .map_err(|error| Fault::Internal(error.to_string()))?;
-        if kind == TokenKind::Metrics && message.uses.is_some() {
-            return Err(Fault::Invalid("a token for metrics is not used up: leave --uses out".into()));
+        let is_for_http = matches!(kind, TokenKind::Metrics | TokenKind::Push);
+        if is_for_http && message.uses.is_some() {
+            return Err(Fault::Invalid(format!("a token for {of_kind} is not used up: leave --uses out")));
         }
-        let life = if kind == TokenKind::Metrics { METRICS_TOKEN_LIFE } else { TOKEN_LIFE };
+        let life = if is_for_http { HTTP_TOKEN_LIFE } else { TOKEN_LIFE };
         let life = message.lifetime_s.map_or(Some(life), |s| (s > 0).then(|| Duration::from_secs(s)));
         let record = Record {
             id: token.id.clone(),

@@ -20,8 +20,10 @@ mod blobs_remote;
 mod capacity;
 mod config;
 mod deploy;
+mod distribution;
 mod events;
 mod host;
+mod http;
 mod images;
 mod instances;
 mod listen;
@@ -225,7 +227,8 @@ pub fn routes(deps: Deps, stopping: CancellationToken) -> Result<Routes, ServeEr
         .add_service(
             reflection().build_v1alpha().expect("the descriptors are our own, checked by the build"),
         );
-    Ok(metrics::with_page(routes.routes(), api))
+    let routes = distribution::with_registry(routes.routes(), api.clone());
+    Ok(metrics::with_page(routes, api))
 }
 
 /// What a worker offers the servers, and nothing else.
@@ -322,6 +325,8 @@ async fn serve_at(
         }
         Place::Mesh(connections) => {
             server()
+                // Registry clients and git speak HTTP/1.1.
+                .accept_http1(true)
                 .layer(panics::CatchLayer)
                 .layer(access::AccessLayer(None))
                 .add_routes(routes)

@@ -74,7 +74,7 @@ pub async fn login(args: LoginArguments) -> anyhow::Result<()> {
         return Err(Failure::usage(format!(
             "this is a token for {}, it does not log anybody in",
             match token.kind {
-                Kind::Metrics => "metrics".to_owned(),
+                Kind::Metrics | Kind::Push => token.kind.to_string(),
                 kind => format!("a {kind} to join"),
             }
         ))

@@ -41,7 +41,7 @@ fn show(out: &Out, reply: v1::CreateTokenReply) -> anyhow::Result<()> {
         });
     }
     match record.kind() {
-        TokenKind::Metrics => out.line(&reply.token)?,
+        TokenKind::Metrics | TokenKind::Push => out.line(&reply.token)?,
         TokenKind::Operator => out.line(format!("nodectl login {address} --token {}", reply.token))?,
         _ => out.line(format!("nodectl join {address} --token {}", reply.token))?,
     }
@@ -50,6 +50,11 @@ fn show(out: &Out, reply: v1::CreateTokenReply) -> anyhow::Result<()> {
         .map_or("never expires".to_owned(), |at| format!("expires {}", when::rfc3339(at)));
     let uses = record.uses_left.map_or("any number of uses".to_owned(), |uses| format!("{uses} uses"));
     out.note(format!("token {}: {until}, {uses}; it is shown this once", record.id));
+    if record.kind() == TokenKind::Push {
+        out.note(format!(
+            "use it as the password of `docker login {address}`, with any username: see docs/registry.md"
+        ));
+    }
     if record.kind() == TokenKind::Metrics {
         out.note(format!("as a bearer token of GET https://{address}/metrics: see docs/metrics.md"));
     }
@@ -128,6 +133,7 @@ pub fn kind(kind: i32) -> &'static str {
         Ok(TokenKind::Worker) => "worker",
         Ok(TokenKind::Operator) => "operator",
         Ok(TokenKind::Metrics) => "metrics",
+        Ok(TokenKind::Push) => "push",
         _ => "unknown",
     }
 }

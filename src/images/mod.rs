@@ -30,5 +30,9 @@ pub use limits::Limits;
 pub use platform::Platform;
 pub use store::{BlobReader, GcReport, Pin, Store, Usage};
 
+pub(crate) use document::{OCI_INDEX, OCI_MANIFEST, is_index_type};
+pub(crate) use store::BlobWriter;
+pub(crate) use streams::digest_bytes;
+
 #[cfg(test)]
 mod tests;

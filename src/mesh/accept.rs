@@ -4,7 +4,7 @@ use super::caller::Caller;
 use super::crowd::{Crowd, Guest};
 use super::lifelines::{Lifeline, Lifelines};
 use super::tunnel;
-use crate::pki::{Credentials, Rotating, peer_of, server_config};
+use crate::pki::{Credentials, Rotating, WebIssuer, peer_of, server_config};
 use rustls::ServerConfig;
 use std::future::Future;
 use std::io;
@@ -41,6 +41,19 @@ pub fn accept(
     servers: Option<Servers>,
     shutdown: CancellationToken,
 ) -> ReceiverStream<io::Result<Accepted>> {
+    accept_with_web(listener, credentials, lifelines, admits, servers, None, shutdown)
+}
+
+/// As [`accept`]; with `web`, ordinary HTTPS clients can connect too.
+pub(crate) fn accept_with_web(
+    listener: TcpListener,
+    credentials: &Rotating,
+    lifelines: Lifelines,
+    admits: impl Fn(&Caller) -> Entry + Send + Sync + 'static,
+    servers: Option<Servers>,
+    web: Option<WebIssuer>,
+    shutdown: CancellationToken,
+) -> ReceiverStream<io::Result<Accepted>> {
     // One at a time is enough: the server takes them as they come.
     let (ready, taken) = mpsc::channel(1);
     let credentials = credentials.subscribe();
@@ -48,7 +61,7 @@ pub fn accept(
     tokio::spawn(async move {
         tokio::select! {
             () = shutdown.cancelled() => {}
-            () = accept_all(listener, credentials, lifelines, admits, servers, ready) => {}
+            () = accept_all(listener, credentials, lifelines, admits, servers, web, ready) => {}
         }
     });
     ReceiverStream::new(taken)
@@ -74,6 +87,7 @@ async fn accept_all(
     lifelines: Lifelines,
     admits: Admits,
     servers: Option<Servers>,
+    web: Option<WebIssuer>,
     ready: mpsc::Sender<io::Result<Accepted>>,
 ) {
     let (shaking, strangers) = (Crowd::of(HANDSHAKES_MAX), Crowd::of(STRANGERS_MAX));
@@ -90,7 +104,12 @@ async fn accept_all(
         if config.is_none() || credentials.has_changed().unwrap_or(false) {
             let now = credentials.borrow_and_update().clone();
             match server_config(&now, false, true) {
-                Ok(made) => config = Some(Arc::new(made)),
+                Ok(mut made) => {
+                    if let Some(web) = &web {
+                        web.extend(&mut made);
+                    }
+                    config = Some(Arc::new(made));
+                }
                 Err(error) => tracing::error!(%error, "this node's certificate cannot be used"),
             }
         }

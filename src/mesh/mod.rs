@@ -15,6 +15,7 @@ mod lifelines;
 mod tunnel;
 
 pub use accept::Servers;
+pub(crate) use accept::accept_with_web;
 pub use accept::{Accepted, Entry, accept};
 pub use caller::Caller;
 pub use dial::{Dialer, Timing, channel_to_any, dial_pinned};

@@ -1,7 +1,7 @@
 //! A worker that is asked for what only servers answer passes the connection on, byte by byte,
 //! before any handshake: the caller's handshake is with the server itself, and the worker can
-//! neither read nor say anything in its name. Who wants a server says so in the name it asks for
-//! (TLS server name indication, RFC 6066).
+//! neither read nor say anything in its name. A caller that means the worker itself says so in its
+//! TLS server name (RFC 6066); all others, such as registry clients, are passed on.
 
 use super::accept::Servers;
 use super::dial::first_of;
@@ -37,7 +37,7 @@ pub(super) async fn wants_a_server(stream: &TcpStream) -> std::io::Result<bool> 
             let mut hello = Cursor::new(&bytes[..read]);
             acceptor.read_tls(&mut hello)?;
             match acceptor.accept() {
-                Ok(Some(accepted)) => return Ok(accepted.client_hello().server_name() == Some(ANY_SERVER)),
+                Ok(Some(accepted)) => return Ok(accepted.client_hello().server_name() != Some(THIS_NODE)),
                 Ok(None) => {}
                 Err((error, _)) => return Err(std::io::Error::other(error)),
             }

@@ -24,6 +24,8 @@ pub enum TokenKind {
     Operator,
     /// Lets nobody in: who has it may read metrics, again and again.
     Metrics,
+    /// Pushes and pulls over HTTPS, any number of times.
+    Push,
 }
 
 impl TokenKind {
@@ -33,6 +35,7 @@ impl TokenKind {
             TokenKind::Worker => "worker",
             TokenKind::Operator => "operator",
             TokenKind::Metrics => "metrics",
+            TokenKind::Push => "push",
         }
     }
 }

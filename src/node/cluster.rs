@@ -282,14 +282,27 @@ impl Cluster {
 
     /// Connections of members, for a server.
     pub fn accept(&self, listener: TcpListener, raft: &raft::Handle, shutdown: CancellationToken) -> Place {
+        let store = raft.clone();
+        let addresses = move || -> Vec<std::net::IpAddr> {
+            let state = store.view().state;
+            let advertised = state.nodes.values().flat_map(|node| &node.addresses);
+            advertised
+                .filter_map(|address| Some(address.parse::<std::net::SocketAddr>().ok()?.ip()))
+                .collect()
+        };
+        let web = self
+            .authority
+            .clone()
+            .map(|authority| crate::pki::WebIssuer { authority, addresses: Arc::new(addresses) });
         let raft = raft.clone();
         let is_member = move |caller: &Caller| may_connect(&raft, caller);
-        Place::Mesh(mesh::accept(
+        Place::Mesh(mesh::accept_with_web(
             listener,
             &self.credentials,
             self.lifelines.clone(),
             is_member,
             None,
+            web,
             shutdown,
         ))
     }

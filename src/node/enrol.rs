@@ -177,6 +177,9 @@ pub async fn join(choice: &Choice, address: SocketAddr, token: &Token) -> anyhow
     if token.kind == Kind::Operator {
         bail!("this token is for an operator: log in with it (`nodectl login {address} --token …`)");
     }
+    if token.kind == Kind::Push {
+        bail!("this is a push token, not a join token: make one with `nodectl token create`");
+    }
     if token.kind == Kind::Metrics {
         bail!("this token reads metrics, it lets no node join: make one with `nodectl token create`");
     }

@@ -104,6 +104,23 @@ impl Authority {
         Ok(request.signed_by(&self.issuer)?.der().clone())
     }
 
+    /// A server certificate for host names and IP addresses, without a cluster identity.
+    pub(super) fn issue_for_hosts(
+        &self,
+        key: &KeyPair,
+        hosts: Vec<String>,
+        now: Timestamp,
+    ) -> Result<CertificateDer<'static>, Error> {
+        let mut params = CertificateParams::new(hosts)?;
+        params.distinguished_name = name("nodectl API".to_owned());
+        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+        params.not_before = at(back(now));
+        params.not_after = at(now.saturating_add(SHORT_LIVED));
+        params.use_authority_key_identifier_extension = true;
+        Ok(params.signed_by(key, &self.issuer)?.der().clone())
+    }
+
     /// Key and certificate at once, for one whose key may be made here: a server's own, its proxy's.
     ///
     /// # Errors

@@ -15,6 +15,7 @@ mod keyring;
 mod tests;
 mod tls;
 mod token;
+mod web;
 
 pub use authority::{Authority, Request, SERVERS, SHORT_LIVED};
 pub use identity::{Credentials, Identity, Role, identity_of, validity_of};
@@ -23,6 +24,7 @@ pub use tls::{
     Expect, Peer, Pinned, Rotating, client_config, joining_config, peer_of, reason, server_config,
 };
 pub use token::{Kind, Token, hash_of_secret};
+pub(crate) use web::WebIssuer;
 
 /// Why a certificate, a key or a token was refused; fit to show.
 #[derive(Debug, thiserror::Error)]

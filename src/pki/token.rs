@@ -19,10 +19,12 @@ pub enum Kind {
     Operator,
     /// Reads metrics.
     Metrics,
+    /// Pushes and pulls over HTTPS.
+    Push,
 }
 
 impl Kind {
-    pub const ALL: [Kind; 4] = [Kind::Server, Kind::Worker, Kind::Operator, Kind::Metrics];
+    pub const ALL: [Kind; 5] = [Kind::Server, Kind::Worker, Kind::Operator, Kind::Metrics, Kind::Push];
 
     pub fn as_str(self) -> &'static str {
         match self {
@@ -30,6 +32,7 @@ impl Kind {
             Kind::Worker => "worker",
             Kind::Operator => "operator",
             Kind::Metrics => "metrics",
+            Kind::Push => "push",
         }
     }
 }

@@ -25,6 +25,7 @@ mod partitions;
 mod people;
 mod pull;
 mod recovery;
+mod registry;
 mod restarts;
 mod secrets;
 mod single;

@@ -12,6 +12,7 @@ use crate::model::command::ImageRecord;
 use crate::model::ids::{Digest, TenantName};
 use crate::model::{ClusterState, manifest};
 use crate::proto::v1::{self, pull_request::Source};
+use crate::registry::catalog::unrunnable_reason;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use tokio_util::sync::CancellationToken;
@@ -132,6 +133,10 @@ impl Api {
             _ => None,
         };
         let name = ImageName::parse(reference).map_err(|error| Fault::Invalid(error.to_string()))?;
+        // A pushed image is never silently replaced by a public one of the same name.
+        if let (PullPolicy::IfMissing, Some(reason)) = (policy, unrunnable_reason(&state, tenant, &name)) {
+            return Err(Fault::Conflict(format!("{name} was pushed but cannot run: {reason}")));
+        }
         let is_satisfied = || {
             policy == PullPolicy::IfMissing
                 && self.find_image(&self.store.view().state, tenant, reference).is_ok()

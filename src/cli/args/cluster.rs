@@ -167,6 +167,8 @@ pub enum TokenKind {
     Operator,
     /// Reads GET /metrics, and nothing else
     Metrics,
+    /// Pushes to the cluster and pulls from it over HTTPS
+    Push,
 }
 
 impl From<TokenKind> for crate::proto::v1::TokenKind {
@@ -176,6 +178,7 @@ impl From<TokenKind> for crate::proto::v1::TokenKind {
             TokenKind::Worker => Self::Worker,
             TokenKind::Operator => Self::Operator,
             TokenKind::Metrics => Self::Metrics,
+            TokenKind::Push => Self::Push,
         }
     }
 }

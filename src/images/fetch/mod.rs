@@ -13,8 +13,8 @@ mod blob;
 pub(crate) use blob::Fetches;
 
 use super::document::{self, Image, Layer};
-use super::error::{Error, Fault, refuse};
-use super::import::check_sum;
+use super::error::{Doing, Error, Fault, refuse};
+use super::import::{DocumentKind, check_sum, select_one};
 use super::limits::Limits;
 use super::store::{Pin, Store};
 use super::unpack::Unpacked;
@@ -81,6 +81,42 @@ impl Store {
         };
         drop(publish().map_err(refused)?);
         Ok(Fetched { image: documents.image, pin })
+    }
+
+    /// Pins a single blob, after fetching it from `peers` if it is not here.
+    pub(crate) fn fetch_blob(&self, digest: &Digest, peers: &[Arc<dyn Peer>]) -> Result<Pin, Error> {
+        let pin = self.pin_blob(digest);
+        if self.has_blob(digest) {
+            return Ok(pin);
+        }
+        let slot = self.fetches().slot(digest);
+        let mut slot = slot.lock();
+        // Another fetch may have held the slot.
+        if self.has_blob(digest) {
+            return Ok(pin);
+        }
+        // The document limit is the one that bounds a download of unknown size.
+        let limits = Limits { max_document_bytes: Limits::default().max_archive_bytes, ..Limits::default() };
+        let part = Asking::new(self, peers, &limits, &|_| {}).download(digest, None, &mut slot)?;
+        self.publish_blob(digest, part.path())
+    }
+
+    /// This machine's image of the manifest or index `root`, from documents here or on `peers`.
+    pub(crate) fn select_image(&self, root: &Digest, peers: &[Arc<dyn Peer>]) -> Result<Image, Error> {
+        let limits = Limits::default();
+        let read = |digest: &Digest, _: DocumentKind| -> Result<Option<Vec<u8>>, Fault> {
+            let reading = || format!("read {digest}");
+            let _pin = self.fetch_blob(digest, peers).map_err(io::Error::other).doing(reading)?;
+            let mut bytes = Vec::new();
+            self.open_blob(digest)
+                .doing(reading)?
+                .take(limits.max_document_bytes)
+                .read_to_end(&mut bytes)
+                .doing(reading)?;
+            Ok(Some(bytes))
+        };
+        let found = select_one(&self.read_blob(root)?, &read, &limits);
+        Ok(found.map_err(|problem| problem.into_error("the image", self.root()))?.image)
     }
 
     /// What the image says of itself, from here or from `peers`. Nothing of it is kept.

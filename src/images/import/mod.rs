@@ -29,6 +29,7 @@ pub use assemble::LayerWriter;
 pub(crate) use layers::check_sum;
 pub(crate) use remote::BlobSource;
 pub(crate) use select::DocumentKind;
+pub(super) use select::select_one;
 
 /// How far a load is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

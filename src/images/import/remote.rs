@@ -1,11 +1,10 @@
 //! Imports an image whose blobs are read on demand. Layers are unpacked as they arrive, and as
 //! with an archive, a failure leaves the store unchanged.
 
-use super::super::document;
 use super::super::error::{Doing, Error, Fault};
 use super::super::limits::Limits;
 use super::super::store::Store;
-use super::select::{DocumentKind, Selector};
+use super::select::{DocumentKind, select_one};
 use super::{Imported, LayerSource, Problem, Progress};
 use crate::model::ids::Digest;
 use std::io::{self, Read};
@@ -31,18 +30,9 @@ impl Store {
     ) -> Result<Imported, Error> {
         let limits = Limits::default();
         let mut run = || -> Result<Imported, Problem> {
-            let descriptor = document::describe(root)?;
-            let (root_digest, _) = document::pointer(&descriptor)?;
-            let read = |digest: &Digest, kind| -> Result<Option<Vec<u8>>, Fault> {
-                if *digest == root_digest {
-                    return Ok(Some(root.to_vec()));
-                }
-                source.document(digest, kind).doing(|| format!("read {digest}"))
-            };
-            let mut selector = Selector::new(&read, &limits);
-            let Some(mut found) = selector.select(&[descriptor], 1)?.pop() else {
-                return Err(selector.into_problem());
-            };
+            let read =
+                |digest: &Digest, kind| source.document(digest, kind).doing(|| format!("read {digest}"));
+            let mut found = select_one(root, &read, &limits)?;
             if found.image.size_bytes > limits.max_archive_bytes {
                 let reason = format!("it is larger than the limit of {} bytes", limits.max_archive_bytes);
                 return Err(Fault::Refused(reason).into());

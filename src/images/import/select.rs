@@ -26,7 +26,22 @@ pub(crate) enum DocumentKind {
 }
 
 /// Returns a document's unverified bytes, or `None` if the source lacks it.
-pub(super) type ReadDocument<'a> = &'a dyn Fn(&Digest, DocumentKind) -> Result<Option<Vec<u8>>, Fault>;
+type ReadDocument<'a> = &'a dyn Fn(&Digest, DocumentKind) -> Result<Option<Vec<u8>>, Fault>;
+
+/// This machine's image of the manifest or index `root`.
+pub(in crate::images) fn select_one(
+    root: &[u8],
+    read: ReadDocument<'_>,
+    limits: &Limits,
+) -> Result<Found, Problem> {
+    let (descriptor, root_digest) = (document::describe(root)?, digest_bytes(root));
+    let read = |digest: &Digest, kind| {
+        if *digest == root_digest { Ok(Some(root.to_vec())) } else { read(digest, kind) }
+    };
+    let mut selector = Selector::new(&read, limits);
+    let found = selector.select(&[descriptor], 1)?.pop();
+    found.ok_or_else(|| selector.into_problem())
+}
 
 pub(super) struct Selector<'a> {
     read: ReadDocument<'a>,

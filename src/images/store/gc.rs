@@ -19,7 +19,7 @@ pub struct GcReport {
 }
 
 impl Store {
-    /// Removes blobs and layers that no image of `roots` reaches.
+    /// Removes blobs and layers that no image of `roots` reaches. A root may also be a single blob.
     ///
     /// `roots` is called while nothing can be published, and after the pins were read: an
     /// image that is being loaded is pinned, and one whose pin was dropped because its
@@ -66,6 +66,7 @@ impl Store {
             if self.contains(&root) {
                 keep.extend(keys_of(&self.image(&root)?));
             }
+            keep.insert(Key::Blob(root));
         }
         Ok(keep)
     }

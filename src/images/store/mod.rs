@@ -15,10 +15,12 @@
 //! One mutex guards the names: publishing and the renames of a collection happen under it,
 //! never the reading or writing of content. What an import relies on is pinned first.
 
+mod blob;
 mod gc;
 mod read;
 mod staging;
 
+pub(crate) use blob::BlobWriter;
 pub use gc::GcReport;
 pub use read::BlobReader;
 pub(crate) use staging::Staging;

@@ -45,6 +45,7 @@ pub(crate) fn token_kind(value: i32, field: &str) -> Result<TokenKind, Error> {
         v1::TokenKind::Worker => Ok(TokenKind::Worker),
         v1::TokenKind::Operator => Ok(TokenKind::Operator),
         v1::TokenKind::Metrics => Ok(TokenKind::Metrics),
+        v1::TokenKind::Push => Ok(TokenKind::Push),
         v1::TokenKind::Unknown => Err(Error::new(field, "is missing")),
     }
 }
@@ -56,6 +57,7 @@ impl From<TokenKind> for v1::TokenKind {
             TokenKind::Worker => v1::TokenKind::Worker,
             TokenKind::Operator => v1::TokenKind::Operator,
             TokenKind::Metrics => v1::TokenKind::Metrics,
+            TokenKind::Push => v1::TokenKind::Push,
         }
     }
 }

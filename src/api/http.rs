@@ -1,0 +1,101 @@
+//! Plain HTTP endpoints on the API port, beside gRPC: mounting, and authentication by token.
+//!
+//! To add one, list its prefix in [`PREFIXES`] and [`mount`] a handler. The gRPC access table does
+//! not apply below those prefixes, so a handler starts with [`Api::authenticate`].
+
+use super::Api;
+use crate::mesh::Caller;
+use crate::model::ClusterState;
+use crate::model::members::TokenKind;
+use crate::pki::{Role, Token};
+use http::request::Parts;
+use http::{Request, Response, header};
+use std::convert::Infallible;
+use tonic::body::Body;
+use tonic::service::Routes;
+
+const PREFIXES: &[&str] = &[super::metrics::PATH, super::distribution::PREFIX];
+
+/// The `WWW-Authenticate` value that makes docker and git send their credentials.
+pub(super) const BASIC_CHALLENGE: &str = "Basic realm=\"nodectl\"";
+
+/// Whether `path` belongs to a plain HTTP endpoint.
+pub(super) fn is_mounted(path: &str) -> bool {
+    let mut below = PREFIXES.iter().filter_map(|prefix| path.strip_prefix(prefix));
+    below.any(|rest| rest.is_empty() || rest.starts_with('/'))
+}
+
+/// Sends `prefix` and every path below it to `handler`, which sees the whole path.
+pub(super) fn mount<F: Future<Output = Response<Body>> + Send + 'static>(
+    routes: Routes,
+    prefix: &str,
+    handler: impl Fn(Parts, Body) -> F + Clone + Send + Sync + 'static,
+) -> Routes {
+    assert!(PREFIXES.contains(&prefix), "{prefix} is missing from PREFIXES");
+    let service = tower::service_fn(move |request: Request<_>| {
+        let (parts, body) = request.into_parts();
+        let response = handler(parts, Body::new(body));
+        async move { Ok::<_, Infallible>(response.await) }
+    });
+    let paths = ["", "/", "/{*rest}"].map(|below| format!("{prefix}{below}"));
+    paths
+        .iter()
+        .fold(routes.into_axum_router(), |router, path| router.route_service(path, service.clone()))
+        .into()
+}
+
+/// The role in the caller's certificate, if it showed one that is still valid.
+pub(super) fn caller_role(request: &Parts) -> Option<Role> {
+    match request.extensions.get::<Caller>()? {
+        Caller::Local => Some(Role::Operator),
+        Caller::Member(peer) if !peer.expired => Some(peer.identity.role),
+        Caller::Member(_) | Caller::Stranger => None,
+    }
+}
+
+pub(super) fn header_text(request: &Parts, name: header::HeaderName) -> Option<&str> {
+    request.headers.get(name)?.to_str().ok()
+}
+
+/// The first value of a query parameter, decoded.
+pub(super) fn query(request: &Parts, name: &str) -> Option<String> {
+    let mut pairs = form_urlencoded::parse(request.uri.query()?.as_bytes());
+    pairs.find(|(key, _)| key == name).map(|(_, value)| value.into_owned())
+}
+
+impl Api {
+    /// The caller's name for events, if it is an operator or has a valid token of `kind`.
+    pub(super) async fn authenticate(&self, request: &Parts, kind: TokenKind) -> Option<String> {
+        if caller_role(request) == Some(Role::Operator) {
+            return Some(self.by());
+        }
+        let token = presented_token(header_text(request, header::AUTHORIZATION)?)?;
+        let find = |state: ClusterState| state.tokens.get(&token.id).cloned();
+        let known = match find(self.store.view().state) {
+            Some(known) => known,
+            // It may have been created a moment ago on another server.
+            None => {
+                let _place = self.strangers.try_acquire().ok()?;
+                find(self.view(false).await.ok()?.state)?
+            }
+        };
+        let is_valid = known.kind == kind
+            && token.kind.as_str() == kind.as_str()
+            && known.secret_hash == token.secret_hash()
+            && known.expires_at.is_none_or(|at| at > self.store.now());
+        is_valid.then(|| format!("token {}", token.id))
+    }
+}
+
+/// A bearer token, or either half of basic credentials: `https://TOKEN@host` has no password.
+fn presented_token(authorization: &str) -> Option<Token> {
+    let (scheme, value) = authorization.split_once(' ')?;
+    match &*scheme.to_ascii_lowercase() {
+        "bearer" => value.trim().parse().ok(),
+        "basic" => {
+            let pair = String::from_utf8(data_encoding::BASE64.decode(value.trim().as_bytes()).ok()?).ok()?;
+            pair.rsplit(':').find_map(|half| half.trim().parse().ok())
+        }
+        _ => None,
+    }
+}
