@@ -248,11 +248,12 @@ impl Default for StopPolicy {
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RouteSpec {
-    /// Lower case; `None` is any host.
+    /// Lower case, possibly starting with `*.`; `None` is any host.
     pub host: Option<String>,
     /// Starts with `/`.
     pub path: String,
     pub process: ProcessName,
+    pub options: std::sync::Arc<super::routes::options::RouteOptions>,
 }
 
 /// `[[tcp]]`: a port of the app's address inside that leads to a process's port.

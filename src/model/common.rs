@@ -12,8 +12,9 @@
 
 use super::ids::{AppKey, NodeId, ProcessKey, ProcessName, ViewVersion};
 use super::instance::{Desired, Instance};
-use super::project::{AppPart, Standing, app_part, in_order, peer};
+use super::project::{AppPart, Standing, app_part, peer};
 use super::routes::{Peer, RoutingTable, Rule, TableDelta};
+use super::routing::in_order;
 use super::state::ClusterState;
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;

@@ -78,7 +78,10 @@ pub fn describe(spec: &AppSpec) -> Lines {
     }
     for route in &spec.routes {
         let place = format!("{}{}", route.host.as_deref().unwrap_or("*"), route.path);
-        lines.insert(format!("route.{place}"), route.process.to_string().into());
+        let words = [vec![route.process.to_string()], route.options.summary()].concat().join(" ");
+        // Routes with conditions can share a host and a path.
+        let entry = lines.entry(format!("route.{place}"));
+        entry.and_modify(|line| line.value += &format!("; {words}")).or_insert(words.into());
     }
     for service in &spec.tcp {
         let port = service.port.map_or("allotted".to_owned(), |port| port.to_string());

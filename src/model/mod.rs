@@ -28,6 +28,7 @@ pub mod project;
 pub mod quantity;
 pub mod resources;
 pub mod routes;
+mod routing; // routes to ordered rules
 pub mod secret;
 mod secrets;
 pub mod settings;

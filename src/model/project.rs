@@ -7,6 +7,7 @@ use super::internal::tcp_services;
 use super::node::{Node, NodeStatus};
 use super::routes::internal::Internal;
 use super::routes::{Backend, Peer, Place, RoutingTable, Rule, Service};
+use super::routing::{in_order, rules};
 use super::secret::SecretId;
 use super::state::ClusterState;
 use super::time::Timestamp;
@@ -245,19 +246,6 @@ fn keeps_people(state: &ClusterState, key: &AppKey, number: ReleaseNumber) -> bo
     release.and_then(|release| release.spec.deploy.canary.as_ref()).is_none_or(|canary| canary.sticky)
 }
 
-/// Exact hosts first, then longer paths: the most particular rule wins.
-pub(super) fn in_order(mut rules: Vec<Rule>) -> Vec<Rule> {
-    rules.sort_by(|a, b| {
-        (a.host.is_none(), &a.host, std::cmp::Reverse(a.path.len()), &a.path).cmp(&(
-            b.host.is_none(),
-            &b.host,
-            std::cmp::Reverse(b.path.len()),
-            &b.path,
-        ))
-    });
-    rules
-}
-
 /// Whether an app that runs is to have an instance of that process.
 fn is_wanted(app: &App, process: &ProcessName, spec: &ProcessSpec) -> bool {
     app.target.is_some() && !app.stopped && app.count(process, spec) > 0
@@ -271,19 +259,6 @@ fn peers(state: &ClusterState, own: NodeId) -> BTreeMap<NodeId, Peer> {
 /// A node as the others' tables list it.
 pub(super) fn peer(node: &Node) -> Peer {
     Peer { hops: node.hops.clone(), zone: node.zone.clone(), up: node.status == NodeStatus::Up }
-}
-
-fn rules(key: &AppKey, spec: &AppSpec) -> Vec<Rule> {
-    let to = |process: &ProcessName| ProcessKey { app: key.clone(), process: process.clone() };
-    let routes = spec.routes.iter();
-    let mut rules: Vec<Rule> = routes
-        .map(|route| Rule { host: route.host.clone(), path: route.path.clone(), to: to(&route.process) })
-        .collect();
-    let own = format!("{key}.localhost");
-    let claimed = spec.routes.iter().any(|r| r.host.as_deref() == Some(&own) && r.path == "/");
-    let main = public_process(spec).filter(|_| !claimed);
-    rules.extend(main.map(|process| Rule { host: Some(own), path: "/".into(), to: to(process) }));
-    rules
 }
 
 /// Failures in a row. The next start is then further off than a request waits.

@@ -5,21 +5,25 @@
 
 pub mod counted;
 pub mod internal;
+pub mod matcher;
+pub mod options;
+pub mod path;
 
 use super::ids::{AppKey, InstanceId, NodeId, ProcessKey, ReleaseNumber, ViewVersion, Zone};
 use super::planted::{Bug, is_planted};
 use internal::Internal;
+use options::RouteOptions;
 use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 /// The whole table of one view. A proxy swaps it in as one value.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RoutingTable {
     pub version: ViewVersion,
-    /// In order; the first rule that matches wins. The projection sorts exact hosts before
-    /// any-host rules and longer paths before shorter.
+    /// In order; the first rule that matches wins. `model::routing` defines the order.
     pub rules: Vec<Rule>,
     pub services: BTreeMap<ProcessKey, Service>,
     /// Whose table it is: backends that are here are this node's. `None` in one without a state.
@@ -46,11 +50,13 @@ pub struct Peer {
 /// `host` and `path` to a process.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Rule {
-    /// Lower case, without port and trailing dot; `None` matches every host.
+    /// Lower case, without port and trailing dot, possibly starting with `*.`; `None` matches every host.
     pub host: Option<String>,
     /// Matches whole segments: `/api` matches `/api` and `/api/x`, not `/apix`. `/` matches all.
     pub path: String,
     pub to: ProcessKey,
+    #[serde(default)]
+    pub options: Arc<RouteOptions>,
 }
 
 /// What stands behind a process.
@@ -197,19 +203,15 @@ fn removed<K: Ord + Clone, V>(old: &BTreeMap<K, V>, new: &BTreeMap<K, V>) -> Vec
 }
 
 impl Rule {
-    /// `host` as [`normal_host`] gives it.
+    /// Checks host (as [`normal_host`] gives it) and path prefix. [`matcher::Matcher`] checks all conditions.
     pub fn matches(&self, host: &str, path: &str) -> bool {
-        self.host.as_deref().is_none_or(|wanted| wanted == host) && path_matches(&self.path, path)
+        matcher::host_matches(self.host.as_deref(), host) && path_matches(&self.path, path)
     }
 }
 
 /// Whether `path` is `rule` or lies below it, by whole segments.
 pub fn path_matches(rule: &str, path: &str) -> bool {
-    let rule = rule.strip_suffix('/').unwrap_or(rule);
-    match path.strip_prefix(rule) {
-        Some(rest) => rest.is_empty() || rest.starts_with('/') || rule.is_empty(),
-        None => false,
-    }
+    path::strip_segments(rule, path.as_bytes()).is_some()
 }
 
 /// The host of an authority as rules spell it: lower case, without port and trailing dot;
@@ -314,6 +316,7 @@ mod tests {
             host: host.map(str::to_owned),
             path: path.to_owned(),
             to: key(to),
+            options: Default::default(),
         };
         let table = RoutingTable {
             rules: vec![rule(Some("a"), "/x", "one"), rule(Some("a"), "/", "two"), rule(None, "/", "rest")],
@@ -356,6 +359,7 @@ mod tests {
             host: host.map(str::to_owned),
             path: "/".to_owned(),
             to: key(to),
+            options: Default::default(),
         });
         (
             proptest::collection::vec(rule, 0..4),

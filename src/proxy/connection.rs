@@ -1,8 +1,8 @@
 //! One client's connection: HTTP/1.1, or HTTP/2 when it begins with its preface, on the same
-//! port. (TLS will come between the socket and here.)
+//! port.
 
 use super::forward::{self, Client};
-use super::guard::{Guard, Watched};
+use super::guard::{Guard, Transport, Watched};
 use super::headers::Peer;
 use super::inside::Entered;
 use super::worker::Place;
@@ -10,27 +10,26 @@ use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use std::io;
-use std::net::SocketAddr;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::AsyncReadExt;
-use tokio::net::TcpStream;
 use tokio::sync::Notify;
 
 /// RFC 9113 §3.4.
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// As nginx and Apache do or exceed; longer heads get 431.
 pub const MAX_HEAD_BYTES: usize = 64 * 1024;
-/// hyper's own bound of fields is 100.
+/// Header fields in one HTTP/1 message; hyper's default of 100 is too few for some apps.
+pub const MAX_HEADER_FIELDS: usize = 1000;
 const MAX_STREAMS: u32 = 128;
 
 /// Serves one client until it ends, `inside` of the app whose address it connected to, or `finish` asks it to end after what it is doing.
-pub async fn serve(
+pub async fn serve<S: Transport>(
     place: Place,
-    mut stream: TcpStream,
-    peer: SocketAddr,
+    mut stream: S,
+    peer: Peer,
     inside: Option<Entered>,
     watched: Arc<Watched>,
     finish: Rc<Notify>,
@@ -44,7 +43,6 @@ pub async fn serve(
         () = finish.notified() => return,
     };
     let worker = Rc::clone(&place.worker);
-    let peer = Peer::new(peer.ip());
     let client = Rc::new(Client { peer, watched: Arc::clone(&watched), inside, _place: place });
     let io = TokioIo::new(Guard::new(stream, prefix, !is_http2, watched));
     let service = service_fn(move |request| forward::handle(Rc::clone(&worker), Rc::clone(&client), request));
@@ -59,7 +57,7 @@ pub async fn serve(
 }
 
 /// The first bytes, and whether they are HTTP/2's preface.
-async fn opening(stream: &mut TcpStream) -> io::Result<(Vec<u8>, bool)> {
+async fn opening(stream: &mut impl Transport) -> io::Result<(Vec<u8>, bool)> {
     let mut bytes = Vec::with_capacity(2048);
     loop {
         if stream.read_buf(&mut bytes).await? == 0 {
@@ -96,6 +94,7 @@ fn http1_builder() -> http1::Builder {
         // The worker's sweep watches the time (see `guard.rs`).
         .header_read_timeout(None)
         .max_buf_size(MAX_HEAD_BYTES)
+        .max_headers(MAX_HEADER_FIELDS)
         .pipeline_flush(false);
     builder
 }

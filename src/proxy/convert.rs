@@ -8,6 +8,7 @@ use crate::model::ids::{
     Zone,
 };
 use crate::model::routes::internal::Internal;
+use crate::model::routes::options::RouteOptions;
 use crate::model::routes::{Backend, Peer, Place, RoutingTable, Rule, Service, TableDelta};
 use crate::pki::Credentials;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
@@ -25,6 +26,8 @@ pub enum Malformed {
     Number(u32),
     #[error("an id of {0} bytes, not 16")]
     Id(usize),
+    #[error("invalid route options: {0}")]
+    Options(#[from] serde_json::Error),
     #[error(transparent)]
     Identity(#[from] crate::pki::Error),
 }
@@ -85,11 +88,21 @@ fn internals_from_wire(wire: Vec<wire::Internal>) -> Result<BTreeMap<AppKey, Int
 }
 
 fn rule_to_wire(rule: &Rule) -> wire::Rule {
-    wire::Rule { host: rule.host.clone(), path: rule.path.clone(), to: key_to_wire(&rule.to) }
+    wire::Rule {
+        host: rule.host.clone(),
+        path: rule.path.clone(),
+        to: key_to_wire(&rule.to),
+        options_json: rule.options.encode(),
+    }
 }
 
 fn rule_from_wire(rule: wire::Rule) -> Result<Rule, Malformed> {
-    Ok(Rule { host: rule.host, path: rule.path, to: key_from_wire(&rule.to)? })
+    Ok(Rule {
+        host: rule.host,
+        path: rule.path,
+        to: key_from_wire(&rule.to)?,
+        options: RouteOptions::decode(&rule.options_json)?,
+    })
 }
 
 /// 16 bytes, big endian.
@@ -338,8 +351,13 @@ mod tests {
         let table = RoutingTable {
             version: ViewVersion { incarnation: 1, index: 9, own: 0 },
             rules: vec![
-                Rule { host: Some("a.localhost".into()), path: "/x".into(), to: key("a") },
-                Rule { host: None, path: "/".into(), to: key("b") },
+                Rule {
+                    host: Some("a.localhost".into()),
+                    path: "/x".into(),
+                    to: key("a"),
+                    options: Default::default(),
+                },
+                Rule { host: None, path: "/".into(), to: key("b"), options: Default::default() },
             ],
             services: [
                 (

@@ -40,6 +40,8 @@ pub struct Scanner {
     carry: Vec<u8>,
     head: Head,
     heads: u64,
+    /// Offsets, in the bytes of the last scan, of target characters that hyper refuses.
+    to_escape: Vec<usize>,
 }
 
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
@@ -68,6 +70,7 @@ enum State {
 #[derive(Debug, Default)]
 struct Head {
     empty_lines: u8,
+    in_query: bool,
     version_1_0: bool,
     host: bool,
     length: Option<u64>,
@@ -82,6 +85,7 @@ impl Scanner {
     /// # Errors
     /// The first violation; nothing after it may be read.
     pub fn scan(&mut self, bytes: &[u8]) -> Result<(), Violation> {
+        self.to_escape.clear();
         let mut at = 0;
         while at < bytes.len() {
             at = match self.state {
@@ -107,6 +111,22 @@ impl Scanner {
         Ok(())
     }
 
+    /// Returns the bytes of the last scan with `"`, `<` and the like percent-encoded in request targets, or
+    /// `None` if there are none. Clients send them unescaped and apps accept them, but `http::Uri` cannot hold them.
+    pub fn escape_targets(&mut self, scanned: &[u8]) -> Option<Vec<u8>> {
+        if self.to_escape.is_empty() {
+            return None;
+        }
+        let (mut escaped, mut from) = (Vec::new(), 0);
+        for at in std::mem::take(&mut self.to_escape) {
+            escaped.extend_from_slice(&scanned[from..at]);
+            escaped.extend_from_slice(percent_encoding::percent_encode_byte(scanned[at]).as_bytes());
+            from = at + 1;
+        }
+        escaped.extend_from_slice(&scanned[from..]);
+        Some(escaped)
+    }
+
     pub fn position(&self) -> Position {
         match self.state {
             State::Start if self.carry.is_empty() => Position::Between,
@@ -124,13 +144,15 @@ impl Scanner {
     fn line(&mut self, bytes: &[u8], from: usize) -> Result<usize, Violation> {
         let in_body = self.state == State::Trailers;
         let rest = &bytes[from..];
-        let Some(length) = rest.iter().position(|b| *b == b'\n') else {
+        let Some(length) = memchr::memchr(b'\n', rest) else {
             if self.carry.len() + rest.len() > MAX_LINE_BYTES {
                 return Err(Violation { at: bytes.len() - 1, in_body, why: "a line is too long" });
             }
+            self.note_unescaped(rest, from);
             self.carry.extend_from_slice(rest);
             return Ok(bytes.len());
         };
+        self.note_unescaped(&rest[..length], from);
         let at = from + length;
         let checked = if self.carry.is_empty() {
             self.whole_line(&rest[..length])
@@ -144,6 +166,19 @@ impl Scanner {
         };
         checked.map_err(|why| Violation { at, in_body, why })?;
         Ok(at + 1)
+    }
+
+    fn note_unescaped(&mut self, part_of_line: &[u8], offset: usize) {
+        if self.state != State::Start {
+            return;
+        }
+        for (at, byte) in part_of_line.iter().enumerate() {
+            match (byte, self.head.in_query) {
+                (b'?', _) => self.head.in_query = true,
+                (b'<' | b'>' | 0x80.., _) | (b'"', true) | (b'`', false) => self.to_escape.push(offset + at),
+                _ => {}
+            }
+        }
     }
 
     /// A line without its LF.
@@ -271,7 +306,7 @@ fn request_line(line: &[u8]) -> Result<bool, Refused> {
     if method.is_empty() || !method.iter().all(|b| is_token(*b)) {
         return Err("the method is no token");
     }
-    if target.is_empty() || !target.iter().all(u8::is_ascii_graphic) {
+    if target.is_empty() || target.iter().any(u8::is_ascii_control) {
         return Err("the request target has characters that no URI has");
     }
     match version {
@@ -413,6 +448,21 @@ mod tests {
         let mut scanner = Scanner::default();
         assert_eq!(scanner.scan(several.as_bytes()), Ok(()));
         assert_eq!((scanner.heads(), scanner.position()), (5, Position::Between));
+    }
+
+    #[test]
+    fn only_targets_are_escaped_wherever_the_stream_is_cut() {
+        let request =
+            |target| format!("POST {target} HTTP/1.1\r\nHost: a\r\nX: \"<\r\nContent-Length: 2\r\n\r\n\"<");
+        let sent = request("/\"`é?q={\"a\":`<1>}").repeat(2);
+        for size in 1..=sent.len() {
+            let (mut scanner, mut passed) = (Scanner::default(), Vec::new());
+            for part in sent.as_bytes().chunks(size) {
+                scanner.scan(part).unwrap();
+                passed.extend(scanner.escape_targets(part).unwrap_or_else(|| part.to_vec()));
+            }
+            assert_eq!(passed, request("/\"%60%C3%A9?q={%22a%22:`%3C1%3E}").repeat(2).as_bytes(), "{size}");
+        }
     }
 
     #[test]

@@ -147,31 +147,63 @@ impl Watched {
     }
 }
 
+/// A client's byte stream: TCP, or TLS over it.
+pub trait Transport: AsyncRead + AsyncWrite + Unpin + Send + 'static {
+    fn socket(&self) -> &TcpStream;
+}
+
+impl Transport for TcpStream {
+    fn socket(&self) -> &TcpStream {
+        self
+    }
+}
+
+impl<T: Transport> Transport for tokio_rustls::server::TlsStream<T> {
+    fn socket(&self) -> &TcpStream {
+        self.get_ref().0.socket()
+    }
+}
+
+impl<T: Transport> Transport for Box<T> {
+    fn socket(&self) -> &TcpStream {
+        T::socket(self)
+    }
+}
+
 /// The socket of a client.
 #[derive(Debug)]
-pub struct Guard {
+pub struct Guard<S: Transport> {
     /// Taken only by `drop`.
-    stream: Option<TcpStream>,
+    stream: Option<S>,
     /// Read before the protocol was known.
     prefix: Vec<u8>,
     /// `None` for HTTP/2, which has its own framing.
     scanner: Option<Scanner>,
     refused: bool,
-    /// What hyper still gets after a violation.
-    farewell: &'static [u8],
+    /// Bytes that have been scanned, and that hyper reads next.
+    scanned: Vec<u8>,
+    is_flushing: bool,
     watched: Arc<Watched>,
 }
 
-impl Guard {
-    pub fn new(stream: TcpStream, prefix: Vec<u8>, http1: bool, watched: Arc<Watched>) -> Self {
+impl<S: Transport> Guard<S> {
+    pub fn new(stream: S, prefix: Vec<u8>, http1: bool, watched: Arc<Watched>) -> Self {
         let scanner = http1.then(Scanner::default);
         if !http1 {
             watched.phase.store(0, Relaxed);
         }
-        Self { stream: Some(stream), prefix, scanner, refused: false, farewell: b"\r\n\r\n", watched }
+        Self {
+            stream: Some(stream),
+            prefix,
+            scanner,
+            refused: false,
+            scanned: Vec::new(),
+            is_flushing: false,
+            watched,
+        }
     }
 
-    fn stream(&mut self) -> Pin<&mut TcpStream> {
+    fn stream(&mut self) -> Pin<&mut S> {
         Pin::new(self.stream.as_mut().expect("only drop takes the stream"))
     }
 
@@ -193,32 +225,36 @@ impl Guard {
                 buf.set_filled(before + violation.at + 1);
             }
         }
+        if let Some(escaped) = scanner.escape_targets(&buf.filled()[before..]) {
+            self.scanned = escaped;
+            buf.set_filled(before);
+            take_into(&mut self.scanned, buf);
+        }
+        if self.refused {
+            self.scanned.extend_from_slice(b"\r\n\r\n");
+        }
     }
 }
 
-impl AsyncRead for Guard {
+impl<S: Transport> AsyncRead for Guard<S> {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        if this.refused {
-            let (now, later) = this.farewell.split_at(this.farewell.len().min(buf.remaining()));
-            buf.put_slice(now);
-            this.farewell = later;
+        if this.refused || !this.scanned.is_empty() {
+            take_into(&mut this.scanned, buf);
             return Poll::Ready(Ok(()));
         }
         let before = buf.filled().len();
         if this.prefix.is_empty() {
             ready!(this.stream().poll_read(cx, buf))?;
         } else {
-            let taken = this.prefix.len().min(buf.remaining());
-            buf.put_slice(&this.prefix[..taken]);
-            this.prefix.drain(..taken);
+            take_into(&mut this.prefix, buf);
         }
         this.check(buf, before);
         Poll::Ready(Ok(()))
     }
 }
 
-impl AsyncWrite for Guard {
+impl<S: Transport> AsyncWrite for Guard<S> {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         let polled = this.stream().poll_write(cx, bytes);
@@ -239,27 +275,34 @@ impl AsyncWrite for Guard {
         true
     }
 
-    fn poll_flush(self: Pin<&mut Self>, _cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if self.watched.may_leave.load(Relaxed) && self.scanner.is_some() && self.has_left() {
             return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
         }
-        Poll::Ready(Ok(()))
+        // TLS may hold records that the socket has not taken yet.
+        let this = self.get_mut();
+        let polled = this.stream().poll_flush(cx);
+        let was_waiting = std::mem::replace(&mut this.is_flushing, polled.is_pending());
+        if was_waiting || polled.is_pending() { this.note_write(polled) } else { polled }
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.get_mut().stream().poll_shutdown(cx)
+        let this = self.get_mut();
+        let polled = this.stream().poll_shutdown(cx);
+        this.note_write(polled)
     }
 }
 
-impl Guard {
+impl<S: Transport> Guard<S> {
     /// Whether the client has closed its side, behind whatever it has sent. As hyper has it elsewhere, who
     /// closes one side waits for no answer.
     fn has_left(&self) -> bool {
-        let ready = self.stream.as_ref().and_then(|stream| stream.ready(Interest::READABLE).now_or_never());
+        let ready =
+            self.stream.as_ref().and_then(|stream| stream.socket().ready(Interest::READABLE).now_or_never());
         ready.is_some_and(|ready| ready.is_ok_and(|ready| ready.is_read_closed()))
     }
 
-    fn note_write(&self, polled: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
+    fn note_write<T>(&self, polled: Poll<T>) -> Poll<T> {
         let waits = &self.watched.write_waits_since_ms;
         match &polled {
             Poll::Pending if waits.load(Relaxed) == 0 => waits.store(tick::now_ms(), Relaxed),
@@ -270,7 +313,7 @@ impl Guard {
     }
 }
 
-impl Drop for Guard {
+impl<S: Transport> Drop for Guard<S> {
     fn drop(&mut self) {
         // Also after 431, or an answer that came before the whole body.
         let amid = self.scanner.as_ref().is_some_and(|scanner| scanner.position() != Position::Between);
@@ -283,8 +326,15 @@ impl Drop for Guard {
     }
 }
 
+/// Moves as many bytes as fit, and frees the buffer once it is empty.
+fn take_into(bytes: &mut Vec<u8>, buf: &mut ReadBuf<'_>) {
+    let taken = bytes.len().min(buf.remaining());
+    buf.put_slice(&bytes[..taken]);
+    *bytes = bytes[taken..].to_vec();
+}
+
 /// Reads what the client still sends, until it has seen the end of the answer.
-async fn drain(mut stream: TcpStream) {
+async fn drain(mut stream: impl Transport) {
     let mut sink = [0; 4096];
     // An error ends it as well as the end of the stream: nothing is owed any more.
     while matches!(stream.read(&mut sink).await, Ok(1..)) {}

@@ -20,23 +20,46 @@ const KEEP_ALIVE: HeaderName = HeaderName::from_static("keep-alive");
 const PROXY_CONNECTION: HeaderName = HeaderName::from_static("proxy-connection");
 const HTTP2_SETTINGS: HeaderName = HeaderName::from_static("http2-settings");
 
-/// A client's address as the headers spell it, made once for each connection.
+/// The other end of a connection. Its header values are made once for each connection.
 #[derive(Debug)]
 pub struct Peer {
+    address: IpAddr,
+    is_tls: bool,
+    /// It is a proxy whose forwarded headers are believed.
+    is_trusted: bool,
     ip: HeaderValue,
     forwarded: HeaderValue,
 }
 
+/// The client of a request, which may be behind trusted proxies.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Origin {
+    pub ip: IpAddr,
+    pub is_https: bool,
+}
+
 impl Peer {
+    /// An untrusted client without TLS.
     pub fn new(ip: IpAddr) -> Self {
-        let ip = ip.to_canonical();
-        let quoted = match ip {
-            IpAddr::V4(ip) => format!("for={ip};proto=http"),
-            IpAddr::V6(ip) => format!("for=\"[{ip}]\";proto=http"),
-        };
-        let value = |text: String| HeaderValue::try_from(text).expect("addresses are visible ASCII");
-        Self { ip: value(ip.to_string()), forwarded: value(quoted) }
+        Self::with(ip, false, false)
     }
+
+    pub fn with(ip: IpAddr, is_tls: bool, is_trusted: bool) -> Self {
+        let address = ip.to_canonical();
+        let forwarded = match address {
+            IpAddr::V4(ip) => format!("for={ip};proto={}", scheme(is_tls)),
+            IpAddr::V6(ip) => format!("for=\"[{ip}]\";proto={}", scheme(is_tls)),
+        };
+        Self { address, is_tls, is_trusted, ip: ascii(address.to_string()), forwarded: ascii(forwarded) }
+    }
+}
+
+fn scheme(is_https: bool) -> &'static str {
+    if is_https { "https" } else { "http" }
+}
+
+fn ascii(text: String) -> HeaderValue {
+    HeaderValue::try_from(text).expect("addresses are visible ASCII")
 }
 
 /// The protocol that the client asks to change to, if the request may do that: `h2c` is not
@@ -85,7 +108,7 @@ pub fn prepare_request(
     let authority = host.authority.unwrap_or_else(|| HeaderValue::from_static(""));
     headers.insert(X_FORWARDED_FOR, peer.ip.clone());
     headers.insert(X_REAL_IP, peer.ip.clone());
-    headers.insert(X_FORWARDED_PROTO, HeaderValue::from_static("http"));
+    headers.insert(X_FORWARDED_PROTO, HeaderValue::from_static(scheme(peer.is_tls)));
     headers.insert(X_FORWARDED_HOST, authority.clone());
     headers.insert(FORWARDED, peer.forwarded.clone());
     headers.insert(HOST, authority);

@@ -2,6 +2,7 @@
 //! and port was meant, the kernel remembers. HTTP at port 80 goes the way of every request, all
 //! else is bytes (`stream.rs`). Who comes without having been led here is cut off.
 
+use super::headers::Peer;
 use super::worker::Worker;
 use super::{connection, stream};
 use crate::model::routes::internal::{HTTP_PORT, number_of};
@@ -73,7 +74,7 @@ fn take(worker: &Rc<Worker>, stream: TcpStream, peer: SocketAddr) {
     };
     if port == HTTP_PORT {
         worker.spawn_connection(|place, watched, finish| {
-            connection::serve(place, stream, peer, Some(entered), watched, finish)
+            connection::serve(place, stream, Peer::new(peer.ip()), Some(entered), watched, finish)
         });
     } else {
         // A drain does not ask it to end: it has its time as a request has.

@@ -207,7 +207,8 @@ mod tests {
 
     #[test]
     fn rule_without_service_leads_to_one_without_backends() {
-        let rule = model::Rule { host: None, path: "/".into(), to: key("later") };
+        let rule =
+            model::Rule { host: None, path: "/".into(), to: key("later"), options: Default::default() };
         let table = build(&RoutingTable { rules: vec![rule], ..Default::default() });
         assert!(table.find("x", "/").unwrap().backends.iter().next().is_none());
     }
@@ -250,8 +251,7 @@ mod tests {
             path in proptest::sample::select(vec!["/", "/x", "/x/y/z", "/xy", "*"]),
         ) {
             let rules = rules.into_iter().map(|(host, path, to)| model::Rule {
-                host: host.map(str::to_owned), path: path.to_owned(), to: key(to),
-            });
+                host: host.map(str::to_owned), path: path.to_owned(), to: key(to), options: Default::default() });
             let table = RoutingTable { rules: rules.collect(), ..Default::default() };
             let found = build(&table).find(host, path).map(|service| service.key.clone());
             prop_assert_eq!(found, table.find(host, path).map(|rule| rule.to.clone()));

@@ -47,6 +47,9 @@ pub struct Rule {
     pub path: String,
     #[prost(message, required, tag = "3")]
     pub to: Process,
+    /// `RouteOptions::encode`.
+    #[prost(string, tag = "4")]
+    pub options_json: String,
 }
 
 #[derive(Clone, PartialEq, Message)]

@@ -3,6 +3,7 @@
 
 use super::backend::{Backend, Key, Way};
 use super::guard::{Phase, Watched};
+use super::headers::Peer;
 use super::hop::{self, Hops, Tls};
 use super::parking::{Lot, Queue};
 use super::stats::{InstanceStats, ServiceCounters, Stats};
@@ -223,7 +224,7 @@ async fn accept(worker: Rc<Worker>, listener: tokio::net::TcpListener) {
         };
         match accepted {
             Ok((stream, peer)) => worker.spawn_connection(|place, watched, finish| {
-                connection::serve(place, stream, peer, None, watched, finish)
+                connection::serve(place, stream, Peer::new(peer.ip()), None, watched, finish)
             }),
             // The client had gone before it was its turn.
             Err(e)

@@ -88,6 +88,7 @@ fn with_routes(mut spec: AppSpec, app: &str, version: u32) -> AppSpec {
         host: version.is_multiple_of(2).then(|| format!("{app}.example")),
         path: path.to_owned(),
         process: name("web"),
+        options: Default::default(),
     };
     if version > 0 {
         spec.routes = vec![route(&format!("/{app}")), route(&format!("/{app}/{version}"))];

@@ -94,6 +94,7 @@ impl Mesh {
                     host: Some(format!("{app}.localhost")),
                     path: "/".into(),
                     to: key(app),
+                    options: Default::default(),
                 })
                 .collect(),
             services: apps

@@ -40,7 +40,12 @@ pub fn table(index: u64, apps: &[(&str, &[(u64, SocketAddr)])]) -> RoutingTable 
         version: ViewVersion { incarnation: 1, index, own: 0 },
         rules: apps
             .iter()
-            .map(|(app, _)| Rule { host: Some(format!("{app}.localhost")), path: "/".into(), to: key(app) })
+            .map(|(app, _)| Rule {
+                host: Some(format!("{app}.localhost")),
+                path: "/".into(),
+                to: key(app),
+                options: Default::default(),
+            })
             .collect(),
         services: apps
             .iter()

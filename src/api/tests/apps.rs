@@ -471,6 +471,6 @@ fn the_content_hash_is_the_same_everywhere_and_differs_with_every_part() {
     other.env.insert("A".into(), "1".into());
     assert_eq!(content_hash(&digest("a"), &other), with_env, "order of writing does not count");
     let web = ProcessName::new("web").expect("a name");
-    other.routes.push(RouteSpec { host: None, path: "/".into(), process: web });
+    other.routes.push(RouteSpec { host: None, path: "/".into(), process: web, options: Default::default() });
     assert_ne!(content_hash(&digest("a"), &other), with_env);
 }

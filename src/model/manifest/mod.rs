@@ -324,18 +324,18 @@ fn read_routes(
         return Vec::new();
     }
     let main = main_process(processes);
-    let mut seen: Vec<(String, usize)> = Vec::new();
+    let mut seen: Vec<Route> = Vec::new();
     let mut routes = Vec::new();
     for section in &sections {
-        let Some(route) = route::read(section) else { continue };
-        let name = route.name();
-        if let Some((_, line)) = seen.iter().find(|(other, _)| *other == name) {
-            section.fail(format!("the route {name} stands in line {line} already"));
-            continue;
-        }
-        seen.push((name.clone(), route.line));
-        if let Some(to) = target(section, &route, processes, main, notes) {
-            routes.push(route.to(to));
+        for route in route::read(section).unwrap_or_default() {
+            if let Some(earlier) = seen.iter().find(|earlier| route.duplicates(earlier)) {
+                section.fail(format!("the route {} stands in line {} already", route.name(), earlier.line));
+                continue;
+            }
+            seen.push(route.clone());
+            if let Some(to) = target(section, &route, processes, main, notes) {
+                routes.push(route.to(to));
+            }
         }
     }
     routes
@@ -370,7 +370,9 @@ fn target(
             section.fail("no process has a port for this route to lead to: add port = 8080 to one".into());
             return None;
         };
-        notes.push(format!("route {} leads to {main} (default)", route.name()));
+        if route.options.redirect.is_none() {
+            notes.push(format!("route {} leads to {main} (default)", route.name()));
+        }
         return Some(main.clone());
     };
     match processes.get(name) {

@@ -1,40 +1,73 @@
-//! `[[route]]`: a host and a path to a process.
+//! `[[route]]`: hosts, path prefix and process. The submodules read the route's options.
+
+mod actions;
+mod conditions;
+mod policies;
 
 use super::reader::{Field, Keys, Section};
 use crate::model::app::RouteSpec;
 use crate::model::ids::ProcessName;
 use crate::model::routes::internal::is_internal;
+use crate::model::routes::options::{RouteOptions, TlsMode};
+use std::sync::Arc;
+
+/// Each host becomes a rule in every node's table.
+const MAX_HOSTS: usize = 100;
+/// Bounds the options of one route, which are stored once for each of its hosts.
+const MAX_OPTIONS_BYTES: usize = 128 * 1024;
 
 pub(super) const ROUTE_KEYS: Keys = Keys {
-    known: &["host", "path", "process"],
-    later: &[
+    known: &[
+        "host",
+        "hosts",
+        "path",
+        "process",
+        "path_suffix",
+        "path_regex",
         "method",
         "methods",
-        "headers",
         "header",
+        "headers",
         "query",
         "percent",
-        "weight",
         "redirect",
+        "redirect_status",
         "rewrite",
         "strip_prefix",
-        "port",
+        "request_headers",
+        "response_headers",
         "tls",
-        "hosts",
-        "sticky",
+        "https_redirect",
+        "hsts",
+        "protocol",
         "timeout",
-        "rate_limit",
+        "connect_timeout",
+        "idle_timeout",
+        "retries",
+        "sticky",
         "compress",
+        "max_body",
+        "rate_limit",
+        "rate_burst",
+        "basic_auth",
         "auth",
+        "allow",
+        "maintenance",
+        "maintenance_html",
+        "access_log",
+        "trace",
     ],
-    elsewhere: &[(&["tcp"], "[[tcp]]")],
+    later: &[],
+    elsewhere: &[(&["tcp"], "[[tcp]]"), (&["port"], "[process.web]")],
 };
 
-/// A route as read. `None` in `process`: the app's main process.
+/// A route for one host. `None` in `process`: the app's main process.
+#[derive(Clone)]
 pub(super) struct Route {
     pub host: Option<String>,
     pub path: String,
     pub process: Option<ProcessName>,
+    pub options: Arc<RouteOptions>,
     pub line: usize,
 }
 
@@ -44,29 +77,76 @@ impl Route {
         format!("{}{}", self.host.as_deref().unwrap_or("*"), self.path)
     }
 
+    /// Whether `earlier` takes exactly the requests that this route asks for.
+    pub fn duplicates(&self, earlier: &Route) -> bool {
+        (&self.host, &self.path) == (&earlier.host, &earlier.path)
+            && self.options.has_same_conditions(&earlier.options)
+            && self.options.percent.is_none()
+    }
+
     pub fn to(self, process: ProcessName) -> RouteSpec {
-        RouteSpec { host: self.host, path: self.path, process }
+        RouteSpec { host: self.host, path: self.path, process, options: self.options }
     }
 }
 
-/// `None` when it has a fault, which the reader then knows.
-pub(super) fn read(section: &Section<'_>) -> Option<Route> {
+/// Returns one route for each host, or `None` after reporting an error to the reader.
+pub(super) fn read(section: &Section<'_>) -> Option<Vec<Route>> {
     section.check_keys(&ROUTE_KEYS);
-    let (host, path, process) = (section.get("host"), section.get("path"), section.get("process"));
-    if host.is_none() && path.is_none() {
+    let mut options = RouteOptions::default();
+    conditions::read(section, &mut options);
+    actions::read(section, &mut options);
+    policies::read(section, &mut options);
+    if ["host", "hosts", "path", "path_suffix", "path_regex"].iter().all(|key| section.get(key).is_none()) {
         section.fail(
             "a [[route]] needs a host, such as \"shop.example.com\", or a path, such as \"/api\"".into(),
         );
         return None;
     }
-    let host = host.map(|field| read_host(&field));
-    let path = match path {
-        Some(field) => read_path(&field),
-        None => Some("/".to_owned()),
-    };
-    let process = process.map(|field| read_process(&field));
-    // Each of the three was read before any fault stops us, so that all are told.
-    Some(Route { host: transpose(host)?, path: path?, process: transpose(process)?, line: section.line })
+    let hosts = either(section, "hosts", "host").map_or(Some(vec![None]), |field| read_hosts(&field));
+    let path = section.get("path").map_or(Some("/".to_owned()), |field| read_path(&field));
+    let process = section.get("process").map(|field| read_process(&field));
+    // Everything is read before the first early return, so that all errors are reported.
+    let (hosts, path, process) = (hosts?, path?, transpose(process)?);
+    let is_exact = |host: &Option<String>| host.as_ref().is_some_and(|host| !host.starts_with('*'));
+    if options.tls == TlsMode::Auto && !hosts.iter().all(is_exact) {
+        section.fail(
+            "tls = \"auto\" needs a host without a wildcard: name each host, or use `nodectl cert add` and tls = \"manual\"".into(),
+        );
+    }
+    if options.encode().len() * hosts.len() > MAX_OPTIONS_BYTES {
+        section.fail(format!(
+            "the settings of this route, counted once per host, exceed {MAX_OPTIONS_BYTES} bytes"
+        ));
+    }
+    let route = Route { host: None, path, process, options: Arc::new(options), line: section.line };
+    Some(hosts.into_iter().map(|host| Route { host, ..route.clone() }).collect())
+}
+
+/// Returns a key that has two spellings.
+fn either<'a>(section: &Section<'a>, key: &str, alias: &str) -> Option<Field<'a>> {
+    if let (Some(_), Some(second)) = (section.get(key), section.get(alias)) {
+        second.fail(format_args!("means the same as {key:?}: keep one of them"));
+    }
+    section.get(key).or_else(|| section.get(alias))
+}
+
+fn flag(section: &Section<'_>, key: &str) -> bool {
+    section.get(key).and_then(|field| field.boolean()).unwrap_or(false)
+}
+
+/// Returns the value if it is a boolean, and reports no error otherwise.
+fn as_boolean(field: &Field<'_>) -> Option<bool> {
+    field.scalar_text().filter(|_| !field.is_string())?.parse().ok()
+}
+
+/// An empty list is refused, because it could mean either everything or nothing.
+fn non_empty_strings(field: &Field<'_>, kind: &str, example: &str) -> Option<Vec<String>> {
+    let strings = field.strings(kind, example)?;
+    if strings.is_empty() {
+        field.fail("must not be empty");
+        return None;
+    }
+    Some(strings)
 }
 
 /// `None` is a fault, `Some(None)` is not written.
@@ -83,9 +163,16 @@ fn read_process(field: &Field<'_>) -> Option<ProcessName> {
     ProcessName::new(name).map_err(|error| field.fail(format_args!("is no process: {error}"))).ok()
 }
 
-fn read_host(field: &Field<'_>) -> Option<String> {
-    let written = field.string("a host name", "\"shop.example.com\"")?;
-    check_host(written).map_err(|problem| field.fail(problem)).ok()
+fn read_hosts(field: &Field<'_>) -> Option<Vec<Option<String>>> {
+    let written = non_empty_strings(field, "a host name", "\"shop.example.com\"")?;
+    if written.len() > MAX_HOSTS {
+        field.fail(format_args!("has {} hosts; a route has at most {MAX_HOSTS}", written.len()));
+        return None;
+    }
+    written
+        .iter()
+        .map(|host| check_host(host).map(Some).map_err(|problem| field.fail(problem)).ok())
+        .collect()
 }
 
 /// The host in lower case, without the dot that may end it (RFC 1123 §2.1).
@@ -94,8 +181,11 @@ fn check_host(written: &str) -> Result<String, String> {
     if host.contains("://") {
         return Err(format!("must be a host name without a scheme; it is {written:?}"));
     }
-    if host.contains('*') {
-        return Err(format!("has a wildcard, which is not supported yet; it is {written:?}"));
+    let domain = host.strip_prefix("*.").unwrap_or(&host);
+    if domain.contains('*') {
+        return Err(format!(
+            "may have a wildcard only as its first label, as in \"*.example.com\"; it is {written:?}"
+        ));
     }
     if let Some((name, _)) = host.split_once(':') {
         return Err(format!("must be a host name without a port, such as {name:?}; it is {written:?}"));
@@ -112,7 +202,7 @@ fn check_host(written: &str) -> Result<String, String> {
             && !label.ends_with('-')
             && label.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-')
     };
-    if host.len() > 253 || !host.split('.').all(is_label) {
+    if host.len() > 253 || !domain.split('.').all(is_label) {
         return Err(format!("must be a host name, such as \"shop.example.com\"; it is {written:?}"));
     }
     if is_internal(&host) {

@@ -291,7 +291,13 @@ impl TryFrom<v1::StopPolicy> for StopPolicy {
 
 impl From<&RouteSpec> for v1::RouteSpec {
     fn from(route: &RouteSpec) -> Self {
+        let mut options_json = route.options.encode();
+        // Nodes below feature level 2 know no wildcards, and the gate looks at this field.
+        if options_json.is_empty() && route.host.as_ref().is_some_and(|host| host.starts_with("*.")) {
+            options_json = "{}".into();
+        }
         v1::RouteSpec {
+            options_json,
             host: route.host.clone(),
             path: route.path.clone(),
             process: route.process.to_string(),
@@ -303,7 +309,8 @@ impl TryFrom<v1::RouteSpec> for RouteSpec {
     type Error = Error;
     fn try_from(route: v1::RouteSpec) -> Result<Self, Error> {
         let process = name(ProcessName::new(&route.process), "process")?;
-        Ok(RouteSpec { host: route.host, path: route.path, process })
+        let options = super::routes::route_options(&route.options_json)?;
+        Ok(RouteSpec { host: route.host, path: route.path, process, options })
     }
 }
 

@@ -6,6 +6,7 @@ use crate::model::ids::{
 };
 use crate::model::project::{Assignment, Assignments};
 use crate::model::routes::internal::Internal;
+use crate::model::routes::options::RouteOptions;
 use crate::model::routes::{Backend, Peer, Place, RoutingTable, Rule, Service, TableDelta};
 use crate::proto::v1;
 use std::collections::BTreeMap;
@@ -71,15 +72,29 @@ impl TryFrom<v1::WireProcess> for ProcessKey {
 
 impl From<&Rule> for v1::WireRule {
     fn from(rule: &Rule) -> Self {
-        v1::WireRule { host: rule.host.clone(), path: rule.path.clone(), to: Some((&rule.to).into()) }
+        v1::WireRule {
+            host: rule.host.clone(),
+            path: rule.path.clone(),
+            to: Some((&rule.to).into()),
+            options_json: rule.options.encode(),
+        }
     }
 }
 
 impl TryFrom<v1::WireRule> for Rule {
     type Error = Error;
     fn try_from(rule: v1::WireRule) -> Result<Self, Error> {
-        Ok(Rule { host: rule.host, path: rule.path, to: required(rule.to, "to")? })
+        Ok(Rule {
+            host: rule.host,
+            path: rule.path,
+            to: required(rule.to, "to")?,
+            options: route_options(&rule.options_json)?,
+        })
     }
+}
+
+pub(super) fn route_options(json: &str) -> Result<Arc<RouteOptions>, Error> {
+    RouteOptions::decode(json).map_err(|error| Error::new("options_json", format!("is invalid: {error}")))
 }
 
 fn service_to_wire((key, service): (&ProcessKey, &Service)) -> v1::WireService {

@@ -394,6 +394,7 @@ fn spec() -> impl Strategy<Value = AppSpec> {
         host,
         path,
         process,
+        options: Default::default(),
     });
     let strategy = proptest::sample::select(vec![
         Rollout::Rolling,

@@ -505,8 +505,8 @@ fn cases() -> Vec<(&'static str, &'static str)> {
             "3: \"host\" in [[route]] must be a host name: write host = \"a.example\", path = \"/x\"",
         ),
         (
-            "[[route]]\nhost = \"*.example\"",
-            "3: \"host\" in [[route]] has a wildcard, which is not supported yet; it is \"*.example\"",
+            "[[route]]\nhost = \"a.*.example\"",
+            "3: \"host\" in [[route]] may have a wildcard only as its first label, as in \"*.example.com\"; it is \"a.*.example\"",
         ),
         (
             "[[route]]\nhost = \"a_b.example\"",

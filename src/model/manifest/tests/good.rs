@@ -39,7 +39,12 @@ fn secret(name: &str) -> SecretRef {
 }
 
 fn route(host: Option<&str>, path: &str) -> RouteSpec {
-    RouteSpec { host: host.map(Into::into), path: path.into(), process: name("web") }
+    RouteSpec {
+        host: host.map(Into::into),
+        path: path.into(),
+        process: name("web"),
+        options: Default::default(),
+    }
 }
 
 #[test]

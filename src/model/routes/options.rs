@@ -1,0 +1,232 @@
+//! Route settings beyond host, path prefix and process.
+//!
+//! One [`RouteOptions`] value travels unchanged from the manifest to the proxy. The Raft log, the
+//! projection stream and the proxy's control socket all carry it as the JSON of
+//! [`RouteOptions::encode`], so field and variant names are a stored format: never rename them.
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use std::collections::BTreeMap;
+use std::sync::{Arc, LazyLock};
+
+/// Conditions, actions and limits of a route. The default forwards every request unchanged.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RouteOptions {
+    /// The path must end in one of these. Empty: any path.
+    pub path_suffix: Vec<String>,
+    pub path_regex: Option<String>,
+    /// Upper case. Empty: any method.
+    pub methods: Vec<String>,
+    /// Keyed by lower-case header name.
+    pub headers: BTreeMap<String, ValueMatch>,
+    pub query: BTreeMap<String, ValueMatch>,
+    /// Share of the otherwise matching requests that the route takes, 0 to 100.
+    pub percent: Option<u8>,
+
+    /// URL or path that replaces the matched part of the path in a redirect.
+    pub redirect: Option<String>,
+    /// `None`: 308.
+    pub redirect_status: Option<u16>,
+    /// Path that replaces the matched part of the path before forwarding.
+    pub rewrite: Option<String>,
+    pub strip_prefix: bool,
+    /// Headers to set; `None` removes the header.
+    pub request_headers: BTreeMap<String, Option<String>>,
+    pub response_headers: BTreeMap<String, Option<String>>,
+
+    pub tls: TlsMode,
+    /// `None`: redirect if `tls` is on.
+    pub https_redirect: Option<bool>,
+    /// Value of `Strict-Transport-Security`.
+    pub hsts: Option<String>,
+
+    pub protocol: Protocol,
+    /// Time allowed for the response head. `None`: the proxy's default.
+    pub timeout_ms: Option<u64>,
+    pub connect_timeout_ms: Option<u64>,
+    /// Longest pause in a response body. `None`: unlimited.
+    pub idle_timeout_ms: Option<u64>,
+    /// Further attempts after an instance received a request and failed.
+    pub retries: Option<u8>,
+    /// Pins each client to one instance with a cookie.
+    pub sticky: bool,
+    pub compress: bool,
+
+    pub max_body_bytes: Option<u64>,
+    pub rate_limit: Option<RateLimit>,
+    /// User name to bcrypt hash. Empty: no authentication.
+    pub basic_auth: BTreeMap<String, String>,
+    /// Client networks in CIDR notation. Empty: all clients.
+    pub allow: Vec<String>,
+    pub maintenance: Option<Maintenance>,
+
+    /// `None`: on.
+    pub access_log: Option<bool>,
+    /// Starts a W3C trace for requests without a valid `traceparent`.
+    pub trace: bool,
+}
+
+/// A condition on a header or a query parameter.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ValueMatch {
+    Present,
+    Absent,
+    OneOf(Vec<String>),
+    Regex(String),
+}
+
+/// Source of a route's certificate.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum TlsMode {
+    /// The route does not ask for HTTPS.
+    #[default]
+    Off,
+    /// Ordered through ACME.
+    Auto,
+    /// Uploaded by an operator.
+    Manual,
+}
+
+/// Protocol between the proxy and the app.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Protocol {
+    /// HTTP/2 for gRPC calls, HTTP/1.1 for everything else.
+    #[default]
+    Auto,
+    Http1,
+    /// HTTP/2 with prior knowledge, without TLS.
+    H2c,
+}
+
+/// Request rate allowed for one client address on one node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct RateLimit {
+    pub requests: u32,
+    pub period_ms: u64,
+    /// Requests allowed at once after a pause.
+    pub burst: u32,
+}
+
+/// Body of the 503 response of a route under maintenance.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Maintenance {
+    /// Plain text, shown on the standard error page.
+    Message(String),
+    /// A complete HTML document.
+    Html(String),
+}
+
+/// Most routes have no options, and share this value.
+static DEFAULT: LazyLock<Arc<RouteOptions>> = LazyLock::new(Arc::default);
+
+impl RouteOptions {
+    pub fn is_default(&self) -> bool {
+        *self == **DEFAULT
+    }
+
+    /// Whether matching depends on more than host and path prefix.
+    pub fn has_conditions(&self) -> bool {
+        !self.has_same_conditions(&DEFAULT)
+    }
+
+    pub(crate) fn has_same_conditions(&self, other: &Self) -> bool {
+        self.path_suffix == other.path_suffix
+            && self.path_regex == other.path_regex
+            && self.methods == other.methods
+            && self.headers == other.headers
+            && self.query == other.query
+            && self.percent == other.percent
+    }
+
+    /// Whether the route is closed to some clients.
+    pub fn restricts_access(&self) -> bool {
+        !self.basic_auth.is_empty() || !self.allow.is_empty()
+    }
+
+    /// Whether the app sees another path than the client sent.
+    pub fn changes_path(&self) -> bool {
+        self.strip_prefix || self.rewrite.is_some()
+    }
+
+    pub fn redirects_to_https(&self) -> bool {
+        self.https_redirect.unwrap_or(self.tls != TlsMode::Off)
+    }
+
+    /// Returns canonical JSON without the fields that have their default, or the empty string if all do.
+    /// A field added later therefore changes no release hash.
+    pub fn encode(&self) -> String {
+        if self.is_default() { String::new() } else { Value::Object(self.changed_fields()).to_string() }
+    }
+
+    /// Reads the output of [`Self::encode`].
+    ///
+    /// # Errors
+    /// The text is not JSON of this type.
+    pub fn decode(json: &str) -> Result<Arc<Self>, serde_json::Error> {
+        if json.is_empty() { Ok(Arc::clone(&DEFAULT)) } else { serde_json::from_str(json) }
+    }
+
+    /// Returns `name=value` for each setting in use, for display. Values that may be credentials, and
+    /// whole pages, are replaced by a fingerprint that still shows when they change.
+    pub fn summary(&self) -> Vec<String> {
+        if self.is_default() {
+            return Vec::new();
+        }
+        let describe = |(name, value): (String, Value)| match (name.as_str(), &value) {
+            (_, Value::Bool(true)) => name,
+            (_, Value::String(text)) => format!("{name}={text}"),
+            ("basic_auth" | "request_headers" | "maintenance", Value::Object(entries)) => {
+                let keys: Vec<&str> = entries.keys().map(String::as_str).collect();
+                let fingerprint = blake3::hash(value.to_string().as_bytes()).to_hex();
+                format!("{name}={}#{}", keys.join(","), &fingerprint[..4])
+            }
+            _ => format!("{name}={value}"),
+        };
+        self.changed_fields().into_iter().map(describe).collect()
+    }
+
+    fn changed_fields(&self) -> serde_json::Map<String, Value> {
+        let json = |options: &Self| serde_json::to_value(options).expect("all map keys are strings");
+        let (mut value, defaults) = (json(self), json(&DEFAULT));
+        value.sort_all_objects();
+        let Value::Object(mut fields) = value else { unreachable!("a struct serialises as an object") };
+        fields.retain(|name, value| defaults[name] != *value);
+        fields
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn encoding_is_stable_and_omits_defaults() {
+        assert_eq!(RouteOptions::default().encode(), "");
+        let options = RouteOptions {
+            tls: TlsMode::Auto,
+            headers: [("x-beta".into(), ValueMatch::Present)].into(),
+            response_headers: [("server".into(), None)].into(),
+            retries: Some(0),
+            ..RouteOptions::default()
+        };
+        let json =
+            r#"{"headers":{"x-beta":"present"},"response_headers":{"server":null},"retries":0,"tls":"auto"}"#;
+        assert_eq!(options.encode(), json);
+        assert_eq!(*RouteOptions::decode(json).unwrap(), options);
+    }
+
+    #[test]
+    fn summary_hides_credentials_but_shows_that_they_changed() {
+        let summary = |hash: &str| {
+            RouteOptions { basic_auth: [("ann".into(), hash.into())].into(), ..Default::default() }.summary()
+        };
+        assert!(summary("secret")[0].starts_with("basic_auth=ann#"));
+        assert!(!summary("secret")[0].contains("secret"));
+        assert_ne!(summary("secret"), summary("other"));
+    }
+}
