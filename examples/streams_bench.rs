@@ -229,7 +229,7 @@ impl Worker {
             wish: v1::Wish::Worker.into(),
             certificate_request: bytes::Bytes::copy_from_slice(request.der()),
             facts: Some(facts),
-            may_rename: false,
+            ..Default::default()
         };
         let joined = v1::access_client::AccessClient::new(channel).join(asked).await?.into_inner();
         let (server, authority) = pinned.found().context("the server did not say who it is")?;

@@ -120,6 +120,7 @@ fn choice(options: &MemberOptions) -> node::Choice {
         hop: options.hop,
         wide: options.wide,
         witness: options.witness,
+        replace: options.replace,
         wish: match options.role {
             cli::Role::Any => Wish::Any,
             cli::Role::Server => Wish::Server,

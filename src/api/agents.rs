@@ -1,8 +1,10 @@
 //! What nodes say to the servers: that they live, what they are, what their agents saw.
 
+use super::identity::{check_session, may_lease, must_claim, session_of};
 use super::stream::Reply;
 use super::{Api, Fault, projection};
 use crate::mesh::Caller;
+use crate::model::cluster::Session;
 use crate::model::command::{Action, NodeFacts, Report};
 use crate::model::ids::NodeId;
 use crate::model::project;
@@ -91,7 +93,9 @@ impl v1::agents_server::Agents for Api {
         let node = node_of(&request)?;
         // Not from this server's own view: it may be behind, and a node that was told that it is
         // gone stops what it runs.
-        if !self.view(false).await?.state.nodes.contains_key(&node) {
+        let state = self.view(false).await?.state;
+        check_session(&state, node, session_of(&request))?;
+        if !state.nodes.contains_key(&node) {
             return Err(Fault::Denied("this node is not of this cluster any more".into()).into());
         }
         // Who asks is known by its certificate: what it runs is for this key to open.
@@ -106,8 +110,12 @@ impl v1::agents_server::Agents for Api {
         request: Request<v1::HeartbeatRequest>,
     ) -> Result<Response<v1::HeartbeatReply>, Status> {
         let node = node_of(&request)?;
+        let (state, session) = (self.store.view().state, session_of(&request));
         let beat = request.into_inner();
-        self.heartbeats.record(node, beat.wall_ms);
+        // A clone's heartbeats must not keep a dead holder up.
+        if check_session(&state, node, session).is_ok() {
+            self.heartbeats.record(node, beat.wall_ms);
+        }
         match sums_from_wire(beat.counts) {
             Ok(sums) if sums.is_empty() => {}
             Ok(sums) => self.heartbeats.counted(node, sums),
@@ -115,13 +123,13 @@ impl v1::agents_server::Agents for Api {
             Err(error) => tracing::debug!(%error, %node, "what its proxy counted means nothing here"),
         }
         let leader = self.store.leader();
-        let state = self.store.view().state;
         let leader_node = leader
             .raft_id
             .and_then(|id| state.nodes.values().find(|node| node.raft_id == Some(id)))
             .map(|node| node.id.to_string());
         Ok(Response::new(v1::HeartbeatReply {
             from_leader: leader.is_this,
+            must_claim: must_claim(&state, node, session),
             leader_node_id: leader_node.unwrap_or_default(),
             now_ms: leader.is_this.then(|| self.store.now().unix_ms),
         }))
@@ -132,6 +140,7 @@ impl v1::agents_server::Agents for Api {
         request: Request<v1::RegisterRequest>,
     ) -> Result<Response<v1::RegisterReply>, Status> {
         let node = node_of(&request)?;
+        let session = session_of(&request);
         let message = request.into_inner();
         if message.new_incarnation {
             let action = Action::NewIncarnation { node };
@@ -145,6 +154,7 @@ impl v1::agents_server::Agents for Api {
         let mut facts = NodeFacts::try_from(facts).map_err(|error| Fault::Invalid(error.to_string()))?;
         // It speaks for itself alone, and what it is was decided when it joined.
         let view = self.view(false).await?;
+        check_session(&view.state, node, session)?;
         let known = view.state.nodes.get(&node);
         let known = known.ok_or_else(|| Fault::Denied("this node is not of this cluster any more".into()))?;
         facts.id = node;
@@ -158,6 +168,8 @@ impl v1::agents_server::Agents for Api {
 
     async fn report(&self, request: Request<v1::Observe>) -> Result<Response<v1::Nothing>, Status> {
         let node = node_of(&request)?;
+        let session = session_of(&request);
+        self.find(|view| check_session(&view.state, node, session)).await?;
         let reports: Result<Vec<Report>, _> =
             request.into_inner().reports.into_iter().map(Report::try_from).collect();
         let reports = reports.map_err(|error| Fault::Invalid(error.to_string()))?;
@@ -172,9 +184,31 @@ impl v1::agents_server::Agents for Api {
         let node = node_of(&request)?;
         // Linearizable: a leader that is cut off, and does not know yet, confirms nothing.
         let view = self.view(false).await?;
+        if !may_lease(&view.state, node, session_of(&request), self.store.now()) {
+            return Ok(Response::new(v1::ConfirmReply::default()));
+        }
         let instances =
             project::confirmed(&view.state, node, self.store.now()).into_iter().map(|id| id.0).collect();
         Ok(Response::new(v1::ConfirmReply { instances }))
+    }
+
+    async fn claim(&self, request: Request<v1::ClaimRequest>) -> Result<Response<v1::ClaimReply>, Status> {
+        let node = node_of(&request)?;
+        let session = session_of(&request).ok_or_else(|| Fault::Invalid("the session is missing".into()))?;
+        let released = request.get_ref().released_session.map(Session);
+        Ok(Response::new(self.claim_identity(node, session, released).await?))
+    }
+
+    async fn report_duplicate(&self, request: Request<v1::Nothing>) -> Result<Response<v1::Nothing>, Status> {
+        self.record_duplicate(node_of(&request)?).await?;
+        Ok(Response::new(v1::Nothing {}))
+    }
+
+    async fn membership(
+        &self,
+        request: Request<v1::Nothing>,
+    ) -> Result<Response<v1::MembershipReply>, Status> {
+        Ok(Response::new(self.membership_of(node_of(&request)?).await?))
     }
 
     async fn ages(&self, _request: Request<v1::AgesRequest>) -> Result<Response<v1::AgesReply>, Status> {

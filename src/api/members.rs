@@ -71,7 +71,7 @@ impl Api {
         let mut facts = message.facts.ok_or_else(|| Fault::Invalid("facts are missing".into()))?;
         facts.id = id.to_string();
         facts.raft_id = None;
-        let facts = NodeFacts::try_from(facts).map_err(|error| Fault::Invalid(error.to_string()))?;
+        let mut facts = NodeFacts::try_from(facts).map_err(|error| Fault::Invalid(error.to_string()))?;
         let wish = v1::Wish::try_from(message.wish)
             .map_err(|_| Fault::Invalid("wish is not known here".into()))?
             .into();
@@ -80,6 +80,8 @@ impl Api {
         gate.authority
             .issue(&message.certificate_request, identity, self.store.now(), gate.node_life)
             .map_err(|error| Fault::Invalid(error.to_string()))?;
+        let state = self.view(false).await?.state;
+        facts.name = super::identity::joining_name(&state, &facts, message.replace, message.may_rename)?;
         let action = Action::Join {
             token: message.token_id,
             secret_hash,

@@ -24,6 +24,7 @@ mod distribution;
 mod events;
 mod host;
 mod http;
+mod identity;
 mod images;
 mod instances;
 mod listen;
@@ -64,6 +65,7 @@ pub use host::{
     ExecInput, ExecOutput, ExecRequest, ExecSession, Freed, Host, HostError, Image, Layer, Loaded, LogItem,
     LogLine, LogQuery, LogSource, LogStream, Progress, Secured, Step, TerminalSize, VolumeUsage,
 };
+pub(crate) use identity::SESSION_KEY;
 pub use machine::{Machine, Remote};
 pub use members::{Gatekeeper, is_member};
 pub use settings::write_settings;

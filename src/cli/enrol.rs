@@ -29,6 +29,8 @@ pub struct MemberOptions {
     pub wide: bool,
     pub witness: bool,
     pub role: Role,
+    /// Evict a member of the same name that is down.
+    pub replace: bool,
     pub certificate_life: Duration,
     pub leave_running: bool,
     /// Enrol and return: a service runs the node.
@@ -85,7 +87,7 @@ pub fn join(args: JoinArguments) -> anyhow::Result<MemberOptions> {
         _ => Role::Any,
     };
     let options = member(args.member, How::Join { address, token: Box::new(token) })?;
-    Ok(MemberOptions { role, witness: args.witness, ..options })
+    Ok(MemberOptions { role, witness: args.witness, replace: args.replace, ..options })
 }
 
 pub fn run(args: RunArguments) -> anyhow::Result<MemberOptions> {
@@ -130,6 +132,7 @@ pub(super) fn member(args: MemberArguments, how: How) -> anyhow::Result<MemberOp
         hop: args.hop,
         wide: false,
         witness: false,
+        replace: false,
         role: Role::Any,
         certificate_life,
         leave_running: false,

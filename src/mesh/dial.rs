@@ -80,6 +80,11 @@ impl Dialer {
         self.0.known.lock().expect("no panic while it is locked").clone()
     }
 
+    /// Makes later calls use new connections; calls in progress finish on the old ones.
+    pub(crate) fn reconnect(&self) {
+        self.0.channels.lock().expect("no panic while it is locked").clear();
+    }
+
     /// Lets go of a node that is gone.
     pub fn forget(&self, node: NodeId) {
         self.0.known.lock().expect("no panic while it is locked").remove(&node);

@@ -96,6 +96,7 @@ impl ClusterState {
         match &command.action {
             Action::InitCluster { cluster_id, timing } => self.init_cluster(*cluster_id, *timing),
             Action::RaiseFeatureLevel { level } => self.raise_feature_level(fx, *level),
+            Action::Maintain(action) => self.maintain(fx, action),
             Action::CreateToken(token) => self.create_token(fx, token),
             Action::RevokeToken { id } => self.revoke_token(fx, id),
             Action::Join { token, secret_hash, wish, facts, may_rename } => {
@@ -228,6 +229,7 @@ impl ClusterState {
             down_since: None,
             drain_deadline: old.and_then(|old| old.drain_deadline),
             drain_parallel: old.and_then(|old| old.drain_parallel),
+            health: old.map(|old| old.health.clone()).unwrap_or_default(),
             joined_at: old.map_or(fx.command.at, |old| old.joined_at),
             modified: fx.index,
         };

@@ -48,6 +48,7 @@ pub enum Action {
     RaiseFeatureLevel {
         level: u32,
     },
+    Maintain(super::cluster::Maintenance),
     CreateToken(Token),
     RevokeToken {
         id: String,

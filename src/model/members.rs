@@ -253,7 +253,7 @@ impl ClusterState {
         self.last_raft_id.max(of_nodes.unwrap_or(0))
     }
 
-    fn free_name(&self, taken: &NodeName) -> Result<NodeName, Rejection> {
+    pub(crate) fn free_name(&self, taken: &NodeName) -> Result<NodeName, Rejection> {
         let base: String = taken.as_str().chars().take(34).collect();
         (2..10_000)
             .filter_map(|n| NodeName::new(&format!("{}-{n}", base.trim_end_matches('-'))).ok())

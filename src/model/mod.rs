@@ -6,6 +6,7 @@ pub mod app;
 mod apply;
 pub mod calls;
 mod changes;
+pub mod cluster;
 pub mod command;
 pub mod common;
 pub mod config;

@@ -1,5 +1,6 @@
 //! A machine of the cluster, as the scheduler sees it.
 
+use super::cluster::NodeHealth;
 use super::ids::{NodeId, NodeName, RaftId, Zone};
 use super::resources::Resources;
 use super::time::Timestamp;
@@ -36,6 +37,7 @@ pub struct Node {
     pub drain_deadline: Option<Timestamp>,
     /// How many instances leave at a time while it is drained; `None`: [`DRAIN_PARALLEL`].
     pub drain_parallel: Option<u32>,
+    pub health: NodeHealth,
     pub joined_at: Timestamp,
     pub modified: u64,
 }

@@ -268,13 +268,8 @@ impl Cluster {
     /// The port is in use, or this folder is a copy of that of a node that runs: two with one identity would
     /// both vote as it.
     pub async fn listen(&self) -> anyhow::Result<TcpListener> {
-        let (address, told) = (self.settings().listen, self.settings().advertise.to_string());
-        if self.dialer.answers_at(self.node, std::slice::from_ref(&told)).await {
-            anyhow::bail!(
-                "a node with this one's identity runs at {told}: {} is a copy of its folder. To make this machine a node of its own, move the folder away and join the cluster; to move the node to this machine, stop the other first",
-                self.folder.display()
-            );
-        }
+        self.check_no_duplicate(&self.folder).await?;
+        let address = self.settings().listen;
         TcpListener::bind(address).await.with_context(|| {
             format!("could not listen on {address} for the other nodes: choose another with --listen, or stop what holds it")
         })
@@ -361,6 +356,10 @@ impl Cluster {
             backups::keep(folder, store, cluster.gatekeeper()?, node).await
         };
         tasks.spawn("backups", Policy::Essential, until(stop, backups));
+        let (cluster, store, stop) = (self.clone(), raft.clone(), tasks.shutdown.clone());
+        let membership =
+            async move { cluster.watch_membership(|| Some(store.view().state.incarnation)).await };
+        tasks.spawn("membership", Policy::Essential, until(stop, membership));
     }
 
     /// What a server needs to let others in.
@@ -494,8 +493,12 @@ impl Cluster {
     /// What a server's refusal means: whoever shows a certificate, and is a stranger, was removed.
     pub fn hear_refusal(&self, status: &tonic::Status) {
         if is_to_a_stranger(status) {
-            self.out.send_replace(true);
+            self.set_ousted();
         }
+    }
+
+    pub(super) fn set_ousted(&self) {
+        self.out.send_replace(true);
     }
 
     /// What this node says of itself again and again.

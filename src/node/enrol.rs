@@ -39,6 +39,8 @@ pub struct Choice {
     pub wide: bool,
     pub witness: bool,
     pub wish: Wish,
+    /// Evict a member of the same name that is down.
+    pub replace: bool,
     pub certificate_life: Duration,
 }
 
@@ -194,7 +196,7 @@ pub async fn join(choice: &Choice, address: SocketAddr, token: &Token) -> anyhow
     settings(choice, name.clone(), advertise, None, false).check_new()?;
     let facts = v1::NodeFacts {
         id: String::new(),
-        name,
+        name: name.clone(),
         zone: choice.zone.clone(),
         pool: choice.pool.clone(),
         labels: choice.labels.clone(),
@@ -213,6 +215,7 @@ pub async fn join(choice: &Choice, address: SocketAddr, token: &Token) -> anyhow
         certificate_request: bytes::Bytes::copy_from_slice(request.der()),
         facts: Some(facts),
         may_rename: choice.name.is_none(),
+        replace: choice.replace,
     };
     let (joined, pinned) = ask_to_join(address, token, asked).await?;
     let (server, authority) = pinned.found().context("the server did not say who it is")?;
@@ -229,6 +232,12 @@ pub async fn join(choice: &Choice, address: SocketAddr, token: &Token) -> anyhow
         let key: [u8; 32] =
             joined.cluster_key[..].try_into().ok().context("the server sent no cluster key")?;
         keyring.put_server_keys(&authority, &ClusterKey(key))?;
+    }
+    if joined.name != name {
+        eprintln!(
+            "note: the cluster already has a node named {name}, so this one joined as {}; if the other is gone for good, remove it with `nodectl node rm {name}`",
+            joined.name
+        );
     }
     let mut settings = settings(choice, joined.name, advertise, joined.raft_id, false);
     let wide = joined.timing == i32::from(v1::Timing::Wan);

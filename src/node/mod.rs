@@ -10,6 +10,7 @@ mod folder;
 mod gate;
 mod ground;
 mod host;
+mod identity;
 mod images;
 mod leading;
 mod leases;

@@ -127,9 +127,14 @@ where
     };
     tokio::pin!(removed);
     let mut is_removed = false;
+    let refused = match &parts.ground {
+        Ground::Worker(link) => link.refused.clone(),
+        Ground::Server(_) => Default::default(),
+    };
     tokio::select! {
         biased;
         () = stop.wait() => {}
+        () = refused.cancelled() => {}
         () = &mut removed => is_removed = true,
         failure = failures.recv() => failed = Some(failure.unwrap_or_default()),
         said = async {
@@ -146,6 +151,7 @@ where
                 tasks.finish(STOP_TASKS).await;
                 return Err(upgrading::exec_supervisor(&options));
             }
+            () = refused.cancelled() => {}
             () = &mut removed => is_removed = true,
             failure = failures.recv() => failed = Some(failure.unwrap_or_default()),
         }
@@ -156,12 +162,19 @@ where
         anyhow::bail!(why);
     }
     if is_removed {
-        eprintln!("this node is no longer in the cluster: it stops, with what it ran");
+        eprintln!(
+            "this node is no longer in the cluster: it was removed, or the cluster was recovered or restored without it; stopping its instances"
+        );
         if let Some(cluster) = &parts.cluster {
             cluster.mark_removed()?;
         }
     }
-    if options.leave_running && !is_removed && stop.came() == Some(Stop::Terminate) {
+    if refused.is_cancelled() {
+        ended = Err(anyhow::anyhow!(
+            "another machine is running with this node's identity, so this one has stopped: one data folder is a copy of the other. {}",
+            super::identity::CLONE_ADVICE
+        ));
+    } else if options.leave_running && !is_removed && stop.came() == Some(Stop::Terminate) {
         parts.leave().await;
         tasks.finish(STOP_TASKS).await;
         return ended;
@@ -315,7 +328,7 @@ impl Node {
                 (Ground::Server(raft), name)
             }
             Some((cluster, _)) if !cluster.is_server() => {
-                (Ground::Worker(Link::open(cluster.clone(), &data)?), cluster.settings().name)
+                (Ground::Worker(Link::open(cluster.clone(), &data, run_dir)?), cluster.settings().name)
             }
             Some((cluster, _)) => {
                 let raft = raft::open(cluster.store_config(data.join("raft")).await?).await?;
@@ -579,6 +592,9 @@ impl Parts {
         let _ = std::fs::remove_file(&socket);
         waited_for("requests that are not answered yet", supervisor.shutdown()).await;
         waited_for("containers to stop", containers.stop_all()).await;
+        if let Ground::Worker(link) = &ground {
+            link.session.release();
+        }
         waited_for("what stopped containers leave to be removed", runtime.close()).await;
         if let Err(error) = waited_for("the containers' network to be removed", network.close()).await {
             tracing::warn!(%error, "something of the network is left");

@@ -1,7 +1,8 @@
 //! A worker's tie to the servers: its part of the state comes as a stream of changes, which is kept
 //! on disk for starts without a server; what it sees and that it lives goes back. Any server will do.
 
-use super::cluster::Cluster;
+use super::cluster::{Cluster, until};
+use super::identity::{SessionFiles, WithSession};
 use super::renewal::wait_for_renewal;
 use super::tasks::{Policy, Tasks};
 use crate::clock;
@@ -19,8 +20,11 @@ use prost::Message;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
-use tokio::sync::watch;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+use tokio::sync::{Notify, watch};
+use tokio_util::sync::CancellationToken;
+use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 
@@ -40,7 +44,14 @@ pub struct Link {
     key: NodeKey,
     /// The servers have said that this node is not of the cluster any more.
     removed: watch::Sender<bool>,
+    pub(super) session: SessionFiles,
+    /// Cancelled when another live machine turns out to hold this node's identity.
+    pub(super) refused: CancellationToken,
+    must_claim: Notify,
+    reaches_leader: AtomicBool,
 }
+
+type Client = AgentsClient<InterceptedService<Channel, WithSession>>;
 
 const RETRY_EVERY: Duration = Duration::from_millis(250);
 /// A server that is well confirms within some round trips.
@@ -54,7 +65,7 @@ impl Link {
     ///
     /// # Errors
     /// The keyring's.
-    pub fn open(cluster: Cluster, data: &Path) -> anyhow::Result<Arc<Link>> {
+    pub fn open(cluster: Cluster, data: &Path, run_dir: &Path) -> anyhow::Result<Arc<Link>> {
         let key = NodeKey::from_bytes(&cluster.keyring.sealing_key()?);
         let file = data.join("projection");
         let held = match read(&file) {
@@ -67,7 +78,17 @@ impl Link {
             }
         };
         let (held, removed) = (watch::Sender::new(held), watch::Sender::new(false));
-        Ok(Arc::new(Link { cluster, held, file, key, removed }))
+        Ok(Arc::new(Link {
+            cluster,
+            held,
+            file,
+            key,
+            removed,
+            session: SessionFiles::open(run_dir, data)?,
+            refused: CancellationToken::new(),
+            must_claim: Notify::new(),
+            reaches_leader: AtomicBool::new(false),
+        }))
     }
 
     /// The secrets of what this node runs, in the clear.
@@ -95,15 +116,19 @@ impl Link {
         self.cluster.settings().hints().map(|(server, _)| server).collect()
     }
 
+    fn client(&self, server: NodeId) -> Client {
+        AgentsClient::with_interceptor(self.cluster.dialer.channel(server), WithSession(self.session.current))
+            .max_decoding_message_size(MESSAGE_BYTES_MAX)
+    }
+
     /// Asks one server after the other until one answers.
-    async fn ask<T, F>(&self, mut call: impl FnMut(AgentsClient<Channel>) -> F) -> Result<T, Status>
+    async fn ask<T, F>(&self, mut call: impl FnMut(Client) -> F) -> Result<T, Status>
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
         let mut last = Status::unavailable("no server is known");
         for server in self.servers() {
-            let client = AgentsClient::new(self.cluster.dialer.channel(server))
-                .max_decoding_message_size(MESSAGE_BYTES_MAX);
+            let client = self.client(server);
             match tokio::time::timeout(ANSWER_WITHIN, call(client)).await {
                 Ok(Ok(answer)) => return Ok(answer.into_inner()),
                 // Not the server's fault: another would say the same.
@@ -137,7 +162,7 @@ impl Link {
     pub async fn confirm(&self) -> Result<BTreeSet<InstanceId>, String> {
         use futures_util::{StreamExt, stream::FuturesUnordered};
         let ask = |server: NodeId| {
-            let mut client = AgentsClient::new(self.cluster.dialer.channel(server));
+            let mut client = self.client(server);
             async move { client.confirm(v1::ConfirmRequest {}).await }
         };
         // From a random one on: the first in the list would have the questions of all workers, and were
@@ -172,34 +197,31 @@ impl Link {
     /// The loops of a worker.
     pub fn spawn(self: &Arc<Self>, tasks: &mut Tasks) {
         let stop = tasks.shutdown.clone();
-        let (link, done) = (self.clone(), stop.clone());
-        tasks.spawn("projection", Policy::Essential, async move {
-            tokio::select! {
-                () = done.cancelled() => Ok(()),
-                ended = link.follow() => ended,
-            }
-        });
-        let (link, done) = (self.clone(), stop.clone());
-        tasks.spawn("registration", Policy::Finite, async move {
-            tokio::select! {
-                () = done.cancelled() => Ok(()),
-                ended = link.register() => ended,
-            }
-        });
-        let (link, done) = (self.clone(), stop.clone());
-        tasks.spawn("heartbeats", Policy::Essential, async move {
-            tokio::select! {
-                () = done.cancelled() => Ok(()),
-                ended = link.beat() => ended,
-            }
-        });
-        let (link, done) = (self.clone(), stop);
-        tasks.spawn("certificate", Policy::Essential, async move {
-            tokio::select! {
-                () = done.cancelled() => Ok(()),
-                ended = link.renew() => ended,
-            }
-        });
+        let link = self.clone();
+        tasks.spawn("projection", Policy::Essential, until(stop.clone(), async move { link.follow().await }));
+        let link = self.clone();
+        tasks.spawn(
+            "registration",
+            Policy::Essential,
+            until(stop.clone(), async move { link.hold_identity().await }),
+        );
+        let link = self.clone();
+        tasks.spawn("heartbeats", Policy::Essential, until(stop.clone(), async move { link.beat().await }));
+        let link = self.clone();
+        tasks.spawn("certificate", Policy::Essential, until(stop.clone(), async move { link.renew().await }));
+        let link = self.clone();
+        tasks.spawn(
+            "membership",
+            Policy::Essential,
+            until(stop.clone(), async move { link.watch_membership().await }),
+        );
+    }
+
+    async fn watch_membership(&self) -> anyhow::Result<()> {
+        let incarnation = || self.held.borrow().assignments.version.incarnation;
+        self.cluster
+            .watch_membership(|| (!self.reaches_leader.load(Ordering::Relaxed)).then(incarnation))
+            .await
     }
 
     async fn follow(&self) -> anyhow::Result<()> {
@@ -217,8 +239,7 @@ impl Link {
     }
 
     async fn follow_one(&self, server: NodeId) -> anyhow::Result<()> {
-        let mut client = AgentsClient::new(self.cluster.dialer.channel(server))
-            .max_decoding_message_size(MESSAGE_BYTES_MAX);
+        let mut client = self.client(server);
         let request = v1::ProjectRequest { table: None, sealing_key: self.key.public().to_vec().into() };
         let asked = tokio::time::timeout(ANSWER_WITHIN, client.project(request));
         let answered = asked.await.context("no answer in time")?;
@@ -279,17 +300,50 @@ impl Link {
         Ok(())
     }
 
-    async fn register(&self) -> anyhow::Result<()> {
+    /// Claims the identity and registers, at the start and whenever a server reports the claim as lost.
+    async fn hold_identity(&self) -> anyhow::Result<()> {
         let facts: v1::NodeFacts = (&self.cluster.facts()?).into();
-        loop {
-            let message = v1::RegisterRequest { facts: Some(facts.clone()), new_incarnation: false };
-            let said = self.ask(|mut client| {
-                let message = message.clone();
+        while self.claim().await {
+            let registered = self.ask(|mut client| {
+                let message = v1::RegisterRequest { facts: Some(facts.clone()), new_incarnation: false };
                 async move { client.register(message).await }
             });
-            match said.await {
-                Ok(_) => return Ok(()),
-                Err(status) => tracing::debug!("not registered yet: {}", status.message()),
+            match registered.await {
+                Ok(_) => self.must_claim.notified().await,
+                Err(status) => {
+                    tracing::debug!("not registered yet: {}", status.message());
+                    tokio::time::sleep(RETRY_EVERY).await;
+                }
+            }
+        }
+        self.cluster.report_duplicate().await;
+        self.refused.cancel();
+        std::future::pending().await
+    }
+
+    /// Waits until this session holds the identity; false if another holder is alive. After a quick
+    /// reboot the holder is this machine's dead session, which is soon marked down.
+    async fn claim(&self) -> bool {
+        let message = v1::ClaimRequest { released_session: self.session.released.map(|session| session.0) };
+        let mut contested_since: Option<Instant> = None;
+        loop {
+            let contested_for = contested_since.map(|since| since.elapsed()).unwrap_or_default();
+            match self.ask(|mut client| async move { client.claim(message).await }).await {
+                Ok(reply) if reply.granted => return true,
+                Ok(reply) => {
+                    // The margin covers heartbeats that were still in transit.
+                    let margin = self.cluster.pace.heartbeat * 3;
+                    if reply
+                        .holder_silent_ms
+                        .is_some_and(|ms| Duration::from_millis(ms) + margin < contested_for)
+                    {
+                        return false;
+                    }
+                    contested_since.get_or_insert_with(Instant::now);
+                }
+                // Servers of version 0.1 have no sessions.
+                Err(status) if status.code() == Code::Unimplemented => return true,
+                Err(status) => tracing::debug!("identity not claimed yet: {}", status.message()),
             }
             tokio::time::sleep(RETRY_EVERY).await;
         }
@@ -303,18 +357,23 @@ impl Link {
         let mut next = 0;
         loop {
             interval.tick().await;
+            let mut has_reached_leader = false;
             // Two tries: the second at whom the first named.
             for _ in 0..2 {
                 let servers = self.servers();
                 let Some(to) = leader.or_else(|| servers.get(next % servers.len().max(1)).copied()) else {
                     break;
                 };
-                let mut client = AgentsClient::new(self.cluster.dialer.channel(to));
+                let mut client = self.client(to);
                 let beat = client.heartbeat(self.cluster.heartbeat(clock::now().unix_ms));
                 match tokio::time::timeout(every, beat).await {
                     Ok(Ok(reply)) => {
                         let reply = reply.into_inner();
                         if reply.from_leader {
+                            if reply.must_claim {
+                                self.must_claim.notify_waiters();
+                            }
+                            has_reached_leader = true;
                             leader = Some(to);
                             break;
                         }
@@ -325,6 +384,12 @@ impl Link {
                         next += 1;
                     }
                 }
+            }
+            if self.reaches_leader.swap(has_reached_leader, Ordering::Relaxed) != has_reached_leader {
+                tracing::info!(
+                    "{} the leader",
+                    if has_reached_leader { "connected to" } else { "lost contact with" }
+                );
             }
         }
     }
@@ -340,6 +405,9 @@ impl Link {
                     let renewed = request.into_credentials(reply.certificate.to_vec().into(), root)?;
                     self.cluster.keyring.put_credentials(&renewed)?;
                     self.cluster.credentials.replace(renewed);
+                    // A server judges a certificate once per connection, and the old one may have expired.
+                    self.cluster.dialer.reconnect();
+                    tracing::info!("renewed this node's certificate");
                 }
                 Err(error) => {
                     tracing::warn!("this node's certificate could not be renewed yet: {error:#}");

@@ -13,6 +13,7 @@ mod config;
 mod container;
 mod event;
 mod instance;
+pub(crate) mod maintenance;
 pub(crate) mod members;
 mod node;
 mod outcome;

@@ -121,6 +121,8 @@ impl Machines {
     fn join_arguments(&self, at: usize, through: Ipv4Addr) -> Vec<String> {
         // The token comes by standard input: arguments are for everyone to see.
         let mut arguments = vec!["join".to_owned(), through.to_string(), "--token".into(), "-".into()];
+        // A machine whose disk was emptied keeps its name.
+        arguments.push("--replace".into());
         arguments.extend(self.arguments(at));
         arguments
     }

@@ -21,6 +21,7 @@ mod leaving;
 mod linear;
 mod load;
 mod names;
+mod operations;
 mod partitions;
 mod people;
 mod pull;

@@ -89,6 +89,9 @@ pub struct JoinArguments {
     /// Become a server that votes and runs nothing
     #[arg(long, conflicts_with = "worker")]
     pub witness: bool,
+    /// Remove a node of the same name that is down, and take its name; its volumes are detached
+    #[arg(long)]
+    pub replace: bool,
     #[command(flatten)]
     pub member: MemberArguments,
 }

@@ -48,6 +48,7 @@ fn action_to_wire(action: &Action) -> Wire {
             timing: v1::Timing::from(*timing).into(),
         }),
         Action::RaiseFeatureLevel { level } => Wire::RaiseFeatureLevel(*level),
+        Action::Maintain(action) => Wire::Maintain(action.into()),
         Action::CreateToken(token) => Wire::CreateToken(token.into()),
         Action::RevokeToken { id } => Wire::RevokeToken(v1::RevokeToken { id: id.clone() }),
         Action::Join { token, secret_hash, wish, facts, may_rename } => Wire::Join(v1::JoinNode {
@@ -188,6 +189,7 @@ fn action_from_wire(action: Wire) -> Result<Action, Error> {
             return Err(Error::unknown("raise_feature_level", "is higher than this version supports"));
         }
         Wire::RaiseFeatureLevel(level) => Action::RaiseFeatureLevel { level },
+        Wire::Maintain(action) => Action::Maintain(action.try_into().within("maintain")?),
         Wire::CreateToken(token) => Action::CreateToken(token.try_into().within("create_token")?),
         Wire::RevokeToken(a) => Action::RevokeToken { id: a.id },
         Wire::Join(a) => Action::Join {

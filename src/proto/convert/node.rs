@@ -27,6 +27,7 @@ impl From<&Node> for v1::Node {
             cordoned: node.cordoned,
             draining: node.draining,
             status: v1::NodeStatus::from(node.status).into(),
+            health: super::maintenance::health_to_wire(&node.health),
             joined_at_ms: ms(node.joined_at),
             modified: node.modified,
         }
@@ -55,6 +56,7 @@ impl TryFrom<v1::Node> for Node {
             cordoned: node.cordoned,
             draining: node.draining,
             status: known::<v1::NodeStatus>(node.status, "status")?.into(),
+            health: node.health.unwrap_or_default().try_into()?,
             joined_at: timestamp(node.joined_at_ms),
             modified: node.modified,
         })

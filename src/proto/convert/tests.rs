@@ -7,6 +7,7 @@ use crate::model::app::{
     ProcessSpec, Release, RouteSpec, Share, Stage, StopPolicy, Strategy as Rollout, TcpSpec, UserNamespace,
 };
 use crate::model::calls::Call;
+use crate::model::cluster::{Holder, NodeHealth, Session, condition};
 use crate::model::command::{
     Action, Change, ChangeKind, Command, Expect, HolderChange, ImageRecord, NodeFacts, Outcome, Rejection,
     Reply, Report,
@@ -689,6 +690,14 @@ fn node() -> impl Strategy<Value = Node> {
             down_since,
             drain_deadline,
             drain_parallel: facts.raft_id.map(|id| id.0 as u32),
+            health: NodeHealth {
+                findings: cordoned
+                    .then(|| (condition::Kind::DiskPressure, "is full".to_owned()))
+                    .into_iter()
+                    .collect(),
+                holder: down_since.map(|fenced_until| Holder { session: Session(modified), fenced_until }),
+                duplicate_refused_at: drain_deadline,
+            },
             raft_id: facts.raft_id,
             cordoned,
             draining,

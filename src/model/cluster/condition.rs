@@ -1,0 +1,256 @@
+//! Conditions: the one list of cluster problems that `cluster status`, `why` and metrics show.
+//!
+//! Some are findings, which a node or the leader observes and stores in the node's record; each
+//! change of those is an event. The rest are derived from the state by [`ClusterState::conditions`].
+//! A lost quorum cannot be stored, so the server that notices it adds [`Condition::quorum_lost`].
+
+use super::node_event;
+use crate::model::apply::Effects;
+use crate::model::command::{Rejection, Reply};
+use crate::model::ids::{AppKey, Digest, NodeId, NodeName, RaftId};
+use crate::model::instance::Phase;
+use crate::model::node::{Node, NodeStatus};
+use crate::model::state::ClusterState;
+use crate::model::time::Timestamp;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+/// Stored observations about a node. Each text continues the sentence "node NAME ...". It must not
+/// contain changing measurements, because every change is a log entry.
+pub type Findings = BTreeMap<Kind, String>;
+
+/// The source of a finding.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Observer {
+    Node,
+    Leader,
+}
+
+/// In order of severity, the worst first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Kind {
+    QuorumLost,
+    NodeDown,
+    NodeUnreachable,
+    ImageUnavailable,
+    VolumeStranded,
+    LinkBlocked,
+    NoUserNamespaces,
+    DiskPressure,
+    DuplicateIdentity,
+    ClockSkew,
+}
+
+impl Kind {
+    pub const ALL: [Kind; 10] = [
+        Kind::QuorumLost,
+        Kind::NodeDown,
+        Kind::NodeUnreachable,
+        Kind::ImageUnavailable,
+        Kind::VolumeStranded,
+        Kind::LinkBlocked,
+        Kind::NoUserNamespaces,
+        Kind::DiskPressure,
+        Kind::DuplicateIdentity,
+        Kind::ClockSkew,
+    ];
+
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Kind::QuorumLost => "quorum-lost",
+            Kind::NodeDown => "node-down",
+            Kind::NodeUnreachable => "node-unreachable",
+            Kind::ImageUnavailable => "image-unavailable",
+            Kind::VolumeStranded => "volume-stranded",
+            Kind::LinkBlocked => "link-blocked",
+            Kind::NoUserNamespaces => "no-user-namespaces",
+            Kind::DiskPressure => "disk-pressure",
+            Kind::DuplicateIdentity => "duplicate-identity",
+            Kind::ClockSkew => "clock-skew",
+        }
+    }
+
+    pub fn from_name(name: &str) -> Option<Kind> {
+        Kind::ALL.into_iter().find(|kind| kind.as_str() == name)
+    }
+
+    pub fn severity(self) -> &'static str {
+        if self <= Kind::LinkBlocked { "critical" } else { "warning" }
+    }
+
+    /// The operator's next step.
+    pub fn fix(self) -> &'static str {
+        match self {
+            Kind::QuorumLost => {
+                "bring the missing servers back; only if they are gone for good, stop a surviving server and run `nodectl recover` on it"
+            }
+            Kind::NodeDown => "start it again, or remove it with `nodectl node rm` if it is gone for good",
+            Kind::NodeUnreachable => {
+                "allow that TCP port between all nodes, or correct the address with `nodectl node address --advertise`; no new instances are placed there until then"
+            }
+            Kind::ImageUnavailable => "start a node that holds the image, or load or deploy it again",
+            Kind::VolumeStranded => {
+                "reattach its data with `nodectl volume adopt` or `nodectl volume import`, or start empty with `nodectl volume rm`"
+            }
+            Kind::LinkBlocked => "allow that TCP port between the two nodes",
+            Kind::NoUserNamespaces => {
+                "use Linux 5.19 or later with the data folder on ext4, xfs or btrfs, then restart the node; only processes with userns = \"host\" are placed there until then"
+            }
+            Kind::DiskPressure => {
+                "remove old images (`nodectl image rm`) or volumes, or enlarge the disk; unneeded image copies are collected automatically"
+            }
+            Kind::DuplicateIdentity => {
+                "on the cloned machine, stop the node, move its data folder away and run `nodectl join`"
+            }
+            Kind::ClockSkew => "synchronize its clock with NTP",
+        }
+    }
+
+    /// `None` for kinds that are derived and never stored.
+    fn observer(self) -> Option<Observer> {
+        match self {
+            Kind::NodeUnreachable | Kind::LinkBlocked | Kind::ClockSkew => Some(Observer::Leader),
+            Kind::NoUserNamespaces | Kind::DiskPressure => Some(Observer::Node),
+            _ => None,
+        }
+    }
+}
+
+/// A current problem of the cluster.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Condition {
+    pub kind: Kind,
+    pub node: Option<NodeName>,
+    pub app: Option<AppKey>,
+    pub message: String,
+}
+
+impl Condition {
+    pub fn quorum_lost(state: &ClusterState, missing: &[RaftId], voters: usize) -> Self {
+        let name = |id: &RaftId| {
+            let node = state.servers().find(|node| node.raft_id == Some(*id));
+            node.map_or_else(|| format!("server {id}"), |node| node.name.to_string())
+        };
+        let names = match missing {
+            [] => "too many".to_owned(),
+            _ => missing.iter().map(name).collect::<Vec<_>>().join(", "),
+        };
+        let message = format!(
+            "quorum is lost: changes need {} of the {voters} voting servers, and {names} cannot be reached",
+            voters / 2 + 1
+        );
+        Self { kind: Kind::QuorumLost, node: None, app: None, message }
+    }
+
+    pub(super) fn duplicate_identity(node: &Node) -> Self {
+        Self::of_node(
+            Kind::DuplicateIdentity,
+            node,
+            "has a clone: a second machine with its identity was refused",
+        )
+    }
+
+    pub(crate) fn of_node(kind: Kind, node: &Node, finding: &str) -> Self {
+        Self {
+            kind,
+            node: Some(node.name.clone()),
+            app: None,
+            message: format!("node {} {finding}", node.name),
+        }
+    }
+
+    fn of_app(kind: Kind, app: &AppKey, message: String) -> Self {
+        Self { kind, node: None, app: Some(app.clone()), message }
+    }
+}
+
+impl fmt::Display for Condition {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}: {}; fix: {}", self.kind.as_str(), self.message, self.kind.fix())
+    }
+}
+
+impl Node {
+    pub fn has_finding(&self, kind: Kind) -> bool {
+        self.health.findings.contains_key(&kind)
+    }
+
+    pub fn findings_by(&self, observer: Observer) -> Findings {
+        let mut findings = self.health.findings.clone();
+        findings.retain(|kind, _| kind.observer() == Some(observer));
+        findings
+    }
+}
+
+impl ClusterState {
+    /// Every condition that follows from the state, the worst first.
+    pub fn conditions(&self, now: Timestamp) -> Vec<Condition> {
+        let mut all = Vec::new();
+        for node in self.nodes.values() {
+            if node.status == NodeStatus::Down {
+                // Its findings are out of date.
+                all.push(Condition::of_node(Kind::NodeDown, node, "is down"));
+                continue;
+            }
+            all.extend(node.health.findings.iter().map(|(kind, text)| Condition::of_node(*kind, node, text)));
+            all.extend(node.has_recent_duplicate(now).then(|| Condition::duplicate_identity(node)));
+        }
+        for record in self.volumes.values().filter(|record| !self.nodes.contains_key(&record.node)) {
+            let message = format!("volume {} is on a node that left the cluster", record.key);
+            all.push(Condition::of_app(Kind::VolumeStranded, &record.key.app, message));
+        }
+        let unavailable = self.unavailable_images();
+        for app in self.apps.values().filter(|app| !app.stopped) {
+            if let Some(release) =
+                self.current_releases(app).find(|release| unavailable.contains(&release.image))
+            {
+                let message =
+                    format!("image {} of app {} is only on nodes that are down", release.image_name, app.key);
+                all.push(Condition::of_app(Kind::ImageUnavailable, &app.key, message));
+            }
+        }
+        all.sort();
+        all
+    }
+
+    /// Images whose recorded holders are all down, and that no live node runs.
+    pub(crate) fn unavailable_images(&self) -> BTreeSet<Digest> {
+        let is_up = |id: &NodeId| self.nodes.get(id).is_some_and(|node| node.status == NodeStatus::Up);
+        let unheld = self.holders.iter().filter(|(_, nodes)| !nodes.iter().any(is_up));
+        let mut images: BTreeSet<Digest> = unheld.map(|(image, _)| image.clone()).collect();
+        if !images.is_empty() {
+            let running = self.instances().filter(|i| i.observed.phase == Phase::Running && is_up(&i.node));
+            for release in running.filter_map(|i| self.release(&i.app, i.release)) {
+                images.remove(&release.image);
+            }
+        }
+        images
+    }
+
+    pub(super) fn set_findings(
+        &mut self,
+        fx: &mut Effects<'_>,
+        id: NodeId,
+        observer: Observer,
+        findings: &Findings,
+    ) -> Result<Reply, Rejection> {
+        if let Some(kind) = findings.keys().find(|kind| kind.observer() != Some(observer)) {
+            return Err(Rejection::Invalid(format!("this observer cannot report {}", kind.as_str())));
+        }
+        let mut node = self.cloned_node(id)?;
+        let before = node.findings_by(observer);
+        if before == *findings {
+            return Ok(Reply::Unchanged);
+        }
+        for kind in before.keys().filter(|kind| !findings.contains_key(kind)) {
+            node.health.findings.remove(kind);
+            node_event(fx, &node, format!("{} is resolved on node {}", kind.as_str(), node.name));
+        }
+        for (kind, text) in findings.iter().filter(|(kind, text)| before.get(kind) != Some(text)) {
+            node.health.findings.insert(*kind, text.clone());
+            node_event(fx, &node, Condition::of_node(*kind, &node, text).to_string());
+        }
+        self.store_node(fx, node);
+        Ok(Reply::Done)
+    }
+}

@@ -1,0 +1,80 @@
+//! Cluster health and upkeep: node conditions, the holder of a node's identity, and the commands
+//! that change them. Start with [`Maintenance`].
+
+pub mod condition;
+mod identity;
+mod relocate;
+
+pub use identity::{Holder, Session};
+
+use super::apply::Effects;
+use super::command::{Rejection, Reply};
+use super::event::EventKind;
+use super::ids::{InstanceId, NodeId};
+use super::node::Node;
+use super::state::ClusterState;
+use super::time::Timestamp;
+use super::volume::VolumeRecord;
+use condition::{Findings, Observer};
+use std::sync::Arc;
+
+/// The replicated health record of a node.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct NodeHealth {
+    pub findings: Findings,
+    /// The machine that holds a worker's identity; `None` on servers and before the first claim.
+    pub holder: Option<Holder>,
+    /// The last time that a second machine with this identity was refused.
+    pub duplicate_refused_at: Option<Timestamp>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Maintenance {
+    /// Makes `session` the holder of a worker's identity. `released` is an earlier session that is
+    /// known to have stopped its containers.
+    ClaimIdentity { node: NodeId, session: Session, released: Option<Session> },
+    /// Records that a second machine with this identity was refused.
+    RefuseDuplicate { node: NodeId },
+    /// Replaces one observer's findings about a node.
+    SetFindings { node: NodeId, observer: Observer, findings: Findings },
+    /// Starts a successor on another node; the scheduler stops the instance once that is ready.
+    MoveInstance { instance: InstanceId, to: NodeId },
+    /// Points a volume at data that is staged on `record.node`. `record.modified` and `app_modified`
+    /// are the versions that the caller read before copying, 0 for an absent one.
+    BindVolume { record: VolumeRecord, app_modified: u64 },
+}
+
+impl ClusterState {
+    pub(super) fn maintain(
+        &mut self,
+        fx: &mut Effects<'_>,
+        action: &Maintenance,
+    ) -> Result<Reply, Rejection> {
+        match action {
+            Maintenance::ClaimIdentity { node, session, released } => {
+                self.claim_identity(fx, *node, *session, *released)
+            }
+            Maintenance::RefuseDuplicate { node } => self.refuse_duplicate(fx, *node),
+            Maintenance::SetFindings { node, observer, findings } => {
+                self.set_findings(fx, *node, *observer, findings)
+            }
+            Maintenance::MoveInstance { instance, to } => self.move_instance(fx, *instance, *to),
+            Maintenance::BindVolume { record, app_modified } => self.bind_volume(fx, record, *app_modified),
+        }
+    }
+
+    fn cloned_node(&self, id: NodeId) -> Result<Node, Rejection> {
+        let node = self.nodes.get(&id).map(|node| Node::clone(node));
+        node.ok_or_else(|| Rejection::NotFound(format!("there is no node {id}")))
+    }
+
+    fn store_node(&mut self, fx: &mut Effects<'_>, mut node: Node) {
+        node.modified = fx.index;
+        fx.touched.nodes.insert(node.id);
+        self.nodes.insert(node.id, Arc::new(node));
+    }
+}
+
+fn node_event(fx: &mut Effects<'_>, node: &Node, message: String) {
+    fx.event(EventKind::NodeChanged, None, node.name.to_string(), message).node = Some(node.id);
+}

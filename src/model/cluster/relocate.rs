@@ -1,0 +1,82 @@
+//! Moves an instance or a volume to another node.
+
+use crate::model::apply::Effects;
+use crate::model::command::{Change, ChangeKind, Rejection, Reply};
+use crate::model::event::EventKind;
+use crate::model::ids::{InstanceId, NodeId};
+use crate::model::instance::{Desired, Instance};
+use crate::model::state::ClusterState;
+use crate::model::volume::VolumeRecord;
+use std::sync::Arc;
+
+impl ClusterState {
+    pub(super) fn move_instance(
+        &mut self,
+        fx: &mut Effects<'_>,
+        id: InstanceId,
+        to: NodeId,
+    ) -> Result<Reply, Rejection> {
+        let outdated = || Rejection::Conflict("the cluster changed after this move was planned".into());
+        let old = self.instance(id).filter(|old| old.desired == Desired::Run && !old.superseded);
+        let old = Instance::clone(old.ok_or_else(outdated)?);
+        let app = self.living_app(&old.app)?;
+        if app.stopped || app.deployment.is_some() || !self.cloned_node(to)?.accepts_instances() {
+            return Err(outdated());
+        }
+        let kind = ChangeKind::Place {
+            app: old.app.clone(),
+            process: old.process.clone(),
+            slot: old.slot,
+            release: old.release,
+            generation: old.generation,
+            node: to,
+            reason: format!("rebalanced from {}", self.cloned_node(old.node)?.name),
+        };
+        // Superseding it frees its slot for the successor.
+        self.put_instance(Instance { superseded: true, modified: fx.index, ..old.clone() });
+        self.apply_change(fx, &Change { expects: Vec::new(), kind });
+        if fx.refused > 0 {
+            self.put_instance(old);
+            return Err(outdated());
+        }
+        Ok(Reply::Done)
+    }
+
+    /// Checks that no instance can be writing to the volume.
+    pub(crate) fn check_volume_unused(&self, record: &VolumeRecord) -> Result<(), Rejection> {
+        let Some(user) = self.user_of(record) else { return Ok(()) };
+        Err(Rejection::Conflict(format!(
+            "volume {} is in use by {}: run `nodectl stop {}` first, or `nodectl node rm` if its node is gone for good",
+            record.key,
+            user.name(),
+            record.key.app
+        )))
+    }
+
+    pub(super) fn bind_volume(
+        &mut self,
+        fx: &mut Effects<'_>,
+        record: &VolumeRecord,
+        app_modified: u64,
+    ) -> Result<Reply, Rejection> {
+        let key = &record.key;
+        let node = self.cloned_node(record.node)?;
+        self.check_volume_unused(record)?;
+        let old = self.volumes.get(key);
+        // An app that was started and stopped meanwhile may have written data that the copy lacks.
+        if old.map_or(0, |old| old.modified) != record.modified
+            || self.app(&key.app).map_or(0, |app| app.modified) != app_modified
+        {
+            return Err(Rejection::Conflict(format!(
+                "volume {key} or its app changed during the copy, so the copy was not used: try again"
+            )));
+        }
+        fx.touched.nodes.extend(old.map(|old| old.node));
+        fx.touched.nodes.insert(node.id);
+        fx.touch(&key.app);
+        let message = format!("volume {key} was copied to {}", node.name);
+        fx.event(EventKind::VolumeChanged, Some(&key.app), key.to_string(), message).node = Some(node.id);
+        self.volumes.insert(key.clone(), Arc::new(VolumeRecord { modified: fx.index, ..record.clone() }));
+        Ok(Reply::Done)
+    }
+}

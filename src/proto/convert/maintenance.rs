@@ -1,0 +1,99 @@
+//! Maintenance commands and node health records.
+
+use super::{Error, ms, node_id, required, timestamp};
+use crate::model::cluster::condition::{Findings, Kind, Observer};
+use crate::model::cluster::{Holder, Maintenance, NodeHealth, Session};
+use crate::model::ids::InstanceId;
+use crate::proto::v1;
+use crate::proto::v1::maintenance::Kind as Wire;
+use std::collections::BTreeMap;
+
+impl From<&Maintenance> for v1::Maintenance {
+    fn from(action: &Maintenance) -> Self {
+        let kind = match action {
+            Maintenance::ClaimIdentity { node, session, released } => {
+                Wire::ClaimIdentity(v1::ClaimIdentity {
+                    node_id: node.to_string(),
+                    session: session.0,
+                    released: released.map(|session| session.0),
+                })
+            }
+            Maintenance::RefuseDuplicate { node } => Wire::RefuseDuplicateNodeId(node.to_string()),
+            Maintenance::SetFindings { node, observer, findings } => Wire::SetFindings(v1::SetFindings {
+                node_id: node.to_string(),
+                by_leader: *observer == Observer::Leader,
+                findings: findings_to_wire(findings),
+            }),
+            Maintenance::MoveInstance { instance, to } => {
+                Wire::MoveInstance(v1::MoveInstance { instance: instance.0, to_node_id: to.to_string() })
+            }
+            Maintenance::BindVolume { record, app_modified } => {
+                Wire::BindVolume(v1::BindVolume { record: Some(record.into()), app_modified: *app_modified })
+            }
+        };
+        Self { kind: Some(kind) }
+    }
+}
+
+impl TryFrom<v1::Maintenance> for Maintenance {
+    type Error = Error;
+    fn try_from(action: v1::Maintenance) -> Result<Self, Error> {
+        Ok(match action.kind.ok_or_else(|| Error::unknown("kind", "is unknown to this version"))? {
+            Wire::ClaimIdentity(a) => Self::ClaimIdentity {
+                node: node_id(&a.node_id, "claim_identity.node_id")?,
+                session: Session(a.session),
+                released: a.released.map(Session),
+            },
+            Wire::RefuseDuplicateNodeId(id) => {
+                Self::RefuseDuplicate { node: node_id(&id, "refuse_duplicate_node_id")? }
+            }
+            Wire::SetFindings(a) => Self::SetFindings {
+                node: node_id(&a.node_id, "set_findings.node_id")?,
+                observer: if a.by_leader { Observer::Leader } else { Observer::Node },
+                findings: findings_from_wire(a.findings)?,
+            },
+            Wire::MoveInstance(a) => Self::MoveInstance {
+                instance: InstanceId(a.instance),
+                to: node_id(&a.to_node_id, "move_instance.to_node_id")?,
+            },
+            Wire::BindVolume(a) => Self::BindVolume {
+                record: required(a.record, "bind_volume.record")?,
+                app_modified: a.app_modified,
+            },
+        })
+    }
+}
+
+/// An empty record is absent, so that such a node encodes as it does at feature level 1.
+pub(super) fn health_to_wire(health: &NodeHealth) -> Option<v1::NodeHealth> {
+    (*health != NodeHealth::default()).then(|| v1::NodeHealth {
+        findings: findings_to_wire(&health.findings),
+        session: health.holder.map(|holder| holder.session.0),
+        fenced_until_ms: health.holder.map_or(0, |holder| ms(holder.fenced_until)),
+        duplicate_refused_at_ms: health.duplicate_refused_at.map(ms),
+    })
+}
+
+impl TryFrom<v1::NodeHealth> for NodeHealth {
+    type Error = Error;
+    fn try_from(health: v1::NodeHealth) -> Result<Self, Error> {
+        let fenced_until = timestamp(health.fenced_until_ms);
+        Ok(Self {
+            findings: findings_from_wire(health.findings)?,
+            holder: health.session.map(|session| Holder { session: Session(session), fenced_until }),
+            duplicate_refused_at: health.duplicate_refused_at_ms.map(timestamp),
+        })
+    }
+}
+
+pub(crate) fn findings_to_wire(findings: &Findings) -> BTreeMap<String, String> {
+    findings.iter().map(|(kind, text)| (kind.as_str().to_owned(), text.clone())).collect()
+}
+
+pub(crate) fn findings_from_wire(findings: BTreeMap<String, String>) -> Result<Findings, Error> {
+    let kind = |name: &str| {
+        Kind::from_name(name)
+            .ok_or_else(|| Error::unknown("findings", format!("has the unknown kind {name:?}")))
+    };
+    findings.into_iter().map(|(name, text)| Ok((kind(&name)?, text))).collect()
+}

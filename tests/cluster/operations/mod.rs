@@ -1,0 +1,4 @@
+//! Operating a cluster on separate hosts: accidents, status, networks and backups.
+
+mod accidents;
+mod lab;
