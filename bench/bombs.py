@@ -202,7 +202,7 @@ with quiet_console(), nodectl() as (client, node, data), tempfile.TemporaryDirec
                 print(f"{name:12} {side.name:8} {p50:8.2f} {p99:8.2f} {quiet:10.2f} {median(ratios):6.2f} "
                       f"({', '.join(f'{ratio:.2f}' for ratio in ratios)})", flush=True)
         for name, ratio in worst.items():
-            print(f"the worst, {name}: {ratio:.2f} times the quiet p99 (wanted: at most 2)")
+            print(f"the worst, {name}: {ratio:.2f} times the quiet p99")
     finally:
         for side in sides[1:]:
             side.end("shop", "bomb")

@@ -220,6 +220,7 @@ fn launch(layer: &std::path::Path, instance: u64) -> Launch {
         user_namespace: UserNamespace::Private,
         stop: Stop::default(),
         hosts: Vec::new(),
+        options: Default::default(),
     }
 }
 

@@ -99,22 +99,6 @@ fn the_container_network_holds_on_debians_kernel() -> io::Result<()> {
     Ok(())
 }
 
-#[test]
-fn a_flood_is_held_on_pure_cgroup_v2() -> io::Result<()> {
-    let Some(vm) = machine() else { return Ok(()) };
-    let folder = tempfile::tempdir()?;
-    let vm = vm
-        .program_as(&stripped(&tests(&["--lib"], "nodectl"), folder.path()), "unit-tests")?
-        .disk(&folder.path().join("disk"), 1 << 30)?
-        .time_limit(Duration::from_secs(900));
-    // It writes beside its program.
-    let script = "echo +cpu >/sys/fs/cgroup/cgroup.subtree_control && cp /bin/unit-tests /disk && sync && \
-                  /disk/unit-tests --nocapture the_kernel_is_told_when_a_flood";
-    let output = run(vm, script).to_string();
-    assert!(output.contains("ok. 1 passed") && !output.contains("skipped: needs"), "{output}");
-    Ok(())
-}
-
 /// Without its symbols: the machine has to take it apart with an emulated processor.
 fn stripped(program: &Path, folder: &Path) -> PathBuf {
     let to = folder.join(program.file_name().expect("a program has a name"));

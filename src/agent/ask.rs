@@ -1,13 +1,14 @@
 //! One question to an instance, in each of the forms that a manifest knows.
 
 use super::Answer;
+use crate::model::app::ProbeTarget;
 use crate::runtime::{Container, ExecSpec};
 use http_body_util::Empty;
 use hyper::body::Bytes;
 use hyper_util::rt::TokioIo;
 use std::net::SocketAddr;
 use std::time::Duration;
-use tokio::io::AsyncReadExt;
+use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::net::TcpStream;
 
 /// Of an answer no more than its head is needed.
@@ -36,7 +37,7 @@ async fn connect(address: SocketAddr, timeout: Duration) -> Result<TcpStream, St
 }
 
 /// GET of `path` is answered with a status from 200 to 399, or with what its `Server-Status` says.
-pub async fn http(address: SocketAddr, path: &str, timeout: Duration) -> Answer {
+pub async fn http(address: SocketAddr, path: &str, target: &ProbeTarget, timeout: Duration) -> Answer {
     let asked = format!("GET {path} on port {}", address.port());
     let stream = match connect(address, timeout).await {
         Ok(stream) => stream,
@@ -49,12 +50,7 @@ pub async fn http(address: SocketAddr, path: &str, timeout: Duration) -> Answer 
         let (mut sender, connection) =
             hyper::client::conn::http1::handshake(stream).await.map_err(|e| e.to_string())?;
         let connection = tokio_util::task::AbortOnDropHandle::new(tokio::spawn(connection));
-        let request = hyper::Request::get(path)
-            .header(hyper::header::HOST, address.to_string())
-            .header(hyper::header::USER_AGENT, "nodectl-health")
-            .header(hyper::header::CONNECTION, "close")
-            .body(Empty::<Bytes>::new())
-            .map_err(|e| e.to_string())?;
+        let request = request(address, path, target).map_err(|e| e.to_string())?;
         let answer = sender.send_request(request).await.map_err(|e| e.to_string())?;
         drop(connection);
         let server_status = answer.headers().get("server-status").and_then(|value| value.to_str().ok());
@@ -67,6 +63,20 @@ pub async fn http(address: SocketAddr, path: &str, timeout: Duration) -> Answer 
     }
 }
 
+fn request(
+    address: SocketAddr,
+    path: &str,
+    target: &ProbeTarget,
+) -> http::Result<hyper::Request<Empty<Bytes>>> {
+    let host = target.host.clone().unwrap_or_else(|| address.to_string());
+    let defaults = [("host", host.as_str()), ("user-agent", "nodectl-health"), ("connection", "close")];
+    let defaults = defaults.into_iter().filter(|(name, _)| !target.headers.contains_key(*name));
+    let headers = defaults.chain(target.headers.iter().map(|(name, value)| (name.as_str(), value.as_str())));
+    headers
+        .fold(hyper::Request::get(path), |request, (name, value)| request.header(name, value))
+        .body(Empty::new())
+}
+
 /// The command, run in the container, exits 0; what it says is part of the reason if not.
 pub async fn command(container: &Container, spec: ExecSpec, timeout: Duration) -> Answer {
     let mut session = match container.exec(spec).await {
@@ -76,11 +86,8 @@ pub async fn command(container: &Container, spec: ExecSpec, timeout: Duration) -
     drop(session.take_stdin());
     let (stdout, stderr) = (session.take_stdout(), session.take_stderr());
     let said = async {
-        let mut said = Vec::new();
-        for stream in [stdout, stderr].into_iter().flatten() {
-            // A chatty check must not fill the node: the reason needs a line or two.
-            let _ = stream.take(4096).read_to_end(&mut said).await;
-        }
+        let (stdout, stderr) = tokio::join!(drain(stdout), drain(stderr));
+        let said = [stdout, stderr].concat();
         String::from_utf8_lossy(&said).trim().chars().take(SAID_MAX).collect::<String>()
     };
     let asked = async { tokio::join!(session.wait(), said) };
@@ -91,6 +98,16 @@ pub async fn command(container: &Container, spec: ExecSpec, timeout: Duration) -
         Ok((status, said)) => format!("the check exited with status {status}: {said}"),
         Err(_) => format!("the check did not end within {} ms", timeout.as_millis()),
     })
+}
+
+/// Reads to the end, so that the command neither blocks nor gets SIGPIPE, and keeps the start.
+async fn drain(stream: Option<impl AsyncRead + Unpin>) -> Vec<u8> {
+    let mut start = Vec::new();
+    if let Some(mut stream) = stream {
+        let _ = (&mut stream).take(4096).read_to_end(&mut start).await;
+        let _ = tokio::io::copy(&mut stream, &mut tokio::io::sink()).await;
+    }
+    start
 }
 
 #[cfg(test)]
@@ -108,7 +125,7 @@ mod tests {
             let (mut stream, _) = listener.accept().await.unwrap();
             while stream.write_all(b"HTTP/1.1 103 Early Hints\r\n\r\n").await.is_ok() {}
         });
-        let answer = http(address, "/", Duration::from_secs(600)).await;
+        let answer = http(address, "/", &ProbeTarget::default(), Duration::from_secs(600)).await;
         assert!(matches!(&answer, Answer::Failed(why) if why.starts_with("GET / on port")), "{answer:?}");
         app.await.unwrap();
     }

@@ -5,7 +5,7 @@ use super::leases::{Confirmed, Leases};
 use super::{Adopted, Answer, Containers, Ended};
 use crate::clock;
 use crate::images;
-use crate::model::app::{Check, ProcessSpec, StopPolicy, UserNamespace};
+use crate::model::app::{Check, ContainerOptions, Health, ProcessSpec, StopPolicy, UserNamespace};
 use crate::model::ids::{Digest, InstanceId, SecretName};
 use crate::model::instance::Exit;
 use crate::model::project::Assignment;
@@ -205,7 +205,7 @@ impl Host {
         let process = assignment.process().ok_or("its release does not know its process")?;
         for mount in &process.mounts {
             let source = match &mount.source {
-                Source::Host { path } => return Err(format!("host path {path} is not allowed on this node")),
+                Source::Host { path } => runtime::MountSource::Host { path: path.into() },
                 Source::Tmpfs { size_bytes } => {
                     runtime::MountSource::Tmpfs { size_bytes: *size_bytes, mode: TMPFS_MODE }
                 }
@@ -331,7 +331,7 @@ impl Host {
             name: instance.name(),
             hostname: format!("{}-{}-{}", instance.app, instance.process, instance.slot),
             layers,
-            image: image.config.config().clone().unwrap_or_default(),
+            image: with_overrides(image.config.config().clone().unwrap_or_default(), &process.container),
             command: process.command.clone(),
             env: environment(assignment, &process, &given)?.into(),
             resources: runtime::Resources {
@@ -349,9 +349,28 @@ impl Host {
             },
             stop: runtime::Stop { signal: process.stop.signal, grace: process.stop.grace },
             hosts: Vec::new(),
+            options: runtime::Options {
+                shm_bytes: process.container.shm_bytes,
+                init: process.container.init,
+            },
         };
         Ok((launch, mounting))
     }
+}
+
+/// The image's defaults with the process's overrides applied.
+fn with_overrides(mut image: oci_spec::image::Config, options: &ContainerOptions) -> oci_spec::image::Config {
+    if options.entrypoint.is_some() {
+        // The image's CMD holds arguments for the entrypoint that is being replaced.
+        image.set_entrypoint(options.entrypoint.clone()).set_cmd(None);
+    }
+    if options.user.is_some() {
+        image.set_user(options.user.clone());
+    }
+    if options.working_dir.is_some() {
+        image.set_working_dir(options.working_dir.clone());
+    }
+    image
 }
 
 /// A shim answers at once.
@@ -434,7 +453,12 @@ fn secret_files(process: &ProcessSpec, given: &Given) -> Result<Option<runtime::
     }
     let files = process.secret_files.iter().map(|file| {
         let content = value(given, &file.secret)?.expose().to_vec();
-        Ok(runtime::MountedFile { name: file.file.clone(), content: content.into() })
+        Ok(runtime::MountedFile {
+            name: file.file.clone(),
+            content: content.into(),
+            mode: file.mode,
+            user: file.user.clone(),
+        })
     });
     Ok(Some(runtime::Mount {
         path: SECRETS_DIR.to_owned(),
@@ -487,8 +511,7 @@ fn plain_cause(why: &str) -> String {
     }
 }
 
-const TO_CHECK: &str =
-    "check the image's entrypoint and command (`nodectl image inspect`), and `command` in the manifest";
+const TO_CHECK: &str = "check the image's entrypoint and command (`nodectl image inspect`), and `entrypoint` and `command` in the manifest";
 
 impl Containers for Host {
     async fn start(&self, assignment: &Assignment, attempt: u32) -> Result<Option<SocketAddr>, String> {
@@ -530,10 +553,16 @@ impl Containers for Host {
         instance: InstanceId,
         attempt: u32,
         address: Option<SocketAddr>,
-        check: &Check,
-        timeout: Duration,
+        health: &Health,
     ) -> Answer {
-        match (check, address) {
+        let timeout = health.timeout;
+        let address = match health.target.port {
+            Some(port) => self
+                .get(instance, attempt)
+                .and_then(|watched| Some(SocketAddr::new(watched.container.address()?, port))),
+            None => address,
+        };
+        match (&health.check, address) {
             (Check::Command { command }, _) => {
                 let container = self.get(instance, attempt).map(|watched| watched.container);
                 let Some(container) = container.filter(|container| container.state() == State::Running)
@@ -544,7 +573,9 @@ impl Containers for Host {
                 super::ask::command(&container, spec, timeout).await
             }
             (Check::Tcp, Some(address)) => super::ask::tcp(address, timeout).await,
-            (Check::Http { path }, Some(address)) => super::ask::http(address, path, timeout).await,
+            (Check::Http { path }, Some(address)) => {
+                super::ask::http(address, path, &health.target, timeout).await
+            }
             (_, None) => Answer::Failed("it has no address".into()),
         }
     }

@@ -11,7 +11,7 @@
 //! ```
 
 use super::Adopted;
-use super::probe::Probe;
+use super::probe::{Probe, with_route_host};
 use super::step::{Action, step};
 use super::track::{Seen, State, Track};
 use crate::model::app::StopPolicy;
@@ -271,7 +271,8 @@ impl Engine {
             }
             self.probed.insert(instance, track.attempt);
             let (attempt, address) = (track.attempt, track.address());
-            let (health, liveness) = (process.health.clone(), process.liveness.clone());
+            let health = with_route_host(&process.health, assignment);
+            let liveness = process.liveness.as_ref().map(|liveness| with_route_host(liveness, assignment));
             let proved = track.ready;
             effects.push(Effect::Probe(Probe { instance, attempt, address, health, liveness, proved }));
         }

@@ -24,7 +24,7 @@ pub mod volumes;
 pub use answer::Answer;
 pub use run::{Agent, Config, acted, spawn};
 
-use crate::model::app::{Check, StopPolicy};
+use crate::model::app::{Health, StopPolicy};
 use crate::model::command::Report;
 use crate::model::ids::InstanceId;
 use crate::model::instance::Exit;
@@ -70,14 +70,13 @@ pub trait Containers: Send + Sync + 'static {
     fn kill(&self, instance: InstanceId, attempt: u32) -> impl Future<Output = ()> + Send;
     /// The last lines that the attempt has logged, oldest first.
     fn last_words(&self, instance: InstanceId, attempt: u32) -> Vec<String>;
-    /// Asks once. Bounded by `timeout`.
+    /// Asks once. Bounded by the check's timeout.
     fn probe(
         &self,
         instance: InstanceId,
         attempt: u32,
         address: Option<SocketAddr>,
-        check: &Check,
-        timeout: Duration,
+        health: &Health,
     ) -> impl Future<Output = Answer> + Send;
 }
 

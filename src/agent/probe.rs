@@ -5,6 +5,7 @@ use super::track::Seen;
 use super::{Answer, Containers};
 use crate::model::app::Health;
 use crate::model::ids::InstanceId;
+use crate::model::project::Assignment;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,6 +27,16 @@ pub struct Probe {
     pub liveness: Option<Health>,
     /// It was ready before this node process started.
     pub proved: bool,
+}
+
+/// Defaults the Host header to the process's first route: frameworks reject hosts they don't serve.
+pub(super) fn with_route_host(health: &Health, assignment: &Assignment) -> Health {
+    let routes = assignment.release.spec.routes.iter();
+    let own = routes.filter(|route| route.process == assignment.instance.process);
+    let host = own.filter_map(|route| route.host.as_deref()).min_by_key(|host| host.starts_with('*'));
+    let mut health = health.clone();
+    health.target.host = health.target.host.or_else(|| host.map(|host| host.replace('*', "health")));
+    health
 }
 
 /// How long to wait after the `asked`-th question; `proved`: it has answered well once.
@@ -73,8 +84,7 @@ pub async fn run<C: Containers>(containers: Arc<C>, probe: Probe, tell: impl Fn(
 }
 
 async fn ask(containers: &impl Containers, probe: &Probe, health: &Health) -> Answer {
-    let question =
-        containers.probe(probe.instance, probe.attempt, probe.address, &health.check, health.timeout);
+    let question = containers.probe(probe.instance, probe.attempt, probe.address, health);
     let limit = health.timeout + Duration::from_millis(500);
     let answer = tokio::time::timeout(limit, question).await;
     answer.unwrap_or_else(|_| Answer::Failed(format!("no answer within {} ms", health.timeout.as_millis())))

@@ -328,7 +328,8 @@ impl Track {
 
     /// Whether there is anything to ask it by.
     pub fn is_asked(process: &ProcessSpec) -> bool {
-        process.port.is_some() || matches!(process.health.check, Check::Command { .. })
+        process.port.or(process.health.target.port).is_some()
+            || matches!(process.health.check, Check::Command { .. })
     }
 
     /// For a process that has nothing to be asked by: ready when it has run for a moment. When

@@ -15,7 +15,7 @@ use crate::model::command::{Action, NodeFacts};
 use crate::model::ids::{NodeId, NodeName, RaftId, Zone};
 use crate::proxy::Supervisor;
 use crate::runtime::network::{self, Network};
-use crate::runtime::{self, Runtime, SealedExe};
+use crate::runtime::{Runtime, SealedExe};
 use crate::vault::Vault;
 use crate::{api, clock, controller, proxy, raft};
 use anyhow::Context;
@@ -146,21 +146,22 @@ pub(super) fn spawn_firewall(tasks: &mut Tasks, network: Arc<Network>, told: &[S
     });
 }
 
-/// See [`runtime::Turns`]: where there is none of it, all goes on as it did.
+/// Keeps the proxy in its high-weight cgroup, also after the proxy has been replaced.
 pub(super) fn spawn_turns(tasks: &mut Tasks, runtime: &Runtime, proxy: Arc<Supervisor>) {
-    let (mut turns, shutdown) = (runtime.turns(), tasks.shutdown.clone());
-    tasks.spawn("turns", Policy::Finite, async move {
+    let (runtime, shutdown) = (runtime.clone(), tasks.shutdown.clone());
+    tasks.spawn("proxy-weight", Policy::Finite, async move {
+        let mut placed = None;
         loop {
             tokio::select! {
-                () = tokio::time::sleep(runtime::TURNS_EVERY) => {}
-                () = shutdown.cancelled() => return Ok(()),
+            () = tokio::time::sleep(Duration::from_secs(1)) => {}
+            () = shutdown.cancelled() => return Ok(()),
             }
-            let proxy = proxy.pid();
-            turns = tokio::task::spawn_blocking(move || {
-                turns.look(proxy);
-                turns
-            })
-            .await?;
+            let Some(pid) = proxy.pid().filter(|pid| placed != Some(*pid)) else { continue };
+            let runtime = runtime.clone();
+            // Fails until the first container has created the node's cgroup.
+            if tokio::task::spawn_blocking(move || runtime.prioritize_proxy(pid)).await?.is_ok() {
+                placed = Some(pid);
+            }
         }
     });
 }

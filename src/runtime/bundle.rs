@@ -11,7 +11,7 @@
 use crate::runtime::confine::{Confinement, Held};
 use crate::runtime::inside::{Inside, find_executable};
 use crate::runtime::seccomp::{self, Filters};
-use crate::runtime::sys;
+use crate::runtime::{init, sys};
 use libcontainer::container::builder::ContainerBuilder;
 use libcontainer::error::LibcontainerError;
 use libcontainer::syscall::syscall::SyscallType;
@@ -329,7 +329,8 @@ impl Executor for Confined {
     fn exec(&self, spec: &Spec) -> Result<(), ExecutorError> {
         // A filter might not let it look.
         let program = self.program.get().cloned().map_or_else(|| find_executable(spec), Ok);
-        let Err(error) = self.confine().and_then(|()| execute(spec, program?));
+        let fork = |()| if self.inside.init { init::fork_app() } else { Ok(()) };
+        let Err(error) = self.confine().and_then(fork).and_then(|()| execute(spec, program?));
         let _ = rustix::io::write(&*self.errors, error.to_string().as_bytes());
         // SAFETY: ends the process with the status that libcontainer would give it, whose descriptors are closed.
         unsafe { libc::_exit(255) }

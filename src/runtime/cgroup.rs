@@ -252,23 +252,11 @@ impl Place {
         fs::write(self.file("cpu", file), weight.to_string())
     }
 
-    /// Sets the most that the group gets, in thousandths of a processor; `None`: all that there is.
-    ///
-    /// # Errors
-    /// The host has no such controller, or the kernel refuses.
-    pub(crate) fn cap_cpu(&self, milli: Option<u64>) -> io::Result<()> {
-        /// Short, since who has used it up stands still for the rest, maybe with a lock of the file system.
-        const PERIOD_US: u64 = 20_000;
-        let write = |file: &str, text: String| fs::write(self.file("cpu", file), text);
-        // The kernel takes no less than a millisecond.
-        match (self.layout, milli.map(|milli| (milli * PERIOD_US / 1000).max(1000))) {
-            (Layout::V2, None) => write("cpu.max", "max".into()),
-            (Layout::V2, Some(quota)) => write("cpu.max", format!("{quota} {PERIOD_US}")),
-            (Layout::V1, None) => write("cpu.cfs_quota_us", "-1".into()),
-            (Layout::V1, Some(quota)) => {
-                write("cpu.cfs_period_us", PERIOD_US.to_string())?;
-                write("cpu.cfs_quota_us", quota.to_string())
-            }
+    /// Lets the group use all idle CPU time.
+    pub(crate) fn remove_cpu_cap(&self) -> io::Result<()> {
+        match self.layout {
+            Layout::V2 => fs::write(self.file("cpu", "cpu.max"), "max"),
+            Layout::V1 => fs::write(self.file("cpu", "cpu.cfs_quota_us"), "-1"),
         }
     }
 
@@ -364,7 +352,7 @@ fn remove_tree(dir: &Path) -> io::Result<()> {
 }
 
 /// The number behind `key` in a file of `key value` lines.
-pub(super) fn value_of(text: &str, key: &str) -> Option<u64> {
+fn value_of(text: &str, key: &str) -> Option<u64> {
     text.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(' ')?.trim().parse().ok())
 }
 

@@ -6,6 +6,7 @@
 //! root yet, and each mount point is opened without following anything. What needs the pid,
 //! network or ipc namespace (/proc, /sys, /dev/mqueue, /dev/pts) is in the spec.
 
+use crate::runtime::launch::Order;
 use crate::runtime::rootdir::{Error, Root, io_error};
 use crate::runtime::stage::{self, ETC_FILES, Stage};
 use crate::runtime::sys;
@@ -20,17 +21,26 @@ use std::path::Path;
 pub(crate) const READ_ONLY: u64 =
     libc::MOUNT_ATTR_RDONLY | libc::MOUNT_ATTR_NOSUID | libc::MOUNT_ATTR_NODEV | libc::MOUNT_ATTR_NOEXEC;
 
+/// Docker's size for /dev and /dev/shm.
+const DEFAULT_TMPFS_BYTES: u64 = 64 << 20;
+
 /// Lays /dev, /dev/shm and the files of /etc over an image's.
-pub(crate) fn make(root: &Root, stage: &Stage, owner: u32) -> Result<(), Error> {
+pub(crate) fn make(root: &Root, stage: &Stage, order: &Order) -> Result<(), Error> {
+    let owner = order.id_base.unwrap_or(0);
+    // Entrypoint scripts append to /etc/hosts. Each container has its own copy of these files.
+    let attributes = if order.read_only_root { READ_ONLY } else { READ_ONLY & !libc::MOUNT_ATTR_RDONLY };
     for name in ETC_FILES {
         let target = root.plant_etc(name)?;
         let wrap = || format!("mount /etc/{name}");
-        let tree = sys::open_tree(&stage.path(&format!("etc/{name}"))).map_err(io_error(wrap()))?;
-        sys::mount_setattr(&tree, READ_ONLY, None).map_err(io_error(wrap()))?;
+        let source = stage.path(&format!("etc/{name}"));
+        std::os::unix::fs::chown(&source, Some(owner), Some(owner)).map_err(io_error(wrap()))?;
+        let tree = sys::open_tree(&source).map_err(io_error(wrap()))?;
+        sys::mount_setattr(&tree, attributes, None).map_err(io_error(wrap()))?;
         stage::mount_over(&tree, target).map_err(io_error(wrap()))?;
     }
     let dev = root.existing_folder("dev")?;
-    make_dev(&dev, owner).map_err(io_error("mount /dev"))
+    make_dev(&dev, owner, order.options.shm_bytes.unwrap_or(DEFAULT_TMPFS_BYTES))
+        .map_err(io_error("mount /dev"))
 }
 
 /// Lays devices of the container's own over this process's view of the host's, which libcontainer binds where a user
@@ -61,10 +71,11 @@ pub(crate) fn cover_devices(folder: &Path) -> Result<(), Error> {
 pub(crate) const DEVICES: [(&str, u32, u32); 6] =
     [("null", 1, 3), ("zero", 1, 5), ("full", 1, 7), ("random", 1, 8), ("urandom", 1, 9), ("tty", 5, 0)];
 
-fn make_dev(target: &impl std::os::fd::AsFd, owner: u32) -> Result<(), Errno> {
+fn make_dev(target: &impl std::os::fd::AsFd, owner: u32, shm_bytes: u64) -> Result<(), Errno> {
     let id = owner.to_string();
-    let mount = |mode: &str, attributes| {
-        let options = [("mode", mode), ("size", "65536k"), ("uid", &id), ("gid", &id)];
+    let mount = |mode: &str, bytes: u64, attributes| {
+        let size = bytes.to_string();
+        let options = [("mode", mode), ("size", &size), ("uid", &id), ("gid", &id)];
         stage::tmpfs(&options, attributes)
     };
     let common = MountAttrFlags::MOUNT_ATTR_NOSUID
@@ -76,7 +87,7 @@ fn make_dev(target: &impl std::os::fd::AsFd, owner: u32) -> Result<(), Errno> {
         // mounts the host's over files, which nodev does not concern.
         dev.remove(MountAttrFlags::MOUNT_ATTR_NODEV);
     }
-    let dev = mount("755", dev)?;
+    let dev = mount("755", DEFAULT_TMPFS_BYTES, dev)?;
     for name in ["shm", "pts", "mqueue"] {
         rustix::fs::mkdirat(&dev, name, Mode::from_raw_mode(0o755))?;
         let (uid, gid) = (Uid::from_raw(owner), Gid::from_raw(owner));
@@ -85,5 +96,5 @@ fn make_dev(target: &impl std::os::fd::AsFd, owner: u32) -> Result<(), Errno> {
     // The outer one first: kernels before 6.15 mount nothing on what is attached nowhere.
     stage::mount_over(&dev, target)?;
     let shm = sys::open_folder(&dev, "shm")?;
-    stage::mount_over(&mount("1777", common)?, shm)
+    stage::mount_over(&mount("1777", shm_bytes, common)?, shm)
 }

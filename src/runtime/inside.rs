@@ -33,6 +33,8 @@ pub(crate) struct Inside {
     /// The user to whom the terminal belongs that was made for it, so that it can open /dev/stdout again.
     pub terminal_owner: Option<u32>,
     pub masks: Masks,
+    /// Stay behind as PID 1 and run the program as a child.
+    pub init: bool,
     /// For a container without a mount namespace of its own: whose mounts it is to see, and the folder of its root there.
     pub outside: Option<Arc<(OwnedFd, PathBuf)>>,
     /// Where it stands, which something may be mounted over.

@@ -39,6 +39,17 @@ pub struct Launch {
     pub stop: Stop,
     /// Lines for /etc/hosts beside localhost and the container itself: (address, names).
     pub hosts: Vec<(std::net::IpAddr, String)>,
+    pub options: Options,
+}
+
+/// Optional container features.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Options {
+    /// Size of /dev/shm; `None` is 64 MiB.
+    pub shm_bytes: Option<u64>,
+    /// Run a PID 1 that forwards signals and reaps orphans.
+    pub init: bool,
 }
 
 /// Something that is mounted into a container beside its image.
@@ -54,6 +65,8 @@ pub struct Mount {
 pub enum MountSource {
     /// The folder of a volume: see [`crate::runtime::volumes`].
     Volume { folder: PathBuf },
+    /// A file or directory of the node. It must be on the node's allow-list.
+    Host { path: PathBuf },
     /// Memory, counted in the container's limit.
     Tmpfs { size_bytes: u64, mode: u32 },
     /// Memory with these files, for the container's user to read.
@@ -65,6 +78,12 @@ pub struct MountedFile {
     /// Plain: no path.
     pub name: String,
     pub content: Content,
+    /// `None` is 0444, so that the file stays readable after `su`, or 0400 when `user` is set.
+    #[serde(default)]
+    pub mode: Option<u32>,
+    /// The owner, as `user[:group]`; `None` is the container's user.
+    #[serde(default)]
+    pub user: Option<String>,
 }
 
 /// Limits; `None` is no limit.
@@ -143,6 +162,8 @@ pub struct Order {
     pub mounts: Vec<Mount>,
     #[serde(default)]
     pub lease: Option<BootTime>,
+    #[serde(default)]
+    pub options: Options,
     /// As in an image: name or id, optionally with `:group`.
     pub user: String,
     pub resources: Resources,
@@ -179,7 +200,8 @@ pub fn args(
     image: &oci_spec::image::Config,
     command: Option<&[String]>,
 ) -> Result<Vec<String>, ProcessError> {
-    let mut args = image.entrypoint().clone().unwrap_or_default();
+    // Docker reads `ENTRYPOINT [""]` as no entrypoint.
+    let mut args = image.entrypoint().clone().filter(|words| *words != [""]).unwrap_or_default();
     match command {
         Some(command) => args.extend_from_slice(command),
         None => args.extend(image.cmd().iter().flatten().cloned()),

@@ -7,6 +7,7 @@
 use crate::model::placement::EXCLUSIVE_LIFE;
 use crate::runtime::cgroup::{self, Place};
 use crate::runtime::container::{Container, Link, exit_record};
+use crate::runtime::cpu_weights::{self, PROXY_GROUP};
 use crate::runtime::exe::SealedExe;
 use crate::runtime::exit;
 use crate::runtime::ids::{self, Pool};
@@ -19,9 +20,8 @@ use crate::runtime::protocol::{self, Snapshot, Verb};
 use crate::runtime::reclaim::Remains;
 use crate::runtime::remove::remove_all;
 use crate::runtime::seccomp::{self, Program};
-use crate::runtime::turns::{self, Turns};
 use crate::runtime::wiring::{Attachment, Wiring};
-use crate::runtime::{shim, spawn, spec};
+use crate::runtime::{host_paths, shim, spawn, spec};
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
@@ -189,9 +189,12 @@ impl Runtime {
         logs::dir(&self.inner.config.data_dir, name)
     }
 
-    /// Keeps those that compute all the time from holding up the others; see there.
-    pub fn turns(&self) -> Turns {
-        Turns::new(self.inner.base.clone(), self.inner.config.run_dir.clone())
+    /// Gives the proxy process a high CPU weight relative to the containers.
+    ///
+    /// # Errors
+    /// The node has no cgroup yet, which its first container creates, or the process has exited.
+    pub fn prioritize_proxy(&self, pid: u32) -> io::Result<()> {
+        cpu_weights::prioritize_proxy(&self.inner.base, pid)
     }
 
     /// Creates, connects and starts a container. On any failure nothing is left of it.
@@ -347,7 +350,9 @@ impl Inner {
             env: launch::env(&launch.image, &launch.env).map_err(cannot)?.into(),
             cwd: launch::cwd(&launch.image).map_err(cannot)?,
             volumes: launch::volumes(&launch.image),
-            mounts: launch.mounts.clone(),
+            mounts: host_paths::authorize(&self.config.data_dir, &launch.mounts)
+                .map_err(|why| Error::Container { action: "start", name: launch.name.clone(), why })?,
+            options: launch.options,
             lease: launch.lease,
             user: launch.image.user().clone().unwrap_or_default(),
             resources: launch.resources,
@@ -377,6 +382,7 @@ impl Inner {
                     Link::open(socket, buffer, false, remains).abandon().await;
                     return None;
                 }
+                cpu_weights::restore(&order);
                 let address = snapshot.address.parse().ok();
                 let link = Link::open(socket, buffer, snapshot.started, remains.clone());
                 return Some(Container::new(self.clone(), order, remains, &snapshot, address, link));
@@ -388,7 +394,7 @@ impl Inner {
 
     /// False while only shims that are about to end, or the proxy, keep a group. Never kills.
     fn remove_empty_groups(&self) -> bool {
-        for group in [self.base.child(shim::GROUP), self.base.child(turns::PROXY), self.base.clone()] {
+        for group in [self.base.child(shim::GROUP), self.base.child(PROXY_GROUP), self.base.clone()] {
             group.dirs().iter().for_each(|dir| drop(fs::remove_dir(dir)));
         }
         let has_containers = fs::read_dir(&self.config.run_dir).is_ok_and(|mut left| left.next().is_some());
@@ -403,7 +409,9 @@ impl Inner {
             }
         }
         let groups = self.base.children().into_iter();
-        for name in groups.filter(|name| !turns::is_ours(name) && !keep.contains(name)) {
+        for name in
+            groups.filter(|name| ![PROXY_GROUP, shim::GROUP].contains(&name.as_str()) && !keep.contains(name))
+        {
             let _ = self.base.child(&name).destroy(Duration::from_secs(10));
         }
     }

@@ -15,13 +15,13 @@
 //! [`spec`], [`users`], [`seccomp`] and [`ids`] are pure.
 #![allow(unsafe_code)]
 
-mod beat;
 pub mod boottime;
 mod bundle;
 pub mod cgroup;
 mod cgroup_v1;
 mod confine;
 pub mod container;
+mod cpu_weights;
 mod device_filter;
 pub mod exe;
 pub mod exec;
@@ -29,7 +29,9 @@ pub mod exit;
 mod forked;
 pub mod hidden;
 mod hooks;
+mod host_paths;
 pub mod ids;
+mod init;
 mod inner_mounts;
 mod inside;
 pub mod launch;
@@ -40,7 +42,6 @@ mod mounts;
 mod nameservers;
 pub mod network;
 pub mod oci;
-mod pace;
 mod placed;
 pub mod protocol;
 mod reclaim;
@@ -54,7 +55,6 @@ mod spawn;
 pub mod spec;
 mod stage;
 mod sys;
-mod turns;
 pub mod users;
 mod volume_content;
 pub mod volumes;
@@ -66,7 +66,8 @@ pub(crate) use exe::installed_binary;
 pub use exe::{SealedExe, run_from_sealed_copy};
 pub use exec::{ExecSession, ExecSpec};
 pub use exit::Exit;
-pub use launch::{Launch, LogLimits, Mount, MountSource, MountedFile, Resources, Stop, UserNamespace};
+pub use launch::{
+    Launch, LogLimits, Mount, MountSource, MountedFile, Options, Resources, Stop, UserNamespace,
+};
 pub use manager::{Config, Error, Runtime};
 pub use sys::end_at_once;
-pub use turns::{LOOK_EVERY as TURNS_EVERY, Turns};

@@ -13,14 +13,15 @@ use crate::runtime::remove::remove_all;
 use crate::runtime::rootdir::{Error, Root, io_error};
 use crate::runtime::stage;
 use crate::runtime::sys;
-use crate::runtime::users::Identity;
+use crate::runtime::users::{self, Identity};
 use crate::runtime::volume_content;
-use rustix::fs::{Gid, Mode, OFlags, Uid};
+use rustix::fs::{CWD, Gid, Mode, OFlags, ResolveFlags, Uid};
 use rustix::io::Errno;
 use rustix::mount::MountAttrFlags;
 use std::fs::File;
 use std::io::{self, Write};
 use std::os::fd::OwnedFd;
+use std::path::Path;
 
 /// In a volume's folder: its content, and what is being made of it.
 pub(crate) const CONTENT: &str = "data";
@@ -29,7 +30,8 @@ const FILLING: &str = "new";
 /// A mount of the order, with what it needs from a host whose paths are about to be hidden.
 pub(crate) struct Opened<'a> {
     mount: &'a Mount,
-    folder: Option<OwnedFd>,
+    /// A volume's folder, or a detached mount of a host path.
+    source: Option<OwnedFd>,
 }
 
 /// Opens what they need. Outer paths first: links of an image may lead one into another.
@@ -40,17 +42,46 @@ pub(crate) fn open(mounts: &[Mount]) -> Result<Vec<Opened<'_>>, Error> {
 }
 
 fn open_one(mount: &Mount) -> Result<Opened<'_>, Error> {
-    let MountSource::Volume { folder } = &mount.source else {
-        return Ok(Opened { mount, folder: None });
+    let source = match &mount.source {
+        MountSource::Volume { folder } => {
+            let opened =
+                File::open(folder).map_err(io_error(format!("open the volume {}", folder.display())))?;
+            Some(opened.into())
+        }
+        MountSource::Host { path } => {
+            Some(open_host_path(path).map_err(io_error(format!("open the host path {}", path.display())))?)
+        }
+        MountSource::Tmpfs { .. } | MountSource::Files { .. } => None,
     };
-    let opened = File::open(folder).map_err(io_error(format!("open the volume {}", folder.display())))?;
-    Ok(Opened { mount, folder: Some(opened.into()) })
+    Ok(Opened { mount, source })
+}
+
+/// A detached bind mount. The path was resolved when it was checked against the allow-list, so a
+/// symlink in it means that it was swapped since.
+fn open_host_path(path: &Path) -> io::Result<OwnedFd> {
+    let flags = OFlags::PATH | OFlags::CLOEXEC;
+    let opened = rustix::fs::openat2(CWD, path, flags, Mode::empty(), ResolveFlags::NO_SYMLINKS)?;
+    sys::open_tree(&sys::fd_path(&opened))
+}
+
+/// Makes a bind mount of a host path safe, and maps its owners where the file system can.
+fn restrict_host_path(tree: &OwnedFd, attributes: u64, user_namespace: Option<&OwnedFd>) -> io::Result<()> {
+    // NFS and FUSE have no id mapping; their files then appear to belong to nobody.
+    sys::mount_setattr(tree, attributes, user_namespace)
+        .or_else(|_| sys::mount_setattr(tree, attributes, None))
+}
+
+/// Looks `user[:group]` up in the image.
+fn look_up(root: &Root, user: &str, is_limited: bool) -> io::Result<Identity> {
+    let read = |path| root.read(path).map_err(io::Error::other);
+    users::resolve(user, &read("etc/passwd")?, &read("etc/group")?, is_limited).map_err(io::Error::other)
 }
 
 /// A file system in memory with these files, that nobody can change.
-fn files_of(files: &[MountedFile], owner: u32, user: &Identity) -> io::Result<OwnedFd> {
-    let (bytes, id) = (files.iter().map(|file| file.content.len() + PAGE).sum::<usize>(), owner.to_string());
-    let size = (bytes + PAGE).to_string();
+fn files_of(files: &[MountedFile], root: &Root, owner: u32, user: &Identity) -> io::Result<OwnedFd> {
+    let page = rustix::param::page_size();
+    let (bytes, id) = (files.iter().map(|file| file.content.len() + page).sum::<usize>(), owner.to_string());
+    let size = (bytes + page).to_string();
     let options = [("size", size.as_str()), ("mode", "755"), ("uid", id.as_str()), ("gid", id.as_str())];
     let attributes = MountAttrFlags::MOUNT_ATTR_NOSUID
         | MountAttrFlags::MOUNT_ATTR_NODEV
@@ -61,6 +92,10 @@ fn files_of(files: &[MountedFile], owner: u32, user: &Identity) -> io::Result<Ow
         let made = rustix::fs::openat(&tree, file.name.as_str(), flags, Mode::from_raw_mode(0o400))?;
         let mut made = File::from(made);
         made.write_all(&file.content)?;
+        let named = file.user.as_deref().map(|name| look_up(root, name, owner != 0)).transpose()?;
+        let default_mode = if named.is_some() { 0o400 } else { 0o444 };
+        rustix::fs::fchmod(&made, Mode::from_raw_mode(file.mode.unwrap_or(default_mode)))?;
+        let user = named.as_ref().unwrap_or(user);
         let (uid, gid) = (Uid::from_raw(owner + user.uid), Gid::from_raw(owner + user.gid));
         rustix::fs::fchown(&made, Some(uid), Some(gid))?;
     }
@@ -68,14 +103,13 @@ fn files_of(files: &[MountedFile], owner: u32, user: &Identity) -> io::Result<Ow
     Ok(tree)
 }
 
-/// What a file takes at least.
-const PAGE: usize = 4096;
-
 impl Opened<'_> {
     /// Gives a new volume its first content: what the image has at its path, with its owners, or
     /// an empty folder of the user that the container runs as.
     pub(crate) fn fill(&self, root: &Root, user: &Identity, id_base: Option<u32>) -> Result<(), Error> {
-        let Some(folder) = &self.folder else { return Ok(()) };
+        let (MountSource::Volume { .. }, Some(folder)) = (&self.mount.source, &self.source) else {
+            return Ok(());
+        };
         let path = &self.mount.path;
         let wrap = || io_error::<io::Error>(format!("make the volume for {path}"));
         match sys::open_folder(folder, CONTENT) {
@@ -113,7 +147,9 @@ impl Opened<'_> {
         user_namespace: Option<&OwnedFd>,
     ) -> Result<(), Error> {
         let Mount { path, read_only, source } = self.mount;
-        let tree = match (source, &self.folder) {
+        let access = if *read_only { libc::MOUNT_ATTR_RDONLY } else { 0 };
+        let bind_attributes = libc::MOUNT_ATTR_NOSUID | libc::MOUNT_ATTR_NODEV | access;
+        let tree = match (source, self.source) {
             (MountSource::Tmpfs { size_bytes, mode }, _) => {
                 let (size, mode, id) = (size_bytes.to_string(), format!("{mode:o}"), owner.to_string());
                 let options = [
@@ -128,21 +164,25 @@ impl Opened<'_> {
                     .map_err(io_error(format!("make the memory file system for {path}")))?
             }
             (MountSource::Files { files }, _) => {
-                files_of(files, owner, user).map_err(io_error(format!("make the files in {path}")))?
+                files_of(files, root, owner, user).map_err(io_error(format!("make the files in {path}")))?
             }
             (MountSource::Volume { .. }, Some(folder)) => {
-                let tree = sys::open_tree(&sys::fd_path(folder).join(CONTENT))
+                let tree = sys::open_tree(&sys::fd_path(&folder).join(CONTENT))
                     .map_err(io_error(format!("open the volume for {path}")))?;
-                let read_only = if *read_only { libc::MOUNT_ATTR_RDONLY } else { 0 };
-                let attributes = libc::MOUNT_ATTR_NOSUID | libc::MOUNT_ATTR_NODEV | read_only;
-                sys::mount_setattr(&tree, attributes, user_namespace).map_err(io_error(format!(
+                sys::mount_setattr(&tree, bind_attributes, user_namespace).map_err(io_error(format!(
                     "map the user ids of the volume for {path} (its file system must be able to: keep the data folder on ext4, xfs or btrfs)"
                 )))?;
                 tree
             }
-            (MountSource::Volume { .. }, None) => unreachable!("the folder of a volume is open"),
+            (MountSource::Host { .. }, Some(tree)) => {
+                restrict_host_path(&tree, bind_attributes, user_namespace)
+                    .map_err(io_error(format!("prepare the host path for {path}")))?;
+                tree
+            }
+            (_, None) => unreachable!("volumes and host paths are open"),
         };
-        let target = root.mount_point(path)?;
+        let is_folder = sys::fd_path(&tree).is_dir();
+        let target = if is_folder { root.mount_point(path)? } else { root.file_mount_point(path)? };
         stage::mount_over(&tree, target).map_err(io_error(format!("mount at {path}")))
     }
 }

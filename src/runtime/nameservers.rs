@@ -30,7 +30,8 @@ pub(super) fn resolv_conf(gateway: Option<IpAddr>, answers: bool, of_host: &[IpA
     let of_host = if answers { &[] } else { of_host };
     let all = std::iter::once(&gateway).chain(of_host).take(READ_BY_RESOLVERS);
     let lines: String = all.map(|server| format!("nameserver {server}\n")).collect();
-    lines + "options ndots:0\n"
+    // `db` means `db.internal`, as service names do under Docker Compose.
+    lines + if answers { "search internal\n" } else { "options ndots:0\n" }
 }
 
 #[cfg(test)]
@@ -54,7 +55,7 @@ mod tests {
             resolv_conf(Some(ip("10.209.0.1")), false, &host),
             "nameserver 10.209.0.1\nnameserver 10.0.0.1\nnameserver 10.0.0.2\noptions ndots:0\n"
         );
-        let alone = "nameserver 10.209.0.1\noptions ndots:0\n";
+        let alone = "nameserver 10.209.0.1\nsearch internal\n";
         assert_eq!(resolv_conf(Some(ip("10.209.0.1")), true, &host), alone);
         assert_eq!(resolv_conf(None, false, &host), "");
     }

@@ -401,10 +401,25 @@ impl Root {
     /// The folder at `path`, made where the image lacks it, for something to be mounted over it.
     /// Wherever links of the image lead, it is inside the root, and nothing that has to stay seen.
     pub(crate) fn mount_point(&self, path: &str) -> Result<OwnedFd, Error> {
-        let what = || format!("find the place for a mount at {path}");
         self.make_folder(path)?;
+        self.existing_mount_point(path)
+    }
+
+    /// Like [`Self::mount_point`], for mounting a single file.
+    pub(crate) fn file_mount_point(&self, path: &str) -> Result<OwnedFd, Error> {
+        self.make_folder(path.rsplit_once('/').map_or("/", |(parent, _)| parent))?;
         let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
-        let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
+        let flags = OFlags::CREATE | OFlags::EXCL | OFlags::WRONLY | OFlags::CLOEXEC;
+        match rustix::fs::openat2(&self.dir, path, flags, Mode::from_raw_mode(0o644), resolve) {
+            Ok(_) | Err(Errno::EXIST) => self.existing_mount_point(path),
+            Err(error) => Err(io_error(format!("make the file {path} in the image"))(error)),
+        }
+    }
+
+    fn existing_mount_point(&self, path: &str) -> Result<OwnedFd, Error> {
+        let what = || format!("find the place for a mount at {path}");
+        let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
+        let flags = OFlags::PATH | OFlags::CLOEXEC;
         let target = rustix::fs::openat2(&self.dir, path, flags, Mode::empty(), resolve);
         let target = target.map_err(io_error(what()))?;
         let name = |fd: &OwnedFd| fs::read_link(sys::fd_path(fd)).map_err(io_error(what()));

@@ -1,12 +1,13 @@
 //! The default system call filter, compiled to BPF once and handed to every shim.
 //!
-//! Two stacked programs, since seccompiler has one action for each filter: the first answers
-//! clone3 with ENOSYS (its flags lie in memory where no filter can look; libcs fall back to
-//! clone), the second is the allow-list and answers the rest with EPERM. 32-bit system calls
+//! Two stacked programs, since seccompiler has one action for each filter: an allow-list that
+//! answers the rest with EPERM, and one that answers clone3 and calls newer than the list with
+//! ENOSYS, the only error on which libcs fall back to an older call. 32-bit system calls
 //! on a 64-bit kernel kill the process: seccompiler filters one architecture.
 
 use crate::runtime::seccomp_table::{
-    ALLOWED, ALLOWED_HERE, CLONE_NAMESPACES, PERSONALITIES, REFUSED_SOCKET_FAMILIES, WITH_CAPABILITY,
+    ALLOWED, ALLOWED_HERE, CLONE_NAMESPACES, LAST_KNOWN, PERSONALITIES, REFUSED_SOCKET_FAMILIES,
+    WITH_CAPABILITY,
 };
 use seccompiler::{
     BpfProgram, SeccompAction, SeccompCmpArgLen, SeccompCmpOp, SeccompCondition, SeccompFilter, SeccompRule,
@@ -90,19 +91,28 @@ pub enum Error {
 /// This architecture has no filter.
 pub fn default_programs(capabilities: &[u8]) -> Result<Vec<Program>, Error> {
     let arch: TargetArch = std::env::consts::ARCH.try_into()?;
-    let clone3 = BTreeMap::from([(libc::SYS_clone3, Vec::new())]);
-    let errno = |number: i32| SeccompAction::Errno(number as u32);
-    let no_clone3 = SeccompFilter::new(clone3, SeccompAction::Allow, errno(libc::ENOSYS), arch)?;
-    let allow = SeccompFilter::new(rules(capabilities)?, errno(libc::EPERM), SeccompAction::Allow, arch)?;
+    let deny = SeccompAction::Errno(libc::EPERM as u32);
+    let allow: BpfProgram =
+        SeccompFilter::new(rules(capabilities)?, deny, SeccompAction::Allow, arch)?.try_into()?;
     // Installed in this order; the kernel runs all of them and the strictest answer wins,
-    // and among errors that of the last one installed: the allow-list has to pass clone3.
-    [allow, no_clone3]
-        .into_iter()
-        .map(|filter| {
-            let program: BpfProgram = filter.try_into()?;
-            Ok(Program(program.iter().map(|i| (i.code, i.jt, i.jf, i.k)).collect()))
-        })
-        .collect()
+    // and among errors that of the last one installed.
+    Ok(vec![Program(allow.iter().map(|i| (i.code, i.jt, i.jf, i.k)).collect()), not_implemented()])
+}
+
+/// ENOSYS for unknown calls and for clone3, whose flags are in memory that a filter cannot read.
+/// Assembled here because seccompiler cannot match a range. The allow-list checks the architecture.
+fn not_implemented() -> Program {
+    const LOAD: u16 = (libc::BPF_LD | libc::BPF_W | libc::BPF_ABS) as u16;
+    const IF_GREATER: u16 = (libc::BPF_JMP | libc::BPF_JGT | libc::BPF_K) as u16;
+    const IF_EQUAL: u16 = (libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K) as u16;
+    const RETURN: u16 = (libc::BPF_RET | libc::BPF_K) as u16;
+    Program(vec![
+        (LOAD, 0, 0, 0), // seccomp_data.nr
+        (IF_GREATER, 2, 0, LAST_KNOWN as u32),
+        (IF_EQUAL, 1, 0, libc::SYS_clone3 as u32),
+        (RETURN, 0, 0, libc::SECCOMP_RET_ALLOW),
+        (RETURN, 0, 0, libc::SECCOMP_RET_ERRNO | libc::ENOSYS as u32),
+    ])
 }
 
 fn rules(capabilities: &[u8]) -> Result<BTreeMap<i64, Vec<SeccompRule>>, Error> {
@@ -275,6 +285,8 @@ mod tests {
         assert_eq!(call(libc::SYS_unshare, [libc::CLONE_NEWUSER.into(), 0, 0]), libc::EPERM);
         let new_user = libc::c_long::from(libc::CLONE_NEWUSER);
         assert_eq!(call(libc::SYS_clone, [new_user, 0, 0]), libc::EPERM);
+        assert_eq!(call(LAST_KNOWN + 1, [0; 3]), libc::ENOSYS);
+        assert_eq!(call(9999, [0; 3]), libc::ENOSYS);
         assert_eq!(call(libc::SYS_keyctl, [0; 3]), libc::EPERM);
         assert_eq!(call(libc::SYS_socket, [40, 1, 0]), libc::EPERM, "AF_VSOCK");
         assert_eq!(call(libc::SYS_socket, [libc::AF_INET.into(), 1, 0]), 0);

@@ -26,6 +26,9 @@ const GETXATTRAT: c_long = 464;
 const LISTXATTRAT: c_long = 465;
 const REMOVEXATTRAT: c_long = 466;
 
+/// The newest call that this table has a decision for.
+pub const LAST_KNOWN: c_long = REMOVEXATTRAT;
+
 macro_rules! calls {
     ($($name:ident)*) => { &[$(libc::$name),*] };
 }

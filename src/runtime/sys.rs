@@ -17,39 +17,6 @@ pub fn end_at_once(status: i32) -> ! {
     unsafe { libc::_exit(status) }
 }
 
-/// How long a thread computes before another one's turn, in the kernel's fair class. Zero: as usual. Kernels
-/// before 6.12 ignore it.
-pub(crate) fn set_slice(tid: i32, slice: std::time::Duration) -> io::Result<()> {
-    /// `struct sched_attr` as it was first: sched_setattr(2).
-    #[repr(C)]
-    #[derive(Default)]
-    struct Attributes {
-        size: u32,
-        policy: u32,
-        flags: u64,
-        nice: i32,
-        priority: u32,
-        runtime_ns: u64,
-        deadline_ns: u64,
-        period_ns: u64,
-    }
-    let size = size_of::<Attributes>() as u32;
-    let mut now = Attributes::default();
-    // SAFETY: the kernel writes at most `size` bytes there.
-    check(unsafe { libc::syscall(libc::SYS_sched_getattr, tid, &raw mut now, size, 0) })?;
-    if now.policy != libc::SCHED_OTHER as u32 {
-        return Ok(());
-    }
-    let wanted = Attributes {
-        size,
-        nice: now.nice,
-        runtime_ns: u64::try_from(slice.as_nanos()).unwrap_or(u64::MAX),
-        ..Attributes::default()
-    };
-    // SAFETY: the kernel reads `size` bytes.
-    check(unsafe { libc::syscall(libc::SYS_sched_setattr, tid, &raw const wanted, 0) }).map(drop)
-}
-
 fn check(result: libc::c_long) -> io::Result<libc::c_long> {
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(result) }
 }

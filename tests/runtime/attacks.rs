@@ -101,7 +101,7 @@ async fn our_files_in_etc_never_follow_the_images_links() {
     .expect("link");
     let (log, exit) = host.run(host.launch(1, "cat /etc/hosts /etc/hostname; echo x >> /etc/hosts")).await;
     assert!(log.contains("localhost") && log.contains("web-1"), "{log}");
-    assert_ne!(exit, Exit::Code(0), "/etc/hosts is ours and read-only");
+    assert_eq!(exit, Exit::Code(0), "the write goes to the container's own /etc/hosts");
     assert_eq!(fs::read_to_string(&victim).expect("read"), "mine");
     host.close().await;
 }

@@ -4,6 +4,7 @@
 mod attacks;
 #[path = "../support/busybox.rs"]
 mod busybox;
+mod cpu_weights;
 mod escapes;
 mod faults;
 mod leases;
@@ -14,7 +15,6 @@ mod shared;
 #[path = "../support/skipped.rs"]
 mod skipped;
 mod support;
-mod turns;
 mod volumes;
 #[path = "../support/witness.rs"]
 mod witness;

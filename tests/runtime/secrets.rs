@@ -7,8 +7,12 @@ use std::path::Path;
 const PLANTED: &str = "planted-hunter2";
 
 fn with_files(host: &Host, instance: u64, script: &str) -> Launch {
-    let file =
-        |name: &str, content: &[u8]| MountedFile { name: name.into(), content: content.to_vec().into() };
+    let file = |name: &str, content: &[u8]| MountedFile {
+        name: name.into(),
+        content: content.to_vec().into(),
+        mode: Some(0o400),
+        user: None,
+    };
     let files = vec![file("db", PLANTED.as_bytes()), file("a.key", &[b'x'; 60_000])];
     let mounts =
         vec![Mount { path: "/run/secrets".into(), read_only: true, source: MountSource::Files { files } }];

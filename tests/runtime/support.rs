@@ -111,6 +111,7 @@ pub fn launch(layer: &Path, instance: u64, script: &str) -> Launch {
         user_namespace: UserNamespace::Private,
         stop: Stop::default(),
         hosts: Vec::new(),
+        options: Default::default(),
     }
 }
 

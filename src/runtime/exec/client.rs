@@ -194,6 +194,11 @@ impl Streams {
         let make = sys::pipe;
         let nonblocking = |fd: OwnedFd| rustix::io::ioctl_fionbio(&fd, true).map(|()| fd);
         let ((stdin, in_write), (out_read, stdout), (err_read, stderr)) = (make()?, make()?, make()?);
+        for pipe in [&stdin, &stdout, &stderr] {
+            // Opening /dev/stdout checks the pipe's mode, and its owner is the host's root. A pipe has no
+            // name, so only processes that can already reach its descriptor gain anything.
+            rustix::fs::fchmod(pipe, rustix::fs::Mode::from_raw_mode(0o666))?;
+        }
         let streams = Self {
             stdin: Some(Box::new(pipe::Sender::from_owned_fd(nonblocking(in_write)?)?)),
             stdout: Some(Box::new(pipe::Receiver::from_owned_fd(nonblocking(out_read)?)?)),

@@ -91,7 +91,10 @@ impl Cutter {
                     bytes = &bytes[end + 1..];
                 }
                 None if window.len() == room => {
-                    self.entry(window, b'P', time, out);
+                    self.pending.extend_from_slice(window);
+                    let carried = self.pending.split_off(character_boundary(&self.pending));
+                    self.entry(b"", b'P', time, out);
+                    self.pending.extend(carried);
                     bytes = &bytes[room..];
                 }
                 None => {
@@ -119,6 +122,15 @@ impl Cutter {
         out.push(b'\n');
         self.pending.clear();
     }
+}
+
+/// The length of `bytes` without a trailing incomplete UTF-8 character.
+fn character_boundary(bytes: &[u8]) -> usize {
+    let is_incomplete = |start: &usize| {
+        std::str::from_utf8(&bytes[*start..])
+            .is_err_and(|error| error.valid_up_to() == 0 && error.error_len().is_none())
+    };
+    (bytes.len().saturating_sub(3)..bytes.len()).find(is_incomplete).unwrap_or(bytes.len())
 }
 
 /// One line of a log.
@@ -196,6 +208,18 @@ mod tests {
         let expected = vec![("one".to_owned(), false), (String::new(), false), ("end".to_owned(), false)];
         assert_eq!(cut(&[b"one\n\nend"]), expected);
         assert_eq!(cut(&[b"o", b"ne", b"\n", b"\ne", b"nd"]), expected);
+    }
+
+    #[test]
+    fn long_lines_are_split_between_characters() {
+        for padding in 0..9 {
+            let line = "x".repeat(padding) + &"é€🦀".repeat(4000);
+            for size in [1, 1000, line.len()] {
+                let chunks: Vec<&[u8]> = line.as_bytes().chunks(size).collect();
+                let joined: String = cut(&chunks).into_iter().map(|(text, _)| text).collect();
+                assert!(joined == line, "padding {padding}, chunks of {size}");
+            }
+        }
     }
 
     #[test]

@@ -49,7 +49,7 @@ pub(super) fn make(order: &Order, stage: &Stage, outputs: Outputs, shim: OwnedFd
     for path in std::iter::once(&order.cwd).chain(&order.volumes) {
         root.make_folder(path)?;
     }
-    inner_mounts::make(&root, stage, owner)?;
+    inner_mounts::make(&root, stage, order)?;
     for mount in volumes {
         mount.attach(&root, owner, &identity, userns.as_ref())?;
     }
@@ -87,7 +87,7 @@ pub(super) fn make(order: &Order, stage: &Stage, outputs: Outputs, shim: OwnedFd
         no_pivot: false,
         keep_fds: 0,
         filters: order.seccomp.clone().into(),
-        inside: Inside::default(),
+        inside: Inside { init: order.options.init, ..Inside::default() },
         executing,
         watch: Some(shim),
         creator: None,

@@ -436,7 +436,12 @@ impl Shim {
         if self.is_overdue && signal == libc::SIGKILL {
             return Exit::Unconfirmed;
         }
-        match status.exit_status() {
+        // An init reports that the app was killed as an exit status.
+        let (code, signal) = match status.exit_status() {
+            Some(code) if self.order.options.init && code == 128 + libc::SIGKILL => (None, libc::SIGKILL),
+            code => (code, signal),
+        };
+        match code {
             Some(code) => Exit::Code(code),
             None if signal == libc::SIGKILL && !self.killed && self.order.cgroup.oom_kills() > 0 => {
                 Exit::OutOfMemory { limit_bytes: self.order.resources.memory_bytes.unwrap_or(0) }
