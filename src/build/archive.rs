@@ -4,6 +4,7 @@
 use super::site::{Item, ItemKind};
 use super::{ETAG_ATTRIBUTE, SITE};
 use rustix::fs::OFlags;
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Read, Seek, Write};
 use std::os::unix::fs::OpenOptionsExt;
@@ -13,12 +14,19 @@ use tar::{Builder, EntryType, Header, HeaderMode};
 /// Enough of a hash that two contents never share an ETag by chance.
 const ETAG_BYTES: usize = 16;
 
-/// `/nodectl`, executable.
-pub(super) fn write_server(to: &mut dyn Write, server: &Path) -> io::Result<()> {
+/// `/nodectl` and its shared libraries, executable.
+pub(super) fn write_server(
+    to: &mut dyn Write,
+    server: &Path,
+    libraries: &BTreeMap<PathBuf, PathBuf>,
+) -> io::Result<()> {
     let mut archive = builder(to);
-    let file = File::open(server)?;
-    let mut header = header(EntryType::Regular, 0o755, file.metadata()?.len());
-    archive.append_data(&mut header, "nodectl", file)?;
+    let libraries = libraries.iter().map(|(name, source)| (name.as_path(), source.as_path()));
+    for (name, source) in libraries.chain([(Path::new("/nodectl"), server)]) {
+        let file = File::open(source)?;
+        let mut header = header(EntryType::Regular, 0o755, file.metadata()?.len());
+        archive.append_data(&mut header, name.strip_prefix("/").unwrap_or(name), file)?;
+    }
     archive.finish()
 }
 

@@ -4,7 +4,7 @@
 //!
 //! The image has two layers, so that a change to the site does not carry the server along:
 //! ```text
-//! /nodectl      this very program, statically linked: the image needs nothing else
+//! /nodectl      this very program, with its shared libraries in /lib if it has any
 //! /site/…       the folder
 //! ```
 
@@ -60,14 +60,17 @@ pub enum Error {
 /// Each says which file is to blame; nothing is kept then.
 pub fn static_site(store: &Store, folder: &Path, server: &Path, limits: &Limits) -> Result<Imported, Error> {
     let items = site::read(folder, limits)?;
-    elf::check_static(server)?;
-    let config = json!({
+    let libraries = elf::dependencies(server)?;
+    let mut config = json!({
         "Entrypoint": ["/nodectl", "static-server", "--root", format!("/{SITE}")],
         "User": "65534:65534",
         "WorkingDir": "/",
         "ExposedPorts": {"8080/tcp": {}},
     });
-    let server_layer = |to: &mut dyn std::io::Write| archive::write_server(to, server);
+    if !libraries.is_empty() {
+        config["Env"] = json!([format!("LD_LIBRARY_PATH={}", elf::LIBRARY_DIR)]);
+    }
+    let server_layer = |to: &mut dyn std::io::Write| archive::write_server(to, server, &libraries);
     let site_layer = |to: &mut dyn std::io::Write| archive::write_site(to, folder, &items);
     let what = folder.display().to_string();
     Ok(store.assemble(&what, &[&server_layer, &site_layer], &config, limits)?)

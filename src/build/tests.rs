@@ -120,7 +120,7 @@ fn what_is_no_site_is_refused_with_its_reason_and_leaves_nothing() {
     drop(socket);
     fs::remove_file(shop.path("site/socket")).unwrap();
     fs::write(shop.path("server"), program(3)).unwrap();
-    assert!(shop.refusal().contains("linked dynamically"));
+    assert!(shop.refusal().contains("list the libraries"));
     fs::write(shop.path("server"), "#!/bin/sh").unwrap();
     assert!(shop.refusal().contains("no program"));
     fs::remove_file(shop.path("site/index.html")).unwrap();
@@ -131,7 +131,17 @@ fn what_is_no_site_is_refused_with_its_reason_and_leaves_nothing() {
 }
 
 #[test]
-fn our_own_test_program_is_static_enough() {
-    // Linked by the same rule as nodectl itself (.cargo/config.toml).
-    elf::check_static(&std::env::current_exe().unwrap()).unwrap();
+fn a_dynamically_linked_server_runs_in_its_layer() {
+    let Some(shop) = workshop() else { return };
+    let server = Path::new("/bin/bash");
+    let mut layer = Vec::new();
+    archive::write_server(&mut layer, server, &elf::dependencies(server).unwrap()).unwrap();
+    tar::Archive::new(&layer[..]).unpack(shop.path("root")).unwrap();
+    let mut chroot = std::process::Command::new("chroot");
+    chroot
+        .arg(shop.path("root"))
+        .args(["/nodectl", "-c", "echo runs"])
+        .env("LD_LIBRARY_PATH", elf::LIBRARY_DIR);
+    let output = chroot.output().unwrap();
+    assert_eq!(output.stdout, b"runs\n", "{output:?}");
 }
