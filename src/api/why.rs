@@ -50,7 +50,12 @@ fn subject(state: &ClusterState, tenant: &TenantName, text: &str) -> Result<Subj
 pub(super) fn waiting_for(state: &ClusterState, deployment: &Deployment) -> String {
     let explanation = why(state, &Subject::App(deployment.app.clone()), state.now);
     let waits = explanation.findings.into_iter().find_map(|finding| match finding {
-        Finding::Deploying { release, waits_for, .. } if release == deployment.release => Some(waits_for),
+        Finding::Deploying { release, waits_for, refusal, .. } if release == deployment.release => {
+            Some(match refusal {
+                Some(refusal) => format!("{waits_for}: {refusal}; see `nodectl why {}`", deployment.app),
+                None => waits_for,
+            })
+        }
         _ => None,
     });
     waits.unwrap_or_default()

@@ -44,6 +44,17 @@ impl Screen {
         }
     }
 
+    /// Logs the reason for a long wait. A terminal shows it all the time.
+    pub fn show_stall(&self, reason: &str) {
+        if let Screen::Told(told) = self
+            && !reason.is_empty()
+            && told.borrow().asked != reason
+        {
+            say(Tone::Plain, &format!("  waiting: {}", plain(reason)));
+            reason.clone_into(&mut told.borrow_mut().asked);
+        }
+    }
+
     /// What there is to know beside the rollout itself.
     pub fn notice(&self, text: &'static str) {
         if let Screen::Drawn(drawn) = self {
@@ -72,7 +83,8 @@ impl Drawn {
     fn new() -> Self {
         let bars = MultiProgress::new();
         let head = bars.add(ProgressBar::new_spinner());
-        head.set_style(style("{spinner} {wide_msg} {elapsed}"));
+        // Wrapped, not truncated: the message often ends in a command to copy.
+        head.set_style(style("{spinner} {msg} {elapsed}"));
         head.enable_steady_tick(Duration::from_millis(100));
         Self { bars, head, zones: ProgressBar::hidden(), instances: RefCell::default() }
     }

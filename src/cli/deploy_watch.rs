@@ -12,6 +12,7 @@ use super::views::{self, DeployLine};
 use super::{when, words};
 use crate::proto::v1::{DeploymentProgress, WatchDeploymentRequest};
 use std::process::ExitCode;
+use std::time::Duration;
 use tonic::Status;
 
 pub struct Rollout {
@@ -25,6 +26,9 @@ pub struct Rollout {
 
 /// What a shell reports for a program that Ctrl-C ended.
 pub const INTERRUPTED: u8 = 130;
+
+/// A rollout without news for this long prints its reason; shorter waits are normal.
+const STALLED_AFTER: Duration = Duration::from_secs(10);
 
 /// Follows the rollout until it is over or, if `leaves_on_interrupt`, Ctrl-C.
 pub async fn follow(
@@ -100,7 +104,14 @@ impl<'a> Watch<'a> {
             deployment: self.rollout.deployment,
         };
         let mut stream = self.client.apps().await?.watch_deployment(request).await?.into_inner();
-        while let Some(progress) = stream.message().await? {
+        let mut waiting_for = String::new();
+        loop {
+            let Ok(next) = tokio::time::timeout(STALLED_AFTER, stream.message()).await else {
+                self.screen.show_stall(&waiting_for);
+                continue;
+            };
+            let Some(progress) = next? else { return Ok(None) };
+            waiting_for.clone_from(&progress.waiting_for);
             self.backoff.succeeded();
             self.old.look(&progress);
             if let Some(deployment) = &progress.deployment {
@@ -114,7 +125,6 @@ impl<'a> Watch<'a> {
                 self.out.json_line(&progress_line(&progress))?;
             }
         }
-        Ok(None)
     }
 }
 

@@ -83,6 +83,8 @@ pub enum Finding {
     Deploying {
         release: ReleaseNumber,
         waits_for: String,
+        /// Set while it waits for a node with capacity.
+        refusal: Option<Refusal>,
         /// `None`: it is paused, and its deadline with it.
         gives_up_in: Option<Duration>,
     },
@@ -312,10 +314,11 @@ impl<'a> Asker<'a> {
             };
             let goals: Vec<_> = Goal::all_of(self.state, app).into_iter().map(sorted).collect();
             let deploying = Deploying::of(&goals);
-            let waits_for =
-                deploying.map(|deploying| deploying.waits_for(&ctx, &Pool::of(self.state), false).0);
+            let (waits_for, refusal) =
+                deploying.map(|deploying| deploying.waits_for(&ctx, &Pool::of(self.state), false)).unzip();
             findings.push(Finding::Deploying {
                 release: running.release,
+                refusal: refusal.flatten(),
                 waits_for: waits_for
                     .unwrap_or_else(|| format!("it is paused: `nodectl resume {}` lets it go on", app.key)),
                 gives_up_in: Some(running.deadline_at.since(self.now))

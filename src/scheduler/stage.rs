@@ -188,7 +188,7 @@ impl<'s, 'a> Deploying<'s, 'a> {
         let pool = pool.get_or_insert_with(|| Pool::of(ctx.state));
         let (what, refusal) = self.waits_for(ctx, pool, true);
         let why = refusal.map(|refusal| format!(": {refusal}")).unwrap_or_default();
-        format!("not ready within {allowed} s: {what}{why}")
+        format!("not ready within {allowed} s (deploy.deadline): {what}{why}")
     }
 
     /// The first thing that it waits for; with the refusal where that is a place. Once it is over, also
@@ -221,8 +221,8 @@ impl<'s, 'a> Deploying<'s, 'a> {
                         let canary = self.release.spec.deploy.canary.clone().unwrap_or_default();
                         let (seconds, requests) = (canary.window.as_secs(), canary.min_requests);
                         Some(format!(
-                            "v{release} is on trial for {seconds} s and at least {requests} requests (`nodectl \
-                             promote {key}` ends that)"
+                            "v{release} is on trial for {seconds} s and at least {requests} requests (without \
+                             traffic, lower canary.min_requests or run `nodectl promote {key}`)"
                         ))
                     }
                 };

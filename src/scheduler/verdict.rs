@@ -109,15 +109,43 @@ pub(super) fn failing(state: &ClusterState, goal: &Goal<'_>, deployment: &Deploy
 pub(super) fn tell_crashes(state: &ClusterState, instance: &Instance) -> String {
     let place = on_node(state, instance);
     let told = match &instance.observed.last_exit {
-        Some(Exit::Unhealthy(why)) => format!("{place} was {why}{}", to_check(state, instance)),
+        Some(Exit::Unhealthy(why)) => {
+            let is_slow = why.starts_with("not healthy within");
+            let hint = if is_slow {
+                format!("; if it needs longer to start, raise health.grace in [process.{}]", instance.process)
+            } else {
+                String::new()
+            };
+            format!("{place} was {why}{}{hint}", to_check(state, instance))
+        }
+        Some(exit @ Exit::OutOfMemory { .. }) => format!(
+            "{place} {exit} {}; raise memory in [process.{}]",
+            times(instance.observed.failures),
+            instance.process
+        ),
         // Nothing of it ran: it has no lines.
         Some(Exit::StartFailed(why)) => {
             return format!("{place} could not start, {}: {why}", times(instance.observed.failures));
         }
-        Some(exit) => format!("{place} {exit} {}", times(instance.observed.failures)),
+        Some(exit) => {
+            format!("{place} {exit} {}{}", times(instance.observed.failures), command_line(state, instance))
+        }
         None => format!("{place} ended {}", times(instance.observed.failures)),
     };
     format!("{told}{}", last_lines(instance))
+}
+
+/// The process's entrypoint and command, where the manifest sets them.
+fn command_line(state: &ClusterState, instance: &Instance) -> String {
+    let release = state.release(&instance.app, instance.release);
+    let process = release.and_then(|release| release.spec.processes.get(&instance.process));
+    let words =
+        process.into_iter().flat_map(|process| process.container.entrypoint.iter().chain(&process.command));
+    match shlex::try_join(words.flatten().map(String::as_str)) {
+        // The message is replicated, so an inlined script is cut.
+        Ok(line) if !line.is_empty() => format!(" (command: {line:.2000})"),
+        _ => String::new(),
+    }
 }
 
 /// What its health check asks, as a question to whoever wrote the app.
@@ -126,7 +154,7 @@ fn to_check(state: &ClusterState, instance: &Instance) -> String {
     let Some(process) = release.and_then(|release| release.spec.processes.get(&instance.process)) else {
         return String::new();
     };
-    match (&process.health.check, process.port) {
+    match (&process.health.check, process.port.filter(|_| process.health.target.port.is_none())) {
         (Check::Tcp, Some(port)) => {
             format!(" (does the app listen on 0.0.0.0, port {port} ($PORT), and not only on 127.0.0.1?)")
         }

@@ -40,7 +40,7 @@ impl fmt::Display for Finding {
         match self {
             Finding::Unknown(text) => f.write_str(text),
             Finding::NothingWanted { app, why } => write!(f, "{app}: nothing is to run, since {why}"),
-            Finding::Deploying { release, waits_for, gives_up_in } => {
+            Finding::Deploying { release, waits_for, gives_up_in, .. } => {
                 write!(f, "v{release} is being deployed and waits: {waits_for}")?;
                 match gives_up_in {
                     Some(left) => write!(f, " (it is given up in {})", Span(*left)),
