@@ -131,7 +131,11 @@ pub fn manifest(bytes: &[u8]) {
     match manifest::parse("nodectl.toml", text) {
         Ok(manifest) => {
             for has_command in [false, true] {
-                let _ = manifest.resolve(&ImageFacts { tcp_ports: vec![80], has_command });
+                let _ = manifest.resolve(&ImageFacts {
+                    tcp_ports: vec![80],
+                    has_command,
+                    ..ImageFacts::default()
+                });
             }
         }
         Err(errors) => assert!(!errors.is_empty(), "refused without a reason"),

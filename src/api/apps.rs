@@ -1,14 +1,17 @@
 //! Apps: deploy, scale, restart, stop, start, remove, and the watches of what comes of it.
 
+use super::host::Host;
 use super::stream::{Reply, stopped};
 use super::{Api, Fault, View, Watch, capacity, show, target, tenant, why};
 use crate::model::ClusterState;
 use crate::model::command::{self, Action};
 use crate::model::ids::{AppKey, DeploymentId, ReleaseNumber};
-use crate::model::manifest::COUNT_MAX;
+use crate::model::manifest::{COUNT_MAX, volume_warnings};
 use crate::model::target::Target;
 use crate::proto::v1;
 use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
 use tonic::{Request, Response, Status};
 
 #[tonic::async_trait]
@@ -116,11 +119,12 @@ impl v1::apps_server::Apps for Api {
         };
         let query = Query { tenant: tenant(&request.tenant)?, only, http_port: self.host.http_port() };
         let view = self.view(request.stale).await?;
-        let first = query.answer(&view)?;
+        let mut first = query.answer(&view)?;
         if !request.follow {
+            query.add_warnings(&*self.host, &view, &mut first).await;
             return Ok(Response::new(self.until_stopped(futures_util::stream::iter([Ok(first)]))));
         }
-        let watch = StatusWatch { query, watch: self.store.watch(), last: None };
+        let watch = StatusWatch { query, host: self.host.clone(), watch: self.store.watch(), last: None };
         Ok(Response::new(self.until_stopped(futures_util::stream::unfold(Some(watch), StatusWatch::step))))
     }
 
@@ -145,20 +149,22 @@ impl v1::apps_server::Apps for Api {
             let app = target::app(&view.state, &tenant, &name)?;
             counts.keys().try_for_each(|process| target::process(&view.state, app, process))?;
             let release = app.target.and_then(|number| view.state.release(&app.key, number));
+            let mut notes = Vec::new();
             for (name, count) in &counts {
                 if let Some(process) = release.and_then(|release| release.spec.processes.get(name)) {
                     capacity::check_count(&view.state, &app.key, name, process, *count)?;
+                    notes.extend(show::separate_data(name, process, *count));
                 }
             }
-            Ok(app.key.clone())
+            Ok((app.key.clone(), notes))
         };
-        let app = self.find(look).await?;
+        let (app, notes) = self.find(look).await?;
         let action = Action::Scale { app: app.clone(), counts };
         if !request.waits {
             let state = self.view(false).await?.state;
             capacity::check_room(&state, &app, &action, "with --yes they wait for a place").await?;
         }
-        self.change(action).await
+        Ok(self.change(action).await?.map(|reply| v1::ChangeReply { notes, ..reply }))
     }
 
     async fn restart(
@@ -191,7 +197,11 @@ impl v1::apps_server::Apps for Api {
         let view = self.view(false).await?;
         // Said twice is no fault: whoever says it again waits for the same end.
         if target::app(&view.state, &tenant, &app)?.removing {
-            return Ok(Response::new(v1::ChangeReply { changed: false, index: view.state.index }));
+            return Ok(Response::new(v1::ChangeReply {
+                changed: false,
+                index: view.state.index,
+                notes: Vec::new(),
+            }));
         }
         let volumes = request.get_ref().volumes;
         self.change_app(request, |app| Action::RemoveApp { app, volumes }).await
@@ -223,7 +233,11 @@ impl Api {
     pub(super) async fn change(&self, action: Action) -> Result<Response<v1::ChangeReply>, Status> {
         let reply = self.store.propose(&self.by(), action).await.map_err(Fault::from)?;
         let index = self.store.view().state.index;
-        Ok(Response::new(v1::ChangeReply { changed: reply != command::Reply::Unchanged, index }))
+        Ok(Response::new(v1::ChangeReply {
+            changed: reply != command::Reply::Unchanged,
+            index,
+            notes: Vec::new(),
+        }))
     }
 }
 
@@ -242,6 +256,19 @@ struct Query {
 }
 
 impl Query {
+    /// Warns of image volumes without a mount. Only for a single app, since it reads the image.
+    async fn add_warnings(&self, host: &dyn Host, view: &View, reply: &mut v1::StatusReply) {
+        /// The image may be on an unreachable node, and status has to answer in an outage.
+        const TIMEOUT: Duration = Duration::from_millis(500);
+        let app = self.only.as_ref().and_then(|only| target::app(&view.state, &self.tenant, &only.app).ok());
+        if let Some(release) = app.and_then(|app| target::release_of(&view.state, app))
+            && let Some(status) = reply.apps.first_mut()
+            && let Ok(Ok(image)) = tokio::time::timeout(TIMEOUT, host.image(&release.image)).await
+        {
+            status.warnings = volume_warnings(&release.spec, &image.facts().volumes);
+        }
+    }
+
     fn answer(&self, view: &View) -> Result<v1::StatusReply, Fault> {
         let state = &view.state;
         let mut reply = v1::StatusReply { index: state.index, ..v1::StatusReply::default() };
@@ -271,6 +298,7 @@ impl Query {
 /// `status --follow`: a message for each view that shows something else.
 struct StatusWatch {
     query: Query,
+    host: Arc<dyn Host>,
     watch: Box<dyn Watch>,
     last: Option<v1::StatusReply>,
 }
@@ -280,11 +308,12 @@ impl StatusWatch {
         let mut this = this?;
         loop {
             let Some(view) = this.watch.changed().await else { return Some((Err(stopped()), None)) };
-            let reply = match this.query.answer(&view) {
+            let mut reply = match this.query.answer(&view) {
                 Ok(reply) => reply,
                 // What was watched is gone (or its process, or its slot): the watch says so and ends.
                 Err(fault) => return Some((Err(fault), None)),
             };
+            this.query.add_warnings(&*this.host, &view, &mut reply).await;
             let same = |last: &v1::StatusReply| last.apps == reply.apps && last.nodes == reply.nodes;
             if !this.last.as_ref().is_some_and(same) {
                 this.last = Some(reply.clone());

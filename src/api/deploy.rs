@@ -1,7 +1,6 @@
 //! Deploy: a manifest's text or an image's name → a complete spec, its content hash, and the
 //! command that is proposed.
 
-use super::host::Image;
 use super::registry::PullPolicy;
 use super::{Api, Fault, Progress, StoreError, View, capacity, show, target, tenant};
 use crate::model::ClusterState;
@@ -9,7 +8,7 @@ use crate::model::Missing;
 use crate::model::app::AppSpec;
 use crate::model::command::{Action, ImageRecord, Rejection, Reply};
 use crate::model::ids::{AppKey, AppName, Digest, TenantName};
-use crate::model::manifest::{self, ImageFacts, Manifest, Resolved};
+use crate::model::manifest::{self, ImageFacts, Manifest, Overrides, Resolved};
 use crate::model::near::nearest;
 use crate::model::node::NodeStatus;
 use crate::proto::v1;
@@ -96,10 +95,14 @@ impl Api {
         let View { state, .. } = self.store.view();
         check_platform(&state, &image_name, &record.platform)?;
         let image = self.host.image(&record.digest).await?;
-        let resolved = wish.resolve(&image)?;
+        let facts = image.facts();
 
         let app = AppKey { tenant, app: wish.app.clone() };
         check_not_leaving(&state, &app)?;
+        let current = state.app(&app).and_then(|app| target::base_of(&state, app));
+        let mut resolved = wish.resolve(&facts, current.map(|release| &*release.spec))?;
+        let overrides = Overrides { env: request.env, volumes: request.volumes };
+        overrides.apply(&mut resolved.spec).map_err(Fault::Invalid)?;
         let configured =
             state.configure(&app, &resolved.spec).map_err(|missing| wish.missing(&state, &app, &missing))?;
         self.check_secret_variables(&state, &app.tenant, &configured.spec)?;
@@ -123,6 +126,14 @@ impl Api {
         notes.extend(configured.overrides.iter().map(ToString::to_string));
         notes.extend(own_env(&spec));
         notes.extend(kept_scale(&state, &app, request.reset_scale));
+        notes.extend(
+            spec.processes
+                .iter()
+                .filter_map(|(name, process)| show::separate_data(name, process, process.count)),
+        );
+        notes.extend(
+            manifest::volume_warnings(&spec, &facts.volumes).iter().map(|text| format!("warning: {text}")),
+        );
         Ok(Prepared { app, action, spec, hash, image: record.digest.clone(), notes, urls, state })
     }
 
@@ -258,16 +269,19 @@ impl Wish {
                 let known = state.secrets_of(&app.tenant).map(|secret| &secret.id.name);
                 Fault::Manifest(vec![manifest.unknown_secret(secret, known)])
             }
-            (By::Image { .. }, missing) => Fault::Internal(format!("an image names the {missing}")),
+            (By::Image { .. }, missing) => {
+                Fault::Conflict(format!("app {app} uses the {missing}, which does not exist"))
+            }
         }
     }
 
-    fn resolve(&self, image: &Image) -> Result<Resolved, Fault> {
-        let facts: ImageFacts = image.facts();
-        match &self.by {
-            By::Manifest(manifest) => manifest.resolve(&facts).map_err(Fault::Manifest),
-            By::Image { port } => manifest::from_image(&facts, *port)
-                .map_err(|problem| Fault::Invalid(format!("image {}: {problem}", self.image))),
+    /// `current` is the spec of the app's release, if the app exists.
+    fn resolve(&self, facts: &ImageFacts, current: Option<&AppSpec>) -> Result<Resolved, Fault> {
+        let invalid = |problem: String| Fault::Invalid(format!("image {}: {problem}", self.image));
+        match (&self.by, current) {
+            (By::Manifest(manifest), _) => manifest.resolve(facts).map_err(Fault::Manifest),
+            (By::Image { port }, Some(spec)) => manifest::with_new_image(spec, facts, *port).map_err(invalid),
+            (By::Image { port }, None) => manifest::from_image(facts, *port).map_err(invalid),
         }
     }
 }

@@ -4,6 +4,8 @@
 //! Every text in a [`HostError`] is read by a person.
 
 use crate::images;
+mod image_config;
+
 use crate::model::ids::{AppName, Digest, InstanceId, NodeId, ProcessName};
 use crate::model::manifest::ImageFacts;
 use crate::model::volume::VolumeRecord;
@@ -104,7 +106,10 @@ impl Image {
         };
         let ports: BTreeSet<u16> =
             self.exposed_ports.iter().filter_map(tcp).filter(|port| *port != 0).collect();
+        let document: serde_json::Value = serde_json::from_slice(&self.config_json).unwrap_or_default();
         ImageFacts {
+            volumes: image_config::volumes(&document["config"]),
+            health: image_config::health(&document["config"]),
             tcp_ports: ports.into_iter().collect(),
             has_command: !self.entrypoint.is_empty() || !self.command.is_empty(),
         }

@@ -80,6 +80,7 @@ impl Api {
             stopped,
             unplaced: simulation.unplaced.iter().map(ToString::to_string).collect(),
             notes,
+            supports_overrides: true,
             settles: !simulation.unsettled,
         })
     }

@@ -3,7 +3,8 @@
 
 use super::{Fault, target};
 use crate::model::ClusterState;
-use crate::model::app::{App, AppSpec, Deployment, DeploymentStatus, Release};
+use crate::model::app::{App, AppSpec, Deployment, DeploymentStatus, ProcessSpec, Release};
+use crate::model::ids::ProcessName;
 use crate::model::instance::{Desired, Exit, Instance, Phase};
 use crate::model::internal::tcp_services;
 use crate::model::node::NodeStatus;
@@ -30,9 +31,18 @@ pub(super) fn app_status(
         internal: release.and_then(|release| internal(app, &release.spec)),
         urls: release.map(|release| urls(app.key.app.as_str(), &release.spec, http_port)).unwrap_or_default(),
         processes: release.map(|release| processes(state, app, release)).unwrap_or_default(),
+        warnings: Vec::new(),
         problems: problems(state, app, release, deployment, &instances),
         instances: instances.into_iter().map(|instance| v1::Instance::from(&**instance)).collect(),
     }
+}
+
+/// A note for a process that runs several instances with a volume.
+pub(super) fn separate_data(name: &ProcessName, process: &ProcessSpec, count: u32) -> Option<String> {
+    let volume = process.volumes().next().filter(|_| count > 1)?;
+    Some(format!(
+        "{name}: each of the {count} instances has separate data; volume {volume} is not shared or replicated"
+    ))
 }
 
 /// Makes a reply fit a message: the logs' last lines go first, which `logs` has too.

@@ -30,7 +30,7 @@ pub async fn list(args: ReadArguments, client: Client) -> anyhow::Result<()> {
 /// finds its name free.
 pub async fn remove(args: AppRmArguments, client: Client) -> anyhow::Result<ExitCode> {
     let out = Out::new(args.output);
-    let app = &args.app;
+    let app = &args.app.or(args.app_flag).expect("clap requires one of them");
     let message = AppRequest { app: app.clone(), volumes: args.volumes, ..Default::default() };
     let reply = client.apps().await?.remove(request(message)).await.map_err(from_status)?.into_inner();
     let change = views::Change { target: app.clone(), changed: reply.changed, index: reply.index };

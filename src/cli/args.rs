@@ -135,6 +135,7 @@ pub enum Verb {
     Traffic(super::traffic::TrafficArguments),
     /// What runs, where, and what is wrong
     #[command(
+        visible_alias = "ps",
         after_help = "Examples:\n  nodectl status            the app of ./nodectl.toml, else every app\n  \
         nodectl status shop/web --watch"
     )]
@@ -212,6 +213,9 @@ pub enum Verb {
         after_help = "Examples:\n  nodectl why shop\n  nodectl why shop/web.3\n  nodectl why node-1     a node, by its name"
     )]
     Why(WhyArguments),
+    /// Convert a Docker Compose file to manifests
+    #[command(subcommand)]
+    Import(super::compose::ImportVerb),
     /// Run the node as a service of this machine
     #[command(subcommand)]
     Service(ServiceVerb),

@@ -1,5 +1,8 @@
 //! `nodectl config`: the variables of an app, and of sets that apps share.
 
+pub(super) mod dotenv;
+mod values;
+
 use super::args::OutputArguments;
 use super::client::{Client, request};
 use super::failure::{Failure, from_status};
@@ -29,6 +32,12 @@ pub enum ConfigVerb {
         nodectl config set --set common SENTRY=https://… --deploy --only shop"
     )]
     Set(SetArguments),
+    /// Set variables from a .env file
+    #[command(after_help = "Example:\n  nodectl config import .env.production -a shop")]
+    Import(values::ImportArguments),
+    /// Print the value of one variable
+    #[command(after_help = "Example:\n  nodectl config get DATABASE_URL -a shop")]
+    Get(values::GetArguments),
     /// Unset variables: of an app, which is then rolled out, or of a shared set
     #[command(after_help = "Example:\n  nodectl config unset LOG_LEVEL -a shop")]
     Unset(UnsetArguments),
@@ -159,6 +168,8 @@ pub async fn run(verb: ConfigVerb, client: Client) -> anyhow::Result<ExitCode> {
         ConfigVerb::Unset(args) => {
             return change(args.common, BTreeMap::new(), args.variables, client).await;
         }
+        ConfigVerb::Import(args) => return values::import(args, client).await,
+        ConfigVerb::Get(args) => values::get(args, client).await?,
         ConfigVerb::Show(args) => show(args, client).await?,
         ConfigVerb::History(args) => history(args, client).await?,
         ConfigVerb::Ls(args) => list(args, client).await?,

@@ -41,6 +41,12 @@ pub async fn run(
     let message = DeployRequest { force: args.force, ..message };
     // What is refused is refused here, before anything changes.
     let plan = client.apps().await?.plan(request(message.clone())).await.map_err(from_status)?.into_inner();
+    let has_overrides = !message.env.is_empty() || !message.volumes.is_empty();
+    if has_overrides && !plan.supports_overrides {
+        return Err(Failure::new("the node is too old for --env and --volume")
+            .hint("upgrade it, or use a manifest")
+            .into());
+    }
     notes.extend(plan.notes.iter().cloned());
     deploy_plan::show(&out, &plan, &notes)?;
     if !args.yes {
@@ -183,7 +189,12 @@ async fn prepare(
     out: &Out,
     notes: &mut Vec<String>,
 ) -> anyhow::Result<DeployRequest> {
-    let mut message = DeployRequest { reset_scale: args.reset_scale, ..DeployRequest::default() };
+    let mut message = DeployRequest {
+        reset_scale: args.reset_scale,
+        env: super::exec::environment(&args.env)?,
+        volumes: args.volume.clone(),
+        ..DeployRequest::default()
+    };
     message.source = Some(match source {
         Source::Image { image } => v1::deploy_request::Source::Image(ImageSource {
             image,

@@ -12,6 +12,7 @@ use super::client::Client;
 use super::failure::{Failure, from_status, is_broken_pipe};
 use super::output::{Tone, plain, say};
 use super::signals::Signals;
+use super::target::{Target, parse_target};
 use super::terminal::{self, RawMode};
 use crate::proto::INSTANCE_KEY;
 use crate::proto::v1::exec_input::Input;
@@ -29,6 +30,7 @@ use tonic::Streaming;
 const AHEAD: usize = 8;
 
 pub async fn run(args: ExecArguments, client: Client) -> anyhow::Result<ExitCode> {
+    let (target, command) = target_and_command(&args)?;
     let env = environment(&args.env)?;
     let mut instances = client.instances().await?;
     // Before raw mode, so that their errors are read on a terminal that works.
@@ -38,8 +40,8 @@ pub async fn run(args: ExecArguments, client: Client) -> anyhow::Result<ExitCode
     let (sender, receiver) = mpsc::channel(AHEAD);
     let start = ExecStart {
         tenant: String::new(),
-        target: args.target.to_string(),
-        command: args.command,
+        target: target.to_string(),
+        command,
         terminal: args.tty,
         size: if args.tty { terminal::size() } else { None },
         env,
@@ -123,7 +125,7 @@ fn write(to: &mut dyn Write, data: &[u8]) -> io::Result<()> {
 }
 
 /// `K=V`, and `K` for the value that it has here.
-fn environment(pairs: &[String]) -> Result<BTreeMap<String, String>, Failure> {
+pub(super) fn environment(pairs: &[String]) -> Result<BTreeMap<String, String>, Failure> {
     let mut env = BTreeMap::new();
     for pair in pairs {
         let (name, value) = match pair.split_once('=') {
@@ -142,6 +144,17 @@ fn environment(pairs: &[String]) -> Result<BTreeMap<String, String>, Failure> {
         env.insert(name.to_owned(), value);
     }
     Ok(env)
+}
+
+/// With `--app`, the first positional argument already belongs to the command.
+fn target_and_command(args: &ExecArguments) -> Result<(Target, Vec<String>), Failure> {
+    if let Some(app) = &args.app {
+        return Ok((app.clone(), std::iter::once(&args.target).chain(&args.command).cloned().collect()));
+    }
+    if let Some(flag) = args.command.first().filter(|word| word.starts_with('-')) {
+        return Err(Failure::usage(format!("unknown option {flag}")));
+    }
+    Ok((parse_target(&args.target).map_err(Failure::usage)?, args.command.clone()))
 }
 
 #[cfg(test)]

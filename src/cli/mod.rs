@@ -12,6 +12,7 @@ mod backup;
 mod client;
 mod cluster;
 mod completions;
+mod compose;
 mod config;
 mod deploy;
 mod deploy_end;
@@ -265,6 +266,7 @@ async fn run(verb: Verb, client: client::Client) -> anyhow::Result<ExitCode> {
         Verb::Image(ImageVerb::Gc(args)) => image::gc(args, client).await?,
         Verb::Image(ImageVerb::Inspect(args)) => image::inspect(args, client).await?,
         Verb::Registry(verb) => registry::run(verb, client).await?,
+        Verb::Import(verb) => compose::run(verb)?,
         Verb::Why(args) => why::run(args, client).await?,
         Verb::Service(ServiceVerb::Install(args)) => service::install(args)?,
         Verb::Completions(args) => completions::run(args)?,

@@ -139,7 +139,8 @@ impl Out {
     /// Something to know beside the answer, such as a default that acted.
     pub fn note(&self, text: impl AsRef<str>) {
         if !self.is_json() {
-            say(Tone::Dim, text.as_ref());
+            let text = text.as_ref();
+            say(if text.starts_with("warning:") { Tone::Warn } else { Tone::Dim }, text);
         }
     }
 

@@ -50,6 +50,7 @@ pub async fn run(args: ScaleArguments, client: Client) -> anyhow::Result<()> {
     if out.is_json() {
         return out.json(&views::Scaled { app, counts, changed: reply.changed, index: reply.index });
     }
+    reply.notes.iter().for_each(|note| out.note(note));
     let texts: Vec<_> = counts.iter().map(|(process, count)| format!("{process}={count}")).collect();
     let texts = texts.join(" ");
     if !reply.changed {

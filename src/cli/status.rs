@@ -193,6 +193,13 @@ fn show_app(out: &Out, status: &v1::AppStatus, nodes: &NodeNames) -> anyhow::Res
         out.line("")?;
         out.table(&instances_table(&status.instances, nodes))?;
     }
+    for warning in &status.warnings {
+        out.line("")?;
+        out.prose(
+            format!("{} {}", out.paint.paint(Tone::Warn, "warning:"), super::output::plain(warning)),
+            2,
+        )?;
+    }
     for problem in &status.problems {
         out.line("")?;
         let text = problem.trim_end().replace('\n', "\n  | ");

@@ -10,7 +10,8 @@ use std::collections::BTreeSet;
 
 pub async fn list(args: VolumeLsArguments, client: Client) -> anyhow::Result<()> {
     let out = Out::new(args.output);
-    let app = args.app.clone().unwrap_or_default();
+    let only = args.app.or(args.app_flag);
+    let app = only.clone().unwrap_or_default();
     out.note_age(args.stale);
     let message = ListVolumesRequest { tenant: String::new(), app, stale: args.stale };
     let reply = client.volumes().await?.list(request(message)).await.map_err(from_status)?.into_inner();
@@ -19,7 +20,7 @@ pub async fn list(args: VolumeLsArguments, client: Client) -> anyhow::Result<()>
         return out.json(&views::VolumeList { volumes });
     }
     if reply.volumes.is_empty() {
-        return out.line(match &args.app {
+        return out.line(match &only {
             Some(app) => format!("{app} has no volumes"),
             None => "no volumes yet: a process asks for one with `volumes` in its manifest".to_owned(),
         });
@@ -52,7 +53,7 @@ fn node(view: &VolumeView) -> Cell {
 
 pub async fn inspect(args: VolumeArguments, client: Client) -> anyhow::Result<()> {
     let out = Out::new(args.output);
-    let message = VolumeRequest { tenant: String::new(), volume: args.volume };
+    let message = VolumeRequest { tenant: String::new(), volume: args.qualified() };
     let reply = client.volumes().await?.inspect(request(message)).await.map_err(from_status)?.into_inner();
     if out.is_json() {
         let volumes = reply.volumes.iter().map(views::Volume::new).collect();
@@ -98,13 +99,13 @@ fn show(out: &Out, view: &VolumeView) -> anyhow::Result<()> {
 pub async fn remove(args: VolumeArguments, client: Client) -> anyhow::Result<()> {
     let out = Out::new(args.output);
     let mut volumes = client.volumes().await?;
-    let message = VolumeRequest { tenant: String::new(), volume: args.volume.clone() };
+    let message = VolumeRequest { tenant: String::new(), volume: args.qualified() };
     let reply = volumes.remove(request(message)).await.map_err(from_status)?.into_inner();
     if out.is_json() {
         let (changed, index) = (reply.changed, reply.index);
-        return out.json(&views::Change { target: args.volume, changed, index });
+        return out.json(&views::Change { target: args.qualified(), changed, index });
     }
-    out.line(format!("removed volume {}; its node deletes the data", args.volume))?;
+    out.line(format!("removed volume {}; its node deletes the data", args.qualified()))?;
     out.next("nodectl volume ls");
     Ok(())
 }

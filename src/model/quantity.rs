@@ -1,5 +1,5 @@
 //! Quantities as people write them: `250m`, `256MB`, `2s`, `25%`. Text to integers, strictly:
-//! a unit where one could be misunderstood, no rounding, no overflow.
+//! a unit where one could be misunderstood, no overflow, and rounding only to whole bytes.
 //!
 //! Each error is the end of a sentence that starts with the key's name.
 
@@ -35,22 +35,17 @@ pub fn parse_bytes(text: &str) -> Result<u64, String> {
     const SHAPE: &str = "must be a size with its unit, such as \"256MB\" or \"1GiB\"";
     let (number, unit) = split_unit(text);
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
-    let size: u64 = match unit {
-        "B" => 1,
-        "kB" | "KB" => 1_000,
-        "MB" => 1_000_000,
-        "GB" => 1_000_000_000,
-        "TB" => 1_000_000_000_000,
-        "KiB" => 1 << 10,
-        "MiB" => 1 << 20,
-        "GiB" => 1 << 30,
-        "TiB" => 1 << 40,
-        // What Kubernetes and Docker users write; which of the two meanings is theirs to say.
-        "K" | "k" | "M" | "G" | "T" | "Ki" | "Mi" | "Gi" | "Ti" | "m" | "g" | "mb" | "gb" => {
-            let unit = unit.to_uppercase();
-            let full = format!("{}B", unit.replace('I', "i").trim_end_matches('B'));
-            return Err(format!("must name its unit in full: write \"{number}{full}\" for {text:?}"));
-        }
+    let size: u64 = match unit.to_ascii_lowercase().as_str() {
+        "b" => 1,
+        "kb" => 1_000,
+        "mb" => 1_000_000,
+        "gb" => 1_000_000_000,
+        "tb" => 1_000_000_000_000,
+        // A single letter is binary, as in Docker.
+        "k" | "ki" | "kib" => 1 << 10,
+        "m" | "mi" | "mib" => 1 << 20,
+        "g" | "gi" | "gib" => 1 << 30,
+        "t" | "ti" | "tib" => 1 << 40,
         _ => return Err(Fault::Shape.explain(SHAPE, text)),
     };
     let parsed = digits(whole).and_then(|whole| {
@@ -60,7 +55,7 @@ pub fn parse_bytes(text: &str) -> Result<u64, String> {
         }
         let tenths = 10_u64.checked_pow(fraction.len() as u32).ok_or(Fault::Shape)?;
         let part = u128::from(digits(fraction)?) * u128::from(size);
-        if !part.is_multiple_of(u128::from(tenths)) {
+        if size == 1 && !part.is_multiple_of(u128::from(tenths)) {
             return Err(Fault::Shape);
         }
         whole.checked_add((part / u128::from(tenths)) as u64).ok_or(Fault::TooLarge)
@@ -181,6 +176,11 @@ mod tests {
             ("0.5 GB", 500_000_000),
             ("512kB", 512_000),
             ("7B", 7),
+            ("64Mi", 64 << 20),
+            ("512m", 512 << 20),
+            ("1g", 1 << 30),
+            ("1.2G", 1_288_490_188),
+            ("256mb", 256_000_000),
             ("16777215TiB", 16_777_215 << 40),
         ] {
             assert_eq!(parse_bytes(text), Ok(bytes), "{text}");
@@ -189,14 +189,6 @@ mod tests {
             assert!(parse_bytes(text).is_err(), "{text}");
         }
         assert_eq!(parse_bytes("16777216TiB"), Err("is too large: \"16777216TiB\"".into()));
-        assert_eq!(
-            parse_bytes("512Mi"),
-            Err("must name its unit in full: write \"512MiB\" for \"512Mi\"".into())
-        );
-        assert_eq!(
-            parse_bytes("256m"),
-            Err("must name its unit in full: write \"256MB\" for \"256m\"".into())
-        );
         assert!(parse_bytes("0.00000000000000000000001TB").is_err());
     }
 

@@ -31,6 +31,7 @@ pub fn plan() -> PlanReply {
     };
     let level = change("env.LOG_LEVEL", Some("…"), Some("…"));
     PlanReply {
+        supports_overrides: true,
         app: "shop".into(),
         release: 3,
         compared_with: Some(2),

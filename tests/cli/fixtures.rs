@@ -118,6 +118,7 @@ pub fn deployment(status: DeploymentStatus, previous: Option<u64>, message: &str
 pub fn app(instances: Vec<Instance>) -> AppStatus {
     let ready = instances.iter().filter(|i| i.observed.as_ref().is_some_and(|o| o.ready)).count() as u32;
     AppStatus {
+        warnings: Vec::new(),
         app: Some(App {
             key: key(),
             created_at_ms: minutes_ago(),
@@ -168,7 +169,7 @@ pub fn status_of(app: AppStatus) -> StatusReply {
 }
 
 pub fn change(changed: bool) -> ChangeReply {
-    ChangeReply { changed, index: 43 }
+    ChangeReply { changed, index: 43, notes: Vec::new() }
 }
 
 pub fn loaded_image() -> LoadedImage {

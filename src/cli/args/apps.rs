@@ -26,6 +26,12 @@ pub struct WhatArguments {
     /// The port that the image listens on [default: the one that it exposes]
     #[arg(long, value_name = "N", requires = "image", value_parser = clap::value_parser!(u16).range(1..))]
     pub port: Option<u16>,
+    /// Set an environment variable; KEY alone copies it from this shell (repeatable)
+    #[arg(short, long, value_name = "KEY=VALUE")]
+    pub env: Vec<String>,
+    /// Keep PATH in a named volume; add :ro for read-only (repeatable)
+    #[arg(short, long, value_name = "NAME:PATH")]
+    pub volume: Vec<String>,
     /// Go back to the manifest's counts where `scale` changed them
     #[arg(long)]
     pub reset_scale: bool,
@@ -113,11 +119,13 @@ pub struct ExecArguments {
     /// A variable for the command; K alone takes its value from here (repeatable)
     #[arg(short, long, value_name = "K=V")]
     pub env: Vec<String>,
-    /// APP, APP/PROCESS or APP/PROCESS.N
-    #[arg(value_parser = parse_target)]
-    pub target: Target,
+    /// The app, in place of a target
+    #[arg(short, long, value_parser = parse_target)]
+    pub app: Option<Target>,
+    /// APP, APP/PROCESS or APP/PROCESS.N; leave it out with --app
+    pub target: String,
     /// The command and its arguments
-    #[arg(trailing_var_arg = true, required = true, value_name = "CMD", value_hint = ValueHint::CommandWithArguments)]
+    #[arg(trailing_var_arg = true, allow_hyphen_values = true, required_unless_present = "app", value_name = "CMD", value_hint = ValueHint::CommandWithArguments)]
     pub command: Vec<String>,
 }
 
@@ -149,8 +157,11 @@ pub enum AppVerb {
 #[derive(Args, Debug)]
 pub struct AppRmArguments {
     /// The app; always named, never taken from ./nodectl.toml
-    #[arg(value_parser = parse_app)]
-    pub app: String,
+    #[arg(value_parser = parse_app, required_unless_present = "app_flag")]
+    pub app: Option<String>,
+    /// The app, as a flag
+    #[arg(short = 'a', long = "app", value_name = "APP", value_parser = parse_app, conflicts_with = "app")]
+    pub app_flag: Option<String>,
     /// Delete its volumes too; without, a later app of the name finds them
     #[arg(long)]
     pub volumes: bool,
@@ -181,6 +192,9 @@ pub struct VolumeLsArguments {
     /// Only those of this app
     #[arg(value_parser = parse_app)]
     pub app: Option<String>,
+    /// The app, as a flag
+    #[arg(short = 'a', long = "app", value_name = "APP", value_parser = parse_app, conflicts_with = "app")]
+    pub app_flag: Option<String>,
     /// Answer from the node's own state without asking the leader
     #[arg(long)]
     pub stale: bool,
@@ -193,8 +207,21 @@ pub struct VolumeArguments {
     /// APP/NAME, or APP/NAME.N for one instance's
     #[arg(value_name = "VOLUME")]
     pub volume: String,
+    /// The app, in place of the APP/ prefix
+    #[arg(short, long, value_parser = parse_app)]
+    pub app: Option<String>,
     #[command(flatten)]
     pub output: OutputArguments,
+}
+
+impl VolumeArguments {
+    /// The volume as APP/NAME.
+    pub fn qualified(&self) -> String {
+        match &self.app {
+            Some(app) if !self.volume.starts_with(&format!("{app}/")) => format!("{app}/{}", self.volume),
+            _ => self.volume.clone(),
+        }
+    }
 }
 
 #[derive(Args, Debug)]

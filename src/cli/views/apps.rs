@@ -34,6 +34,8 @@ pub struct App {
     pub deployment: Option<Deployment>,
     pub instances: Vec<Instance>,
     pub problems: Vec<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }
 
 /// Where containers reach an app.
@@ -157,6 +159,7 @@ impl App {
             deployment: status.deployment.as_ref().map(Deployment::new),
             instances: status.instances.iter().map(|instance| Instance::new(instance, nodes)).collect(),
             problems: status.problems.clone(),
+            warnings: status.warnings.clone(),
         }
     }
 }

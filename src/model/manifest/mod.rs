@@ -11,7 +11,10 @@
 
 mod canary;
 mod config;
+mod container;
 mod deploy;
+mod health;
+mod overrides;
 mod placement;
 mod process;
 mod reader;
@@ -19,15 +22,19 @@ mod release;
 mod resolve;
 mod route;
 mod secrets;
+mod shell;
 mod signal;
 mod tcp;
 #[cfg(test)]
 mod tests;
 mod volumes;
 
+pub(crate) use overrides::Overrides;
 pub use process::COUNT_MAX;
 pub use reader::ManifestError;
 pub use resolve::{ImageFacts, Resolved, from_image};
+pub(crate) use resolve::{volume_warnings, with_new_image};
+pub(crate) use shell::shell_words;
 
 use super::app::{AppSpec, DeployPolicy};
 use super::config::Config;
@@ -93,6 +100,11 @@ const TOP_KEYS: Keys = Keys {
         (
             &[
                 "command",
+                "entrypoint",
+                "user",
+                "working_dir",
+                "shm_size",
+                "init",
                 "count",
                 "cpu",
                 "cpu_max",

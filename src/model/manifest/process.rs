@@ -1,7 +1,7 @@
 //! `[process.NAME]`: what one kind of program needs.
 
 use super::reader::{Field, Keys, Section};
-use crate::model::app::{Check, Health, ProcessSpec, StopPolicy, UserNamespace};
+use crate::model::app::{ProcessSpec, StopPolicy, UserNamespace};
 use crate::model::ids::ProcessName;
 use crate::model::quantity::{Span, parse_bytes, parse_cpu_milli, parse_duration};
 use crate::model::resources::{Bytes, Cpu};
@@ -17,14 +17,16 @@ const CPU_MILLI_MAX: u64 = 1_024_000;
 /// Below this a container cannot even start.
 const MEMORY_BYTES_MIN: u64 = 4_000_000;
 const MEMORY_BYTES_MAX: u64 = 64_000_000_000_000;
-const HOUR: Duration = Duration::from_secs(3600);
-/// An instance is ended for it: that has time.
-const LIVENESS_INTERVAL: Duration = Duration::from_secs(10);
-const MILLISECOND: Duration = Duration::from_millis(1);
+pub(super) const HOUR: Duration = Duration::from_secs(3600);
 
 pub(super) const PROCESS_KEYS: Keys = Keys {
     known: &[
         "command",
+        "entrypoint",
+        "user",
+        "working_dir",
+        "shm_size",
+        "init",
         "count",
         "cpu",
         "cpu_max",
@@ -65,8 +67,6 @@ pub(super) const PROCESS_KEYS: Keys = Keys {
         "priority",
         "autoscale",
         "protocol",
-        "user",
-        "working_dir",
         "capabilities",
         "sidecars",
         "depends_on",
@@ -82,18 +82,6 @@ pub(super) const PROCESS_KEYS: Keys = Keys {
         (&["interval", "timeout", "unhealthy", "http"], "health = { … }"),
         (&["signal", "grace"], "stop = { … }"),
     ],
-};
-
-const HEALTH_KEYS: Keys = Keys {
-    known: &["http", "tcp", "command", "interval", "timeout", "unhealthy", "healthy", "grace"],
-    later: &["headers", "status", "port", "host", "method", "grpc"],
-    elsewhere: &[(&["liveness"], "the process, beside health: liveness = { … }")],
-};
-
-const LIVENESS_KEYS: Keys = Keys {
-    known: &["http", "tcp", "command", "interval", "timeout", "unhealthy"],
-    later: HEALTH_KEYS.later,
-    elsewhere: &[(&["grace", "healthy"], "health = { … }")],
 };
 
 const STOP_KEYS: Keys = Keys { known: &["signal", "grace"], later: &["pre_stop"], elsewhere: &[] };
@@ -147,31 +135,11 @@ pub(super) fn read(name: &ProcessName, section: &Section<'_>) -> Process {
     if let Some(field) = section.get("port") {
         spec.port = field.integer(1..=65_535, 8080).and_then(|port| u16::try_from(port).ok());
     }
-    let mut checks_port = None;
-    match section.get("health") {
-        Some(field) => {
-            if let Some(health) = field.section(format!("{place} health"), "{ http = \"/healthz\" }") {
-                (spec.health, checks_port) = read_health(&health, &HEALTH_KEYS, Health::default());
-            }
-        }
-        // Without a port there is nothing to connect to, and nothing to tell.
-        None if spec.port.is_some() || name.as_str() == "web" => defaults.push("health tcp".into()),
-        None => {}
-    }
-    if let Some(field) = section.get("liveness")
-        && let Some(liveness) = field.section(format!("{place} liveness"), "{ http = \"/alive\" }")
-    {
-        if !["http", "tcp", "command"].iter().any(|key| liveness.get(key).is_some()) {
-            field.fail("asks nothing: say http = \"/alive\", tcp = true or command = [\"…\"]");
-        }
-        let every = Health { interval: LIVENESS_INTERVAL, ..Health::default() };
-        let (liveness, needs_port) = read_health(&liveness, &LIVENESS_KEYS, every);
-        checks_port = checks_port.or(needs_port);
-        // What has nothing else to be asked by is up once it is alive.
-        if spec.port.is_none() && section.get("health").is_none() {
-            spec.health.check = liveness.check.clone();
-        }
-        spec.liveness = Some(liveness);
+    spec.container = super::container::read(section);
+    let checks_port = super::health::read(section, &mut spec);
+    // Without a port there is nothing to connect to, and nothing to tell.
+    if section.get("health").is_none() && (spec.port.is_some() || name.as_str() == "web") {
+        defaults.push("health tcp".into());
     }
     if let Some(field) = section.get("stop")
         && let Some(stop) = field.section(format!("{place} stop"), "{ signal = \"TERM\", grace = \"10s\" }")
@@ -257,73 +225,6 @@ pub(super) fn duration(field: &Field<'_>, min: Duration, max: Duration, example:
         return None;
     }
     Some(duration)
-}
-
-/// `health`: what is not said.
-fn read_health(section: &Section<'_>, keys: &Keys, mut health: Health) -> (Health, Option<&'static str>) {
-    section.check_keys(keys);
-    let mut checks_port = None;
-    let forms: Vec<_> = ["http", "tcp", "command"].into_iter().filter_map(|key| section.get(key)).collect();
-    if let [first, second, ..] = &forms[..] {
-        second.fail(format_args!("comes beside {:?}: a process has one check", first.key));
-    }
-    for form in &forms {
-        match form.key {
-            "http" => {
-                checks_port = Some("http");
-                if let Some(path) = form.string("a path", "\"/healthz\"") {
-                    if let Err(problem) = check_request_path(path) {
-                        form.fail(problem);
-                    }
-                    health.check = Check::Http { path: path.to_owned() };
-                }
-            }
-            "tcp" => match form.boolean() {
-                Some(true) => checks_port = Some("tcp"),
-                Some(false) => form.fail("cannot be false: use http or command for another kind of check"),
-                None => {}
-            },
-            _ => {
-                if let Some(command) = form.command() {
-                    health.check = Check::Command { command };
-                }
-            }
-        }
-    }
-    if let Some(field) = section.get("interval") {
-        let interval = duration(&field, Duration::from_millis(100), HOUR, "2s");
-        health.interval = interval.unwrap_or(health.interval);
-    }
-    if let Some(field) = section.get("timeout") {
-        let timeout = duration(&field, MILLISECOND, Duration::from_secs(600), "1s");
-        health.timeout = timeout.unwrap_or(health.timeout);
-    }
-    if let Some(field) = section.get("unhealthy") {
-        health.unhealthy = field.integer(1..=1000, 3).map_or(health.unhealthy, |times| times as u32);
-    }
-    if let Some(field) = section.get("healthy") {
-        health.healthy = field.integer(1..=1000, 1).map_or(health.healthy, |times| times as u32);
-    }
-    if let Some(field) = section.get("grace") {
-        health.grace = duration(&field, Duration::ZERO, HOUR, "30s").unwrap_or(health.grace);
-    }
-    (health, checks_port)
-}
-
-/// What a probe sends as its request target: a path, and a query if one is needed (RFC 9112 §3.2.1).
-fn check_request_path(path: &str) -> Result<(), String> {
-    if !path.starts_with('/') {
-        return Err(format!("must start with \"/\"; it is {path:?}"));
-    }
-    if path.len() > 2048 {
-        return Err("is longer than 2048 characters".into());
-    }
-    match path.chars().find(|c| !c.is_ascii_graphic() || *c == '#') {
-        Some(c) => {
-            Err(format!("has the character {c:?}, which a request's path cannot have; it is {path:?}"))
-        }
-        None => Ok(()),
-    }
 }
 
 fn read_stop(section: &Section<'_>) -> StopPolicy {

@@ -109,6 +109,7 @@ const ELSEWHERE_CALLED: &[(&str, &str)] = &[
     ("instances", "count"),
     ("scale", "count"),
     ("cmd", "command"),
+    ("workdir", "working_dir"),
     ("mem", "memory"),
     ("ports", "port"),
     ("expose", "port"),
@@ -257,11 +258,15 @@ impl<'a> Field<'a> {
     }
 
     pub fn integer(&self, range: RangeInclusive<u64>, example: u64) -> Option<u64> {
-        let DeValue::Integer(number) = self.value.get_ref() else {
-            return self.wrong_type(&format!("a whole number without quotes, such as {example}"));
+        let is_digits = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
+        let (digits, radix): (&str, u32) = match self.value.get_ref() {
+            DeValue::Integer(number) => (number.as_str(), number.radix()),
+            DeValue::String(text) if is_digits(text) => (text, 10),
+            _ => return self.wrong_type(&format!("a whole number, such as {example}")),
         };
+        let number = self.as_written();
         // Wide enough that no 64-bit number in a file can wrap into the range.
-        match i128::from_str_radix(number.as_str(), number.radix()) {
+        match i128::from_str_radix(digits, radix) {
             Ok(n) if n >= i128::from(*range.start()) && n <= i128::from(*range.end()) => {
                 u64::try_from(n).ok()
             }
@@ -347,16 +352,15 @@ impl<'a> Field<'a> {
         self.value.get_ref().is_integer()
     }
 
-    /// A program and its arguments.
-    pub fn command(&self) -> Option<Vec<String>> {
-        let DeValue::Array(items) = self.value.get_ref() else {
-            return match self.value.get_ref() {
-                DeValue::String(text) => self.wrong_type(&format!(
-                    "a list of strings, such as [\"/app/server\", \"--verbose\"] or, for a shell, [\"sh\", \"-c\", {:?}]",
-                    text.as_ref()
-                )),
-                _ => self.wrong_type("a list of strings, such as [\"/app/server\", \"--verbose\"]"),
-            };
+    /// A list of words, or a command line in one string. May be empty.
+    pub fn words(&self) -> Option<Vec<String>> {
+        let items = match self.value.get_ref() {
+            DeValue::Array(items) => items,
+            DeValue::String(line) => return Some(super::shell_words(line)),
+            _ => {
+                return self
+                    .wrong_type("a string or a list of strings, such as [\"/app/server\", \"--verbose\"]");
+            }
         };
         let mut words = Vec::new();
         for item in items {
@@ -370,6 +374,17 @@ impl<'a> Field<'a> {
             };
             words.push(word.to_string());
         }
+        Some(words)
+    }
+
+    /// The value exactly as the file spells it.
+    pub fn as_written(&self) -> &'a str {
+        self.reader.text.get(self.value.span()).unwrap_or_default()
+    }
+
+    /// A program and its arguments.
+    pub fn command(&self) -> Option<Vec<String>> {
+        let words = self.words()?;
         let total: usize = words.iter().map(String::len).sum();
         if words.first().is_none_or(String::is_empty) {
             self.fail("must name a program, such as [\"/app/server\"]; it is empty");
@@ -459,9 +474,9 @@ impl<'a> Field<'a> {
         }
         let text = match self.value.get_ref() {
             DeValue::String(text) => text.to_string(),
+            // As written, so that 3.10 stays 3.10; only TOML's digit separators are dropped.
             DeValue::Integer(_) | DeValue::Float(_) | DeValue::Boolean(_) | DeValue::Datetime(_) => {
-                let written = self.reader.text.get(self.value.span()).unwrap_or_default();
-                return self.wrong_type(&format!("a string: write {} = \"{written}\"", self.key));
+                self.as_written().replace('_', "")
             }
             DeValue::Array(_) | DeValue::Table(_) => return self.wrong_type("a string, such as \"info\""),
         };

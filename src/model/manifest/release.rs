@@ -2,9 +2,9 @@
 //! anything else of a release does. Migrations, mostly.
 
 use super::process::Process;
-use super::reader::Section;
+use super::reader::{Field, Keys, Section};
 use super::{PROCESS_OF_RELEASE, main_process};
-use crate::model::app::{Health, ProcessSpec};
+use crate::model::app::{ContainerOptions, Health, ProcessSpec};
 use crate::model::ids::ProcessName;
 use crate::model::placement::Placement;
 use std::collections::BTreeMap;
@@ -24,7 +24,7 @@ pub(super) fn add(
             "runs as a process named {name}, and there is a [process.{name}]: give that another name"
         ));
     }
-    let Some(command) = field.command() else { return };
+    let Some((command, entrypoint)) = read_command(&field) else { return };
     let Some(main) = main_process(processes).or_else(|| processes.keys().next()).cloned() else { return };
     let spec = &processes[&main].spec;
     if spec.volumes().next().is_some() {
@@ -33,9 +33,28 @@ pub(super) fn add(
     if processes.len() > 1 {
         notes.push(format!("release_command: environment, secrets and limits of {main} (default)"));
     }
-    let process =
-        Process { spec: of_main(spec, command), defaults: Vec::new(), checks_port: None, line: field.line };
+    let mut spec = of_main(spec, command);
+    spec.container.entrypoint = entrypoint.or(spec.container.entrypoint);
+    let process = Process { spec, defaults: Vec::new(), checks_port: None, line: field.line };
     processes.insert(name, process);
+}
+
+/// A command, or `{ command, entrypoint }` to bypass the main process's entrypoint.
+fn read_command(field: &Field<'_>) -> Option<(Vec<String>, Option<Vec<String>>)> {
+    const KEYS: Keys = Keys { known: &["command", "entrypoint"], later: &[], elsewhere: &[] };
+    if !field.is_table() {
+        return Some((field.command()?, None));
+    }
+    let section = field.section(field.inside(), "")?;
+    section.check_keys(&KEYS);
+    let Some(command) = section.get("command") else {
+        field.fail("needs command = \"…\"");
+        return None;
+    };
+    Some((
+        command.command()?,
+        section.get("entrypoint").and_then(|field| super::container::entrypoint(&field)),
+    ))
 }
 
 /// What the main process is given, but for what only one that goes on running has.
@@ -48,6 +67,7 @@ fn of_main(main: &ProcessSpec, command: Vec<String>) -> ProcessSpec {
         port: None,
         health: Health::default(),
         liveness: None,
+        container: ContainerOptions { image_health: false, ..main.container.clone() },
         // A volume belongs to one instance, which may be writing to it at this very moment.
         mounts: main.mounts.iter().filter(|mount| mount.volume().is_none()).cloned().collect(),
         // Where such a program may run at all; how many are where says nothing of this one.

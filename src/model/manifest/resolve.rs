@@ -1,9 +1,11 @@
-//! What only the image knows: the port that it exposes, and whether it says what to run.
+//! Completes a spec from its image: port, command, HEALTHCHECK and VOLUME.
 
 use super::reader::ManifestError;
 use super::{Manifest, note_defaults};
-use crate::model::app::{AppSpec, ProcessSpec};
+use crate::model::app::{AppSpec, Check, Health, ProcessSpec};
 use crate::model::ids::ProcessName;
+use crate::model::project::main_process;
+use std::collections::BTreeSet;
 
 /// What a spec needs to know of its image.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -12,6 +14,10 @@ pub struct ImageFacts {
     pub tcp_ports: Vec<u16>,
     /// It has an entrypoint or a command.
     pub has_command: bool,
+    /// Paths of VOLUME.
+    pub volumes: Vec<String>,
+    /// Its HEALTHCHECK.
+    pub health: Option<Health>,
 }
 
 /// A complete spec, with each default that acted.
@@ -23,6 +29,30 @@ pub struct Resolved {
 
 /// Where a web process listens when nobody says: the port that images of web frameworks use most.
 const DEFAULT_PORT: u16 = 8080;
+
+/// Preferred in this order among several exposed ports.
+const HTTP_PORTS: [u16; 8] = [DEFAULT_PORT, 80, 8000, 3000, 5000, 8025, 8123, 15672];
+
+/// Well-known ports that do not speak plain HTTP.
+const OTHER_PROTOCOLS: [(u16, &str); 17] = [
+    (22, "SSH"),
+    (25, "SMTP"),
+    (53, "DNS"),
+    (443, "TLS"),
+    (1025, "SMTP"),
+    (1433, "SQL Server"),
+    (1883, "MQTT"),
+    (3306, "MySQL"),
+    (4222, "NATS"),
+    (5432, "PostgreSQL"),
+    (5672, "AMQP"),
+    (6379, "Redis"),
+    (8443, "TLS"),
+    (9092, "Kafka"),
+    (11211, "memcached"),
+    (27017, "MongoDB"),
+    (33060, "MySQL"),
+];
 
 impl Manifest {
     /// Fills in what the image knows.
@@ -38,14 +68,13 @@ impl Manifest {
                 process.port = Some(port);
                 resolved.notes.push(format!("{name}: port {port} ({from})"));
             }
-            if process.command.is_none() && !image.has_command {
+            if let Err((key, message)) = fit_to_image(name, process, image) {
+                let line = self.lines.get(name).copied().unwrap_or(1);
                 errors.push(ManifestError {
                     file: self.file.clone(),
-                    line: self.lines.get(name).copied().unwrap_or(1),
-                    key: format!("process.{name}.command"),
-                    message: format!(
-                        "process {name} has no command, and its image names none: add command = [\"/path/to/program\"] to [process.{name}]"
-                    ),
+                    line,
+                    key: format!("process.{name}.{key}"),
+                    message,
                 });
             }
         }
@@ -54,6 +83,7 @@ impl Manifest {
                 "no process has a port, so the app has no URL: name one web, or add port = 8080".into(),
             );
         }
+        resolved.notes.extend(advice(&resolved.spec, image));
         if errors.is_empty() { Ok(resolved) } else { Err(errors) }
     }
 }
@@ -76,17 +106,121 @@ pub fn from_image(image: &ImageFacts, port: Option<u16>) -> Result<Resolved, Str
     notes.push(format!("web: port {port} ({from})"));
     let web = ProcessName::new("web").expect("a DNS label");
     let spec = AppSpec { processes: [(web, process)].into(), ..AppSpec::default() };
+    notes.extend(advice(&spec, image));
     Ok(Resolved { spec, notes })
 }
 
-/// The image's only TCP port, else 8080; and where that came from.
+/// `deploy --image` for an existing app: its current spec, checked against the new image.
+///
+/// # Errors
+/// The spec relies on a command or a HEALTHCHECK that the new image lacks.
+pub(crate) fn with_new_image(
+    current: &AppSpec,
+    image: &ImageFacts,
+    port: Option<u16>,
+) -> Result<Resolved, String> {
+    let mut spec = current.clone();
+    let mut notes = vec!["keeping the app's processes, environment, volumes and routes".to_owned()];
+    for (name, process) in &mut spec.processes {
+        fit_to_image(name, process, image).map_err(|(_, message)| message)?;
+        if Some(name) != primary_process(current) {
+            continue;
+        }
+        if port.is_some() {
+            process.port = port;
+        } else if let Some(kept) = process.port
+            && !image.tcp_ports.is_empty()
+            && !image.tcp_ports.contains(&kept)
+        {
+            let (exposed, _) = port_of(image);
+            notes.push(format!("{name}: keeping port {kept}; --port {exposed} uses the image's"));
+        }
+    }
+    notes.extend(advice(&spec, image));
+    Ok(Resolved { spec, notes })
+}
+
+/// One warning for each VOLUME of the image at which no process mounts anything.
+pub(crate) fn volume_warnings(spec: &AppSpec, declared: &[String]) -> Vec<String> {
+    let Some(process) = primary_process(spec) else { return Vec::new() };
+    let mounts = || spec.processes.values().flat_map(|process| &process.mounts);
+    let taken: BTreeSet<&str> = mounts().filter_map(|mount| mount.volume()).collect();
+    let names = (1..).map(|n| if n == 1 { "data".to_owned() } else { format!("data{n}") });
+    let unmounted =
+        declared.iter().filter(|path| !mounts().any(|mount| super::volumes::overlap(&mount.path, path)));
+    let warning = |(path, name): (&String, String)| {
+        let path = path.escape_debug();
+        format!(
+            "the image stores data in {path}, which is lost at every restart and deploy: add \
+             volumes = [\"{name}:{path}\"] to [process.{process}], or deploy with --volume {name}:{path}"
+        )
+    };
+    unmounted.zip(names.filter(|name| !taken.contains(name.as_str()))).map(warning).collect()
+}
+
+/// The process that command-line flags apply to: the one that serves, else the first.
+pub(super) fn primary_process(spec: &AppSpec) -> Option<&ProcessName> {
+    main_process(spec)
+        .or_else(|| spec.processes.iter().find(|(_, process)| !process.once).map(|(name, _)| name))
+}
+
+/// Checks that there is a command and takes over the HEALTHCHECK. An error is a key and a message.
+fn fit_to_image(
+    name: &ProcessName,
+    process: &mut ProcessSpec,
+    image: &ImageFacts,
+) -> Result<(), (&'static str, String)> {
+    let (has_default, cause) = match &process.container.entrypoint {
+        Some(words) => (!words.is_empty(), "an empty entrypoint discards the image's"),
+        None => (image.has_command, "its image names none"),
+    };
+    if process.command.is_none() && !has_default {
+        let fix = format!("add command = [\"/path/to/program\"] to [process.{name}]");
+        return Err(("command", format!("process {name} has no command, and {cause}: {fix}")));
+    }
+    if process.container.image_health {
+        let missing = || format!("process {name} has health = \"image\", but the image has no HEALTHCHECK");
+        process.health = image.health.clone().ok_or_else(|| ("health", missing()))?;
+    }
+    Ok(())
+}
+
+/// Notes on features of the image that the spec leaves unused.
+fn advice(spec: &AppSpec, image: &ImageFacts) -> Vec<String> {
+    let mut notes = Vec::new();
+    for (name, process) in &spec.processes {
+        let is_primary = Some(name) == primary_process(spec);
+        if is_primary && image.health.is_some() && process.health.check == Check::Tcp {
+            notes.push(format!("{name}: the image's HEALTHCHECK is ignored; health = \"image\" uses it"));
+        }
+        if let Some(port) = process.port
+            && let Some(protocol) = protocol_of(port)
+            && !spec.tcp.iter().any(|service| service.process == *name)
+        {
+            notes.push(format!(
+                "{name}: port {port} is usually {protocol}, not HTTP; to reach it from other apps, \
+                 add [[tcp]] with process = \"{name}\" and port = {port} to the manifest"
+            ));
+        }
+    }
+    notes
+}
+
+fn protocol_of(port: u16) -> Option<&'static str> {
+    OTHER_PROTOCOLS.iter().find(|(known, _)| *known == port).map(|(_, protocol)| *protocol)
+}
+
+/// The exposed port most likely to speak HTTP, else 8080; and the reason for the choice.
 fn port_of(image: &ImageFacts) -> (u16, String) {
     match &image.tcp_ports[..] {
         [port] => (*port, "the image exposes it".into()),
         [] => (DEFAULT_PORT, "default: the image exposes none".into()),
-        several => {
+        several @ [first, ..] => {
+            let known = HTTP_PORTS.iter().find(|port| several.contains(port));
+            let port =
+                known.or_else(|| several.iter().find(|port| protocol_of(**port).is_none())).unwrap_or(first);
             let ports: Vec<String> = several.iter().map(u16::to_string).collect();
-            (DEFAULT_PORT, format!("default: the image exposes {}, choose one with port", ports.join(", ")))
+            (*port, format!("the image exposes {}; set port to choose another", ports.join(", ")))
         }
     }
 }

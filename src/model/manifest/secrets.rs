@@ -6,7 +6,7 @@ use crate::model::ids::SecretName;
 use crate::model::near::nearest;
 use crate::model::secret::{SECRETS_DIR, SecretFile, SecretRef};
 
-const KEYS: Keys = Keys { known: &["name", "path"], later: &["mode", "user"], elsewhere: &[] };
+const KEYS: Keys = Keys { known: &["name", "path", "mode", "user"], later: &[], elsewhere: &[] };
 /// A process that reads more files than these has a folder of them, and a volume for it.
 const FILES_MAX: usize = 100;
 
@@ -54,7 +54,20 @@ fn one(field: &Field<'_>) -> Option<SecretFile> {
             file.to_owned()
         }
     };
-    Some(SecretFile::new(file, SecretRef::newest(name)))
+    let mode = section.get("mode").and_then(|field| mode(&field));
+    let user = section.get("user").and_then(|field| super::container::user(&field));
+    Some(SecretFile { file, secret: SecretRef::newest(name), mode, user })
+}
+
+/// Always octal, as for chmod: `"0440"`, `0o440` and `440` are the same.
+fn mode(field: &Field<'_>) -> Option<u32> {
+    let written = field.as_written();
+    let digits = written.trim_matches(['"', '\'']).trim_start_matches("0o");
+    let mode = u32::from_str_radix(digits, 8).ok().filter(|mode| *mode <= 0o777);
+    if mode.is_none() {
+        field.fail(format_args!("must be octal permissions, such as \"0440\"; it is {written}"));
+    }
+    mode
 }
 
 impl Manifest {

@@ -1,6 +1,7 @@
 //! Manifests as people write them, good and bad, with what must come of them.
 
 mod bad;
+mod docker;
 mod good;
 
 use super::*;

@@ -1,58 +1,117 @@
-//! `volumes = [{ name, path, size, read_only }, { tmpfs, path }]`.
+//! `volumes = ["NAME:PATH", { name, path, size, read_only }, { tmpfs, path }, { host, path }]`.
 
 use super::reader::{Field, Keys, Section};
 use crate::model::quantity::parse_bytes;
 use crate::model::volume::{Mount, Source};
+use std::path::Path;
 
 const VOLUME_KEYS: Keys = Keys {
-    known: &["name", "path", "size", "read_only", "tmpfs"],
-    later: &["host", "host_path", "owner", "backup", "shared"],
+    known: &["name", "path", "size", "read_only", "tmpfs", "host"],
+    later: &["owner", "backup", "shared"],
     elsewhere: &[],
 };
 const VOLUMES_MAX: usize = 32;
 const TMPFS_BYTES_MIN: u64 = 4096;
 
 pub(super) fn read(field: &Field<'_>) -> Vec<Mount> {
-    let example = "{ name = \"data\", path = \"/data\" }";
-    let Some(sections) = field.sections(&field.inside(), example) else { return Vec::new() };
-    if sections.len() > VOLUMES_MAX {
-        field.fail(format_args!("has {} entries; there may be {VOLUMES_MAX}", sections.len()));
+    let elements = field.elements();
+    if elements.len() > VOLUMES_MAX {
+        field.fail(format_args!("has {} entries; there may be {VOLUMES_MAX}", elements.len()));
         return Vec::new();
     }
-    let mut mounts: Vec<Mount> = Vec::new();
-    for section in &sections {
-        let Some(mount) = one(section) else { continue };
-        let within = |a: &str, b: &str| b == a || b.starts_with(&format!("{}/", a.trim_end_matches('/')));
-        if let Some(other) =
-            mounts.iter().find(|other| within(&other.path, &mount.path) || within(&mount.path, &other.path))
+    let example = "{ name = \"data\", path = \"/data\" }, or \"data:/data\"";
+    let mut mounts = Vec::new();
+    for element in &elements {
+        if let Some(text) = element.scalar_text() {
+            if let Err(problem) = parse_short(&text).and_then(|mount| add(&mut mounts, mount)) {
+                element.fail(format_args!("has the invalid entry {text:?}: {problem}"));
+            }
+        } else if let Some(section) = element.section(field.inside(), example)
+            && let Some(mount) = one(&section)
+            && let Err(problem) = add(&mut mounts, mount)
         {
-            section.fail(format!("a volume at {} lies over the one at {}", mount.path, other.path));
-        } else if mount.volume().is_some() && mounts.iter().any(|other| other.volume() == mount.volume()) {
-            let name = mount.volume().unwrap_or_default();
-            section.fail(format!("the volume {name:?} is mounted twice"));
-        } else {
-            mounts.push(mount);
+            section.fail(problem);
         }
     }
     mounts
 }
 
+/// Adds a mount unless it collides with another.
+pub(super) fn add(mounts: &mut Vec<Mount>, mount: Mount) -> Result<(), String> {
+    if let Some(other) = mounts.iter().find(|other| overlap(&other.path, &mount.path)) {
+        return Err(format!("a volume at {} lies over the one at {}", mount.path, other.path));
+    }
+    if let Some(name) = mount.volume()
+        && mounts.iter().any(|other| other.volume() == Some(name))
+    {
+        return Err(format!("the volume {name:?} is mounted twice"));
+    }
+    mounts.push(mount);
+    Ok(())
+}
+
+/// Whether one path is, or contains, the other.
+pub(super) fn overlap(a: &str, b: &str) -> bool {
+    Path::new(a).starts_with(b) || Path::new(b).starts_with(a)
+}
+
+/// Docker's `NAME:PATH[:ro]` and `/HOST/PATH:PATH[:ro]`.
+pub(super) fn parse_short(text: &str) -> Result<Mount, String> {
+    let (source, path, read_only) = match text.split(':').collect::<Vec<_>>()[..] {
+        [source, path] | [source, path, "rw"] => (source, path, false),
+        [source, path, "ro"] => (source, path, true),
+        _ => return Err("write NAME:PATH or NAME:PATH:ro, such as data:/data".into()),
+    };
+    check_path(path).map_err(|problem| format!("the path {problem}"))?;
+    let source = if source.starts_with(['/', '.', '~']) {
+        host_path(source).map_err(|problem| format!("the host path {problem}"))?
+    } else {
+        check_name(source).map_err(|problem| format!("the volume {problem}"))?;
+        Source::Volume { name: source.to_owned(), size_bytes: None }
+    };
+    Ok(Mount { path: path.trim_end_matches('/').to_owned(), read_only, source })
+}
+
+fn host_path(path: &str) -> Result<Source, String> {
+    if !path.starts_with('/') || path.contains('\0') || path.split('/').any(|part| part == "..") {
+        return Err(format!("must be an absolute path on the node, without \"..\"; it is {path:?}"));
+    }
+    Ok(Source::Host { path: path.to_owned() })
+}
+
+fn host(section: &Section<'_>, field: &Field<'_>) -> Option<Source> {
+    for other in ["name", "tmpfs", "size"].into_iter().filter_map(|key| section.get(key)) {
+        other.fail("cannot be combined with \"host\"");
+    }
+    host_path(field.string("a path", "\"/srv/media\"")?).map_err(|problem| field.fail(problem)).ok()
+}
+
+/// The name becomes a directory name on the node.
+fn check_name(name: &str) -> Result<(), String> {
+    let plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
+    if name.is_empty() || name.len() > 40 || !name.chars().all(plain) || name.starts_with('-') {
+        return Err(format!("must be a name of a-z, 0-9 and hyphen, of at most 40; it is {name:?}"));
+    }
+    Ok(())
+}
+
 fn one(section: &Section<'_>) -> Option<Mount> {
     section.check_keys(&VOLUME_KEYS);
     let (name, tmpfs) = (section.get("name"), section.get("tmpfs"));
-    let source = match (&name, &tmpfs) {
-        (Some(field), None) => volume(section, field),
-        (None, Some(field)) => {
+    let source = match (&name, &tmpfs, section.get("host")) {
+        (_, _, Some(field)) => host(section, &field),
+        (Some(field), None, _) => volume(section, field),
+        (None, Some(field), _) => {
             if let Some(size) = section.get("size") {
                 size.fail("comes beside \"tmpfs\", which says the size already: remove it");
             }
             size_of(field).map(|size_bytes| Source::Tmpfs { size_bytes })
         }
-        (Some(_), Some(field)) => {
+        (Some(_), Some(field), _) => {
             field.fail("comes beside \"name\": a volume is either kept on disk, with a name, or a tmpfs");
             None
         }
-        (None, None) => {
+        (None, None, _) => {
             section.fail("a volume needs a name, such as \"data\", or tmpfs = \"64MB\"".into());
             None
         }
@@ -72,12 +131,7 @@ fn one(section: &Section<'_>) -> Option<Mount> {
 
 fn volume(section: &Section<'_>, field: &Field<'_>) -> Option<Source> {
     let name = field.string("a name", "\"data\"")?;
-    // It becomes a folder's name, beside others.
-    let plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
-    if name.is_empty() || name.len() > 40 || !name.chars().all(plain) || name.starts_with('-') {
-        field.fail(format_args!("must be a name of a-z, 0-9 and hyphen, of at most 40; it is {name:?}"));
-        return None;
-    }
+    check_name(name).map_err(|problem| field.fail(problem)).ok()?;
     let size_bytes = match section.get("size") {
         Some(field) => Some(size_of(&field)?),
         None => None,
@@ -85,7 +139,7 @@ fn volume(section: &Section<'_>, field: &Field<'_>) -> Option<Source> {
     Some(Source::Volume { name: name.to_owned(), size_bytes })
 }
 
-fn size_of(field: &Field<'_>) -> Option<u64> {
+pub(super) fn size_of(field: &Field<'_>) -> Option<u64> {
     let bytes = field.quantity("a size with its unit", "\"64MB\"", parse_bytes)?;
     if bytes < TMPFS_BYTES_MIN {
         field.fail("must be at least \"4KiB\"");
@@ -108,6 +162,9 @@ fn check_path(path: &str) -> Result<(), String> {
     }
     if trimmed == "/etc" {
         return Err("cannot be \"/etc\": files of the node are in it; a folder below it will do".into());
+    }
+    if trimmed == "/dev/shm" {
+        return Err("cannot be \"/dev/shm\": set shm_size instead".into());
     }
     for own in ["/proc", "/sys", "/dev"] {
         if trimmed == own || trimmed.starts_with(&format!("{own}/")) {

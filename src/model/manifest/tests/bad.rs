@@ -62,10 +62,6 @@ fn cases() -> Vec<(&'static str, &'static str)> {
             "4: \"release_command\" in [deploy] runs as a process named release, and there is a [process.release]: give that another name",
         ),
         (
-            "[deploy]\nrelease_command = \"bin/migrate now\"",
-            "3: \"release_command\" in [deploy] must be a list of strings, such as [\"/app/server\", \"--verbose\"] or, for a shell, [\"sh\", \"-c\", \"bin/migrate now\"]; it is a string",
-        ),
-        (
             "[process.web]\n[[route]]\nhost = \"a.example\"\nprocess = \"release\"\n[deploy]\nrelease_command = [\"/m\"]",
             "3: the route a.example/ leads to process release, which is not here: there is web",
         ),
@@ -285,11 +281,6 @@ fn cases() -> Vec<(&'static str, &'static str)> {
             "env = \"a\"",
             "2: \"env\" at the top level must be a table, such as { LOG_LEVEL = \"info\" }; it is a string",
         ),
-        ("[env]\nPORTS = 80", "3: \"PORTS\" in [env] must be a string: write PORTS = \"80\"; it is a number"),
-        (
-            "[env]\nDEBUG = true",
-            "3: \"DEBUG\" in [env] must be a string: write DEBUG = \"true\"; it is true or false",
-        ),
         ("[env]\nLIST = [\"a\"]", "3: \"LIST\" in [env] must be a string, such as \"info\"; it is a list"),
         (
             "process = []",
@@ -304,20 +295,12 @@ fn cases() -> Vec<(&'static str, &'static str)> {
             "3: \"web\" in [process] must be a table, such as [process.web]; it is a number",
         ),
         (
-            "[process.web]\ncommand = \"a b\"",
-            "3: \"command\" in [process.web] must be a list of strings, such as [\"/app/server\", \"--verbose\"] or, for a shell, [\"sh\", \"-c\", \"a b\"]; it is a string",
-        ),
-        (
             "[process.web]\ncommand = [\"a\", 1]",
             "3: \"command\" in [process.web] must be a list of strings: item 2 is a number",
         ),
         (
-            "[process.web]\ncount = \"3\"",
-            "3: \"count\" in [process.web] must be a whole number without quotes, such as 3; it is a string",
-        ),
-        (
             "[process.web]\ncount = 1.5",
-            "3: \"count\" in [process.web] must be a whole number without quotes, such as 3; it is a number with a fraction",
+            "3: \"count\" in [process.web] must be a whole number, such as 3; it is a number with a fraction",
         ),
         (
             "[process.web]\nmemory = 256",
@@ -330,10 +313,6 @@ fn cases() -> Vec<(&'static str, &'static str)> {
         (
             "[process.web]\nread_only = \"yes\"",
             "3: \"read_only\" in [process.web] must be true or false; it is a string",
-        ),
-        (
-            "[process.web]\nhealth = \"/healthz\"",
-            "3: \"health\" in [process.web] must be a table, such as { http = \"/healthz\" }; it is a string",
         ),
         (
             "[process.web]\nhealth = { interval = 2 }",
@@ -386,10 +365,6 @@ fn cases() -> Vec<(&'static str, &'static str)> {
         (
             "[process.web]\ncpu = \"1\"\ncpu_max = \"500m\"",
             "4: \"cpu_max\" in [process.web] caps the process below what it reserves: cpu_max is 500m, cpu is 1",
-        ),
-        (
-            "[process.web]\nmemory = \"512Mi\"",
-            "3: \"memory\" in [process.web] must name its unit in full: write \"512MiB\" for \"512Mi\"",
         ),
         (
             "[process.web]\nmemory = \"1MB\"",

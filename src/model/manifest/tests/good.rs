@@ -277,7 +277,7 @@ fn tcp_services_are_read_with_the_process_that_is_meant() {
 #[test]
 fn defaults_that_acted_are_told() {
     let notes = |text: &str, ports: &[u16]| {
-        let image = ImageFacts { tcp_ports: ports.to_vec(), has_command: true };
+        let image = ImageFacts { tcp_ports: ports.to_vec(), has_command: true, ..ImageFacts::default() };
         read(text).resolve(&image).expect("resolves").notes
     };
     assert_eq!(
@@ -315,8 +315,9 @@ fn a_release_command_is_a_process_that_runs_once_as_the_main_one_does() {
         env = { A = \"1\", DB = { secret = \"db\" } }\n\
         volumes = [{ name = \"data\", path = \"/data\" }, { tmpfs = \"1MB\", path = \"/tmp\" }]\n\
         [process.worker]\ncommand = [\"/w\"]\n[deploy]\nrelease_command = [\"/migrate\", \"up\"]\n";
-    let resolved =
-        read(text).resolve(&ImageFacts { tcp_ports: vec![80], has_command: true }).expect("resolves");
+    let resolved = read(text)
+        .resolve(&ImageFacts { tcp_ports: vec![80], has_command: true, ..ImageFacts::default() })
+        .expect("resolves");
     let (web, release) = (&resolved.spec.processes[&name("web")], &resolved.spec.processes[&name("release")]);
     let expected = ProcessSpec {
         command: Some(vec!["/migrate".into(), "up".into()]),
@@ -346,8 +347,14 @@ fn a_release_command_is_a_process_that_runs_once_as_the_main_one_does() {
 
 #[test]
 fn only_web_takes_its_port_from_the_image() {
-    for (ports, port) in [(vec![], 8080), (vec![80], 80), (vec![80, 443], 8080)] {
-        let image = ImageFacts { tcp_ports: ports, has_command: true };
+    for (ports, port) in [
+        (vec![], 8080),
+        (vec![80], 80),
+        (vec![80, 443], 80),
+        (vec![22, 3001], 3001),
+        (vec![3306, 33060], 3306),
+    ] {
+        let image = ImageFacts { tcp_ports: ports, has_command: true, ..ImageFacts::default() };
         let resolved =
             read("app = \"shop\"\n[process.web]\n[process.worker]").resolve(&image).expect("resolves");
         assert_eq!(resolved.spec.processes[&name("web")].port, Some(port));
@@ -371,16 +378,15 @@ fn a_process_without_a_command_needs_an_image_with_one() {
 
 #[test]
 fn an_image_alone_is_one_web_process() {
-    let image = |ports: &[u16], has_command| ImageFacts { tcp_ports: ports.to_vec(), has_command };
+    let image = |ports: &[u16], has_command| ImageFacts {
+        tcp_ports: ports.to_vec(),
+        has_command,
+        ..ImageFacts::default()
+    };
     for (ports, given, port, note) in [
         (&[][..], None, 8080, "web: port 8080 (default: the image exposes none)"),
         (&[80][..], None, 80, "web: port 80 (the image exposes it)"),
-        (
-            &[80, 443][..],
-            None,
-            8080,
-            "web: port 8080 (default: the image exposes 80, 443, choose one with port)",
-        ),
+        (&[80, 443][..], None, 80, "web: port 80 (the image exposes 80, 443; set port to choose another)"),
         (&[80][..], Some(3000), 3000, "web: port 3000 (--port)"),
     ] {
         let resolved = from_image(&image(ports, true), given).expect("resolves");

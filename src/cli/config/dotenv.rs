@@ -1,0 +1,179 @@
+//! `.env` files, as the dotenv libraries of Node and Python read them.
+//!
+//! The dotenvy crate is not used: it rejects unquoted values with spaces, and replaces `$word` in
+//! a password with nothing.
+
+use crate::cli::failure::Failure;
+use std::collections::BTreeMap;
+use std::io::{self, Read};
+use std::path::Path;
+
+pub type Variables = BTreeMap<String, String>;
+
+/// The limit for a file, and for its values after expansion.
+const BYTES_MAX: usize = 1 << 20;
+const BLANKS: [char; 3] = [' ', '\t', '\u{a0}'];
+
+/// Reads a file, or standard input for `-`. A later assignment replaces an earlier one.
+pub fn read(path: &Path) -> Result<Variables, Failure> {
+    parse(&read_text(path)?)
+        .map_err(|(line, problem)| Failure::new(format!("{}:{line}: {problem}", path.display())))
+}
+
+/// Reads UTF-8, or the UTF-16 that PowerShell writes, and normalises line ends.
+pub fn read_text(path: &Path) -> Result<String, Failure> {
+    let read = || {
+        let input: Box<dyn Read> =
+            if path == Path::new("-") { Box::new(io::stdin()) } else { Box::new(std::fs::File::open(path)?) };
+        let mut bytes = Vec::new();
+        if input.take(BYTES_MAX as u64 + 1).read_to_end(&mut bytes)? > BYTES_MAX {
+            return Err(io::Error::other("it is larger than 1 MiB"));
+        }
+        decode(&bytes).ok_or_else(|| io::Error::other("it is not UTF-8 text"))
+    };
+    read().map_err(|error| Failure::new(format!("could not read {}: {error}", path.display())))
+}
+
+fn decode(bytes: &[u8]) -> Option<String> {
+    let utf16 = |unit: fn([u8; 2]) -> u16| {
+        String::from_utf16(&bytes.as_chunks().0.iter().copied().map(unit).collect::<Vec<_>>()).ok()
+    };
+    let text = match bytes {
+        [0xff, 0xfe, ..] => utf16(u16::from_le_bytes)?,
+        [0xfe, 0xff, ..] => utf16(u16::from_be_bytes)?,
+        _ => String::from_utf8(bytes.to_vec()).ok()?,
+    };
+    Some(text.trim_start_matches('\u{feff}').replace("\r\n", "\n").replace('\r', "\n"))
+}
+
+/// An error is a line number and a message. It never quotes a value, which may be a password.
+fn parse(text: &str) -> Result<Variables, (usize, String)> {
+    let (mut variables, mut total) = (Variables::new(), 0);
+    let mut rest = text.trim_start();
+    while !rest.is_empty() {
+        let offset = text.len() - rest.len();
+        let at_line = |problem: String| (text[..offset].matches('\n').count() + 1, problem);
+        if rest.starts_with('#') {
+            take_line(&mut rest);
+        } else {
+            let name = take_name(&mut rest).map_err(at_line)?;
+            let value =
+                take_value(&mut rest, &variables).map_err(|problem| at_line(format!("{name}: {problem}")))?;
+            total += value.len();
+            if total > BYTES_MAX {
+                return Err(at_line("the values expand to more than 1 MiB".into()));
+            }
+            variables.insert(name.to_owned(), value);
+        }
+        rest = rest.trim_start();
+    }
+    Ok(variables)
+}
+
+fn take_line<'a>(rest: &mut &'a str) -> &'a str {
+    let (line, after) = rest.split_once('\n').unwrap_or((*rest, ""));
+    *rest = after;
+    line
+}
+
+fn take_name<'a>(rest: &mut &'a str) -> Result<&'a str, String> {
+    let (name, after) = rest.split_once('=').unwrap_or_default();
+    let name = name
+        .strip_prefix("export")
+        .filter(|name| name.starts_with(BLANKS))
+        .unwrap_or(name)
+        .trim_matches(BLANKS);
+    if name.is_empty() || !name.chars().all(|c| c.is_alphanumeric() || "_.-:".contains(c)) {
+        return Err("expected KEY=VALUE".into());
+    }
+    *rest = after;
+    Ok(name)
+}
+
+fn take_value(rest: &mut &str, earlier: &Variables) -> Result<String, String> {
+    let start = rest.trim_start_matches(BLANKS);
+    let Some(quote) = start.chars().next().filter(|c| matches!(c, '"' | '\'' | '`')) else {
+        let line = take_line(rest);
+        let comment = line.match_indices('#').map(|(at, _)| at).find(|at| line[..*at].ends_with(BLANKS));
+        return expand(line[..comment.unwrap_or(line.len())].trim(), false, earlier);
+    };
+    let mut is_escaped = false;
+    let closes = |c: char| {
+        let closes = c == quote && !is_escaped;
+        is_escaped = quote == '"' && c == '\\' && !is_escaped;
+        closes
+    };
+    let (value, after) = start[1..].split_once(closes).ok_or("the quote is never closed")?;
+    *rest = after;
+    if take_line(rest).trim().starts_with(|c| c != '#') {
+        return Err("unexpected text after the closing quote".into());
+    }
+    if quote == '"' { expand(value, true, earlier) } else { Ok(value.to_owned()) }
+}
+
+/// Replaces `${NAME}`, `${NAME:-default}` and, if `has_escapes`, backslash escapes.
+fn expand(mut text: &str, has_escapes: bool, earlier: &Variables) -> Result<String, String> {
+    const ESCAPES: [(&str, char); 6] =
+        [("\\n", '\n'), ("\\r", '\r'), ("\\t", '\t'), ("\\\"", '"'), ("\\\\", '\\'), ("\\$", '$')];
+    let mut value = String::new();
+    // The caller reports a value that has outgrown the limit.
+    while let Some(first) = text.chars().next().filter(|_| value.len() <= BYTES_MAX) {
+        if let Some((escape, meaning)) =
+            ESCAPES.iter().find(|(escape, _)| has_escapes && text.starts_with(escape))
+        {
+            value.push(*meaning);
+            text = &text[escape.len()..];
+        } else if let Some(reference) = text.strip_prefix("${") {
+            const HINT: &str = "use single quotes to keep it as text";
+            let (reference, after) =
+                reference.split_once('}').ok_or_else(|| format!("${{ is never closed; {HINT}"))?;
+            value.push_str(match reference.split_once(":-") {
+                Some((name, default)) => {
+                    earlier.get(name).filter(|value| !value.is_empty()).map_or(default, String::as_str)
+                }
+                None => earlier
+                    .get(reference)
+                    .ok_or_else(|| format!("${{{reference}}} is not set earlier in the file; {HINT}"))?,
+            });
+            text = after;
+        } else {
+            value.push(first);
+            text = &text[first.len_utf8()..];
+        }
+    }
+    Ok(value)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn values_are_read_as_dotenv_libraries_read_them() {
+        for (text, value) in [
+            ("# note\n\nexport A = two words # note", "two words"),
+            ("A=\nB=1", ""),
+            ("A=#fff", "#fff"),
+            ("A=pa$word=1#2", "pa$word=1#2"),
+            ("A={\"json\": 1}", "{\"json\": 1}"),
+            ("A=C:\\new", "C:\\new"),
+            ("A=\"one\\n\\\"two\\\"\nthree\" # note", "one\n\"two\"\nthree"),
+            ("A='${B}\\n'", "${B}\\n"),
+            ("A=1\nA=${A}${B:-2}", "12"),
+            ("\u{feff}A=é\r\n", "é"),
+        ] {
+            assert_eq!(parse(&decode(text.as_bytes()).unwrap()).unwrap()["A"], value, "{text}");
+        }
+        assert_eq!(decode(b"\xff\xfeA\0=\0x\0").unwrap(), "A=x");
+    }
+
+    #[test]
+    fn errors_name_the_line_and_not_the_value() {
+        for line in ["hunter2", "B=\"hunter2", "B='x'hunter2", "B=hunter2${C}"] {
+            let (number, message) = parse(&format!("A=1\n\n{line}\nD=1")).unwrap_err();
+            assert!(number == 3 && !message.contains("hunter2"), "{number}: {message}");
+        }
+        let doubling = "A=x\n".to_owned() + &"A=${A}${A}\n".repeat(64);
+        assert!(parse(&doubling).unwrap_err().1.contains("1 MiB"));
+    }
+}

@@ -1,0 +1,60 @@
+//! `config import` and `config get`: variables from files, and for scripts.
+
+use super::{ChangeArguments, VariableView, WhoseOnly, change, dotenv};
+use crate::cli::client::{Client, request};
+use crate::cli::failure::{Failure, from_status};
+use crate::cli::output::{Out, Tone, say};
+use crate::proto::v1::ShowConfigRequest;
+use clap::Args;
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+#[derive(Args, Debug)]
+pub struct ImportArguments {
+    /// A .env file, or - for standard input
+    file: PathBuf,
+    #[command(flatten)]
+    common: ChangeArguments,
+}
+
+#[derive(Args, Debug)]
+pub struct GetArguments {
+    /// The variable
+    key: String,
+    #[command(flatten)]
+    common: WhoseOnly,
+}
+
+pub async fn import(args: ImportArguments, client: Client) -> anyhow::Result<ExitCode> {
+    let mut variables = dotenv::read(&args.file)?;
+    // Most .env files set it for local development.
+    if variables.remove("PORT").is_some() {
+        say(Tone::Warn, "skipping PORT: nodectl sets it to the process's port");
+    }
+    if variables.is_empty() {
+        return Err(Failure::new(format!("{} has no variables to import", args.file.display())).into());
+    }
+    change(args.common, variables, Vec::new(), client).await
+}
+
+pub async fn get(args: GetArguments, client: Client) -> anyhow::Result<()> {
+    let out = Out::new(args.common.output);
+    let (key, owner) = args.common.whose.choose(&out)?;
+    let message = ShowConfigRequest { key: Some(key) };
+    let reply = client.config().await?.show(request(message)).await.map_err(from_status)?.into_inner();
+    let Some(found) = reply.values.into_iter().find(|value| value.variable == args.key) else {
+        return Err(Failure::new(format!("{} is not set", args.key))
+            .hint(format!("nodectl config show {owner}"))
+            .into());
+    };
+    if out.is_json() {
+        return out.json(&VariableView {
+            variable: found.variable,
+            value: found.value,
+            origin: found.origin,
+            pending: found.pending,
+        });
+    }
+    out.write(format!("{}\n", found.value).as_bytes())?;
+    Ok(())
+}
