@@ -18,6 +18,11 @@ fix:
 dev:
     cargo run --release -- dev examples/site
 
+# A tarball and a .deb of the static binary, in target/packages.
+package:
+    cargo build --locked --profile dist
+    tools/package target/dist/nodectl target/packages
+
 # Side-by-side measurements against the peers; takes a while.
 bench:
     cargo build --profile dist --bins --examples
