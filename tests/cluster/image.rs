@@ -11,11 +11,17 @@ pub fn busybox(dir: &Path, name: &str, command: &[&str]) -> PathBuf {
 }
 
 pub fn busybox_with_stop_signal(dir: &Path, name: &str, command: &[&str], signal: Option<&str>) -> PathBuf {
+    let config =
+        serde_json::json!({ "Env": ["PATH=/bin"], "Cmd": command, "WorkingDir": "/", "StopSignal": signal });
+    busybox_with_config(dir, name, &config)
+}
+
+pub fn busybox_with_config(dir: &Path, name: &str, config: &serde_json::Value) -> PathBuf {
     let layer = layer();
     let config = serde_json::json!({
         "architecture": if cfg!(target_arch = "x86_64") { "amd64" } else { "arm64" },
         "os": "linux",
-        "config": { "Env": ["PATH=/bin"], "Cmd": command, "WorkingDir": "/", "StopSignal": signal },
+        "config": config,
         "rootfs": { "type": "layers", "diff_ids": [format!("sha256:{}", hex::encode(Sha256::digest(&layer)))] },
     })
     .to_string();

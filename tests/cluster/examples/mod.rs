@@ -1,0 +1,4 @@
+//! The manifests that users copy: the README's and those of `examples/shop`.
+
+mod readme;
+mod shop;

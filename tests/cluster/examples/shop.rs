@@ -1,0 +1,128 @@
+//! `examples/shop` on three nodes, with real Postgres and Redis pulled from a registry.
+
+use crate::harness::{BINARY, HTTP, get, missing, text, wait_for};
+use crate::skipped::skipped;
+use crate::stage::{SOON, Stage, with_nodes};
+use serde_json::{Value, json};
+use std::fs;
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+
+const ROOT: &str = env!("CARGO_MANIFEST_DIR");
+const REGISTRY: &str = "127.0.0.1:5000";
+
+#[test]
+#[ignore = "long: just test-full"]
+fn an_order_survives_redeploys_and_a_restart_of_every_node() {
+    if let Some(why) = missing() {
+        return skipped(why);
+    }
+    for tool in ["apt-get", "umoci", "skopeo", "docker-registry", "curl"] {
+        if Command::new(tool).arg("--version").output().is_err() {
+            return skipped(&format!("needs {tool}"));
+        }
+    }
+    let dir = tempfile::tempdir().unwrap();
+    run(Command::new(format!("{ROOT}/tests/cluster/examples/shop-images.sh")).arg(dir.path())).unwrap();
+    with_nodes(3, move |stage| {
+        let (dir, node) = (dir.path(), stage.leader());
+        let registry = Registry::start(stage.process_of(&node), dir);
+        fs::write(dir.join("password"), "correct horse\n").unwrap();
+        let address = format!("unix://{}", stage.socket(&node).display());
+        let password = fs::File::open(dir.join("password")).unwrap();
+        run(Command::new(BINARY).args(["--addr", &address, "secret", "set", "db-password"]).stdin(password))
+            .unwrap();
+
+        deploy_all(stage, &node, dir, 1);
+        order("teapot");
+        wait_for_shipped(&["teapot"]);
+
+        // From here on, the cluster's own copies of the images must be enough.
+        drop(registry);
+        deploy_all(stage, &node, dir, 2);
+        order("crème brûlée");
+        wait_for_shipped(&["teapot", "crème brûlée"]);
+
+        stage.stop();
+        stage.start_again(3, &[]);
+        wait_for_shipped(&["teapot", "crème brûlée"]);
+    });
+}
+
+/// A new `round` replaces every instance.
+fn deploy_all(stage: &Stage, node: &str, dir: &Path, round: u32) {
+    for name in ["db.toml", "cache.toml", "nodectl.toml"] {
+        let manifest = fs::read_to_string(format!("{ROOT}/examples/shop/{name}")).unwrap();
+        let path = dir.join(name);
+        fs::write(&path, manifest.replace("image = \"", &format!("image = \"{REGISTRY}/"))).unwrap();
+        let output =
+            stage.ok_at(node, &["deploy", "-f", path.to_str().unwrap(), "-e", &format!("ROUND={round}")]);
+        assert!(output.contains(&format!("v{round} serves")), "{output}");
+    }
+}
+
+fn order(item: &str) {
+    let url = format!("http://{HTTP}/orders");
+    run(Command::new("curl").args([
+        "-fsS",
+        "--noproxy",
+        "*",
+        "-H",
+        "Host: shop.localhost",
+        "-d",
+        item,
+        &url,
+    ]))
+    .unwrap();
+}
+
+fn wait_for_shipped(items: &[&str]) {
+    let expected: Value =
+        items.iter().zip(1..).map(|(item, id)| json!({"id": id, "item": item, "shipped": true})).collect();
+    wait_for("the shipped orders", 2 * SOON, || {
+        let page = get("shop.localhost", "/orders").map_err(|error| error.to_string())?;
+        let matches = serde_json::from_slice::<Value>(&page.body).is_ok_and(|orders| orders == expected);
+        if matches { Ok(()) } else { Err(page.body_text()) }
+    });
+}
+
+fn run(command: &mut Command) -> Result<(), String> {
+    let output = command.output().map_err(|error| error.to_string())?;
+    if output.status.success() { Ok(()) } else { Err(format!("{command:?}: {}", text(&output.stderr))) }
+}
+
+/// A registry on the loopback of one node, so that the others must fetch from their peers.
+struct Registry(Child);
+
+impl Registry {
+    fn start(node_pid: i32, dir: &Path) -> Registry {
+        let on_node = |words: &[&str]| {
+            let mut command = Command::new("nsenter");
+            command.arg(format!("--net=/proc/{node_pid}/ns/net")).args(words).current_dir(dir);
+            command
+        };
+        let config = json!({"version": "0.1", "http": {"addr": REGISTRY},
+            "storage": {"filesystem": {"rootdirectory": dir.join("registry")}}});
+        fs::write(dir.join("registry.yml"), config.to_string()).unwrap();
+        let registry = Registry(
+            on_node(&["docker-registry", "serve", "registry.yml"])
+                .stdout(Stdio::null())
+                .stderr(Stdio::null())
+                .spawn()
+                .unwrap(),
+        );
+        wait_for("the registry", SOON, || run(&mut on_node(&["curl", "-fsS", "--noproxy", "*", REGISTRY])));
+        for (name, tag) in [("postgres", 17), ("redis", 7), ("shop", 1)] {
+            let (from, to) = (format!("oci:layout:{name}"), format!("docker://{REGISTRY}/{name}:{tag}"));
+            run(&mut on_node(&["skopeo", "copy", "--dest-tls-verify=false", &from, &to])).unwrap();
+        }
+        registry
+    }
+}
+
+impl Drop for Registry {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
