@@ -2,10 +2,12 @@
 //! and whether it refused lately. Nothing here is shared between threads.
 
 use super::body::Outgoing;
+use super::connection::MAX_HEADER_FIELDS;
 use super::heads::{Bounded, Heads};
 use super::health::Health;
 use super::hop::Peer;
 use super::tick;
+use super::upstream::h2c;
 use crate::model::ids::InstanceId;
 use crate::model::ids::ReleaseNumber;
 use crate::model::routes;
@@ -61,9 +63,11 @@ impl Sender {
     }
 }
 
-/// Node.js closes an idle connection after five seconds, earlier than any other common
-/// server; closing first avoids the race in which a request meets the close.
+/// Idle connections are kept this long. A request that meets the app's own close is sent again.
 const IDLE_MS: u64 = 4_000;
+/// A request that cannot be sent twice must not meet that close (gunicorn: 2 s), so it reuses a connection
+/// only this soon. Under load all are that fresh; otherwise a new local connection costs little.
+const FRESH_MS: u64 = 250;
 /// Beyond this many idle connections to one backend a worker keeps no more.
 const MAX_IDLE: usize = 256;
 /// A refusal sets a backend aside for this long, doubled with each that follows at once.
@@ -104,6 +108,7 @@ pub struct Backend {
     streams: Cell<u64>,
     young: Cell<u64>,
     idle: RefCell<Vec<(Sender, u64)>>,
+    pub h2c: h2c::Pool,
     /// The owner's gate: no request may be sent any more.
     closed: Cell<bool>,
     /// No longer in the table: connections are not kept.
@@ -128,6 +133,7 @@ impl Backend {
             streams: Cell::new(0),
             young: Cell::new(0),
             idle: RefCell::new(Vec::new()),
+            h2c: h2c::Pool::default(),
             closed: Cell::new(closed),
             gone: Cell::new(false),
             refusals: Cell::new(0),
@@ -199,12 +205,14 @@ impl Backend {
 
     pub fn close(&self) {
         self.closed.set(true);
+        self.h2c.clear();
         self.idle.borrow_mut().clear();
     }
 
     /// It left the table.
     pub fn leave(&self) {
         self.gone.set(true);
+        self.h2c.clear();
         self.idle.borrow_mut().clear();
     }
 
@@ -216,11 +224,13 @@ impl Backend {
     }
 
     /// A connection that is open and free; the one used last, so that others may age.
-    pub fn take_idle(&self) -> Option<Sender> {
+    pub fn take_idle(&self, is_repeatable: bool) -> Option<Sender> {
+        let max_idle_ms = if is_repeatable { IDLE_MS } else { FRESH_MS };
         let mut idle = self.idle.borrow_mut();
         loop {
             let (sender, since) = idle.pop()?;
-            if !sender.is_closed() && sender.is_ready() && tick::now_ms().saturating_sub(since) < IDLE_MS {
+            if !sender.is_closed() && sender.is_ready() && tick::now_ms().saturating_sub(since) < max_idle_ms
+            {
                 return Some(sender);
             }
         }
@@ -237,6 +247,7 @@ impl Backend {
     /// Closes connections that were idle for too long.
     pub fn sweep(&self) {
         let now = tick::now_ms();
+        self.h2c.sweep(now);
         self.idle.borrow_mut().retain(|(sender, since)| !sender.is_closed() && now - since < IDLE_MS);
     }
 
@@ -270,9 +281,12 @@ impl Backend {
     /// # Errors
     /// Refused, reset, or not there within `timeout`.
     pub async fn connect(&self, timeout: Duration) -> io::Result<Sender> {
-        let (stream, heads) = Bounded::new(self.connect_stream(timeout).await?);
-        let (requests, connection) =
-            http1::handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
+        let (stream, heads) = Bounded::new(self.connect_stream(timeout).await?, false);
+        let (requests, connection) = http1::Builder::new()
+            .max_headers(MAX_HEADER_FIELDS)
+            .handshake(TokioIo::new(stream))
+            .await
+            .map_err(io::Error::other)?;
         tokio::task::spawn_local(async move {
             // What went wrong is told to whoever waits for an answer.
             let _ = connection.await;
@@ -285,9 +299,12 @@ impl Backend {
     /// # Errors
     /// As [`Backend::connect`].
     pub async fn connect_for_upgrade(&self, timeout: Duration) -> io::Result<Sender> {
-        let (stream, heads) = Bounded::new(self.connect_stream(timeout).await?);
-        let (requests, connection) =
-            http1::handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
+        let (stream, heads) = Bounded::new(self.connect_stream(timeout).await?, true);
+        let (requests, connection) = http1::Builder::new()
+            .max_headers(MAX_HEADER_FIELDS)
+            .handshake(TokioIo::new(stream))
+            .await
+            .map_err(io::Error::other)?;
         tokio::task::spawn_local(async move {
             let _ = connection.with_upgrades().await;
         });

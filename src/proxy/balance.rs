@@ -12,7 +12,7 @@
 use super::backend::{Backend, Key};
 use super::health::{Record, WARM};
 use super::tick;
-use crate::model::ids::ReleaseNumber;
+use crate::model::ids::{InstanceId, ReleaseNumber};
 use std::cell::Cell;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -129,6 +129,14 @@ impl Balance {
         }
         // A release of which none will do has no turns, and the others share what it would have had.
         Drawn(next_turn(groups, |group| group.has_good(&[])).unwrap_or(0))
+    }
+
+    /// Returns the instance that a sticky cookie names, if it is healthy and its release receives traffic.
+    pub fn pinned(&self, instance: InstanceId, tried: &[Key]) -> Option<Rc<Backend>> {
+        let mut eligible = self.eligible().iter().flat_map(Group::iter);
+        eligible
+            .find(|backend| backend.key.0 == instance && backend.is_good() && !tried.contains(&backend.key))
+            .cloned()
     }
 
     /// A backend for one attempt; those that failed lately only when there is no other.

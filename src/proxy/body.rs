@@ -3,11 +3,15 @@
 //! other, and nothing is kept.
 
 use super::backend::{Lease, Sender};
+use super::exchange::error_chain;
 use super::guard::Watched;
 use super::headers;
 use super::hop::{Raw, Stream};
+use super::routing::access_log::{Outcome, Pending};
+use super::routing::compress::Gzip;
 use super::stats::{ServiceCounters, count};
 use super::tick;
+use super::upstream::{h2c, idle_timeout::IdleTimeout};
 use bytes::Bytes;
 use http::HeaderMap;
 use http_body::{Body, Frame, SizeHint};
@@ -46,6 +50,10 @@ pub enum Cut {
     /// The request goes on elsewhere.
     #[error("another attempt has taken over")]
     Abandoned,
+    #[error("the body exceeds the route's max_body")]
+    TooLarge,
+    #[error("the app sent nothing within the route's idle_timeout")]
+    Idle,
     #[error("the connection broke")]
     Raw(#[from] std::io::Error),
 }
@@ -63,6 +71,8 @@ pub struct Upload {
     next: Cell<usize>,
     touched: Cell<bool>,
     broken: Cell<bool>,
+    max_bytes: u64,
+    too_large: Cell<bool>,
     progress_ms: Cell<u64>,
     counters: Rc<ServiceCounters>,
 }
@@ -128,9 +138,20 @@ impl Upload {
             next: Cell::new(0),
             touched: Cell::new(false),
             broken: Cell::new(false),
+            max_bytes: u64::MAX,
+            too_large: Cell::new(false),
             progress_ms: Cell::new(tick::now_ms()),
             counters,
         }
+    }
+
+    /// Makes the body fail before it passes on more than `max_bytes`.
+    pub fn limited_to(self, max_bytes: Option<u64>) -> Self {
+        Self { max_bytes: max_bytes.unwrap_or(u64::MAX), ..self }
+    }
+
+    pub fn is_too_large(&self) -> bool {
+        self.too_large.get()
     }
 
     /// The body from its beginning, for one more attempt; those before it end.
@@ -226,6 +247,12 @@ impl Body for Outgoing {
                 *sent += data.len() as u64;
                 count(&upload.counters.bytes_in, data.len() as u64);
             }
+            if *sent > upload.max_bytes {
+                upload.too_large.set(true);
+                upload.broken.set(true);
+                kept.whole = false;
+                return Poll::Ready(Some(Err(Cut::TooLarge)));
+            }
         }
         Poll::Ready(frame.map(|frame| frame.map_err(Cut::from)))
     }
@@ -257,11 +284,19 @@ impl Body for Outgoing {
 pub struct Active {
     watched: Arc<Watched>,
     counters: Option<Rc<ServiceCounters>>,
+    pub log: Option<Box<Pending>>,
 }
 
 impl Active {
     pub fn new(watched: Arc<Watched>) -> Self {
-        Self { watched, counters: None }
+        Self { watched, counters: None, log: None }
+    }
+
+    /// Updates the request's access log record, if it has one.
+    pub fn record(&mut self, update: impl FnOnce(&mut Outcome)) {
+        if let Some(log) = &mut self.log {
+            update(&mut log.outcome);
+        }
     }
 
     /// It is this service's.
@@ -285,6 +320,7 @@ impl Drop for Active {
 pub enum Source {
     /// Given back to the backend's pool if it ended well.
     Here(Sender),
+    Multiplexed(#[expect(dead_code, reason = "the reference counts the stream")] Rc<h2c::Connection>),
     There(#[expect(dead_code, reason = "it counts for as long as it is held")] Stream),
 }
 
@@ -296,7 +332,7 @@ pub struct Download {
     body: Incoming,
     source: Option<(Source, Lease)>,
     counters: Rc<ServiceCounters>,
-    _active: Active,
+    active: Active,
 }
 
 impl Download {
@@ -307,7 +343,17 @@ impl Download {
         counters: Rc<ServiceCounters>,
         active: Active,
     ) -> Self {
-        Self { held: held.into(), body, source: Some((source, lease)), counters, _active: active }
+        Self { held: held.into(), body, source: Some((source, lease)), counters, active }
+    }
+
+    pub fn record_error(&mut self, error: &dyn std::error::Error) {
+        self.active
+            .record(|outcome| outcome.cause = Some(format!("incomplete response: {}", error_chain(error))));
+    }
+
+    fn count(&mut self, data: &Bytes) {
+        count(&self.counters.bytes_out, data.len() as u64);
+        self.active.record(|outcome| outcome.bytes += data.len() as u64);
     }
 
     fn finish(&mut self) {
@@ -348,6 +394,8 @@ pub enum Reply {
         _active: Active,
     },
     Download(Download),
+    Gzip(Box<Gzip>),
+    Timed(Box<IdleTimeout>),
     /// What is not HTTP any more, to a proxy.
     Raw(Raw),
 }
@@ -359,23 +407,28 @@ impl Body for Reply {
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Cut>>> {
         match self.get_mut() {
             Reply::Empty { .. } => Poll::Ready(None),
+            Reply::Gzip(gzip) => gzip.poll(cx),
+            Reply::Timed(timed) => timed.poll(cx),
             Reply::Raw(raw) => raw.poll(cx).map(|frame| frame.map(|f| f.map_err(Cut::from))),
             Reply::Page { page, .. } => Poll::Ready(page.take().map(|page| Ok(Frame::data(page)))),
             Reply::Download(download) => {
                 if let Some(data) = download.held.pop_front() {
-                    count(&download.counters.bytes_out, data.len() as u64);
+                    download.count(&data);
                     return Poll::Ready(Some(Ok(Frame::data(data))));
                 }
                 let frame = ready!(Pin::new(&mut download.body).poll_frame(cx));
                 match &frame {
                     Some(Ok(frame)) => {
                         if let Some(data) = frame.data_ref() {
-                            count(&download.counters.bytes_out, data.len() as u64);
+                            download.count(data);
                         }
                     }
                     None => download.finish(),
                     // The connection is broken: it goes with its sender.
-                    Some(Err(_)) => drop(download.source.take()),
+                    Some(Err(error)) => {
+                        download.record_error(error);
+                        download.source = None;
+                    }
                 }
                 Poll::Ready(frame.map(|frame| frame.map(passed).map_err(Cut::from)))
             }
@@ -385,7 +438,8 @@ impl Body for Reply {
     fn is_end_stream(&self) -> bool {
         match self {
             Reply::Empty { .. } => true,
-            Reply::Raw(_) => false,
+            Reply::Raw(_) | Reply::Gzip(_) => false,
+            Reply::Timed(timed) => timed.inner.is_end_stream(),
             Reply::Page { page, .. } => page.is_none(),
             Reply::Download(download) => download.held.is_empty() && download.body.is_end_stream(),
         }
@@ -394,7 +448,8 @@ impl Body for Reply {
     fn size_hint(&self) -> SizeHint {
         match self {
             Reply::Empty { .. } => SizeHint::with_exact(0),
-            Reply::Raw(_) => SizeHint::default(),
+            Reply::Raw(_) | Reply::Gzip(_) => SizeHint::default(),
+            Reply::Timed(timed) => timed.inner.size_hint(),
             Reply::Page { page, .. } => {
                 SizeHint::with_exact(page.as_ref().map_or(0, |page| page.len() as u64))
             }

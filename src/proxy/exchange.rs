@@ -8,18 +8,22 @@
 //!       └────────────────── try another ─────────────────┴ broken, or its node is in doubt: what may happen twice
 //! ```
 
-use super::backend::{Backend, Lease, Way};
+use super::backend::{Backend, Key, Lease, Way};
 use super::balance::{Balance, Drawn};
 use super::body::{Outgoing, Source, Upload};
 use super::by_release::Attempt;
 use super::hop;
 use super::pages::Problem;
 use super::stats::{ServiceCounters, count};
+use super::table::Service;
+use super::upstream::{self, h2c};
 use super::worker::Worker;
-use crate::model::ids::ReleaseNumber;
+use crate::model::ids::{InstanceId, ReleaseNumber};
 use bytes::Bytes;
-use http::{HeaderMap, Method, Request, Response, Uri};
+use http::header::TRANSFER_ENCODING;
+use http::{HeaderMap, HeaderValue, Method, Request, Response, Uri};
 use hyper::body::Incoming;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
@@ -36,7 +40,7 @@ const LAST_WAIT: Duration = Duration::from_millis(600);
 const MAX_CLOSED: usize = 3;
 
 /// A request, made ready for a backend in HTTP/1's words, that can be sent more than once.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Ask {
     pub method: Method,
     pub uri: Uri,
@@ -46,6 +50,30 @@ pub struct Ask {
     pub upgrade: bool,
     /// The release that its client has had before, and is to keep.
     pub had: Option<ReleaseNumber>,
+    /// The instance that its sticky cookie names.
+    pub pinned: Option<InstanceId>,
+    pub settings: upstream::Settings,
+    /// The backend of the last attempt, and its error: for the access log.
+    pub last_backend: Cell<Option<(InstanceId, ReleaseNumber)>>,
+    pub cause: RefCell<Option<String>>,
+}
+
+/// The backends that a request may go to.
+#[derive(Clone, Copy, Debug)]
+pub enum Backends<'a> {
+    /// Those in the newest table, so that a waiting request sees replacements as soon as they are ready.
+    Of(&'a Service),
+    /// Chosen by the node that the request came from.
+    Fixed(&'a Balance),
+}
+
+impl Backends<'_> {
+    fn with<T>(self, read: impl FnOnce(&Balance) -> T) -> T {
+        match self {
+            Backends::Of(service) => read(&service.newest().as_deref().unwrap_or(service).backends),
+            Backends::Fixed(balance) => read(balance),
+        }
+    }
 }
 
 impl Ask {
@@ -54,7 +82,28 @@ impl Ask {
         *request.method_mut() = self.method.clone();
         *request.uri_mut() = self.uri.clone();
         *request.headers_mut() = self.headers.clone();
+        // Without the header, hyper drops the body of a GET or HEAD whose length is unknown.
+        if self.upload.as_ref().is_some_and(|upload| upload.length().is_none()) {
+            request.headers_mut().insert(TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
+        }
         request
+    }
+
+    pub fn timeout(&self, worker: &Worker) -> Duration {
+        self.settings.timeout.unwrap_or(worker.limits().response_timeout)
+    }
+
+    pub fn connect_timeout(&self, worker: &Worker) -> Duration {
+        self.settings.connect_timeout.unwrap_or(worker.limits().connect_timeout)
+    }
+
+    pub fn record_cause(&self, cause: String) {
+        self.cause.replace(Some(cause));
+    }
+
+    /// Attempts that may fail after the request was sent.
+    fn max_broken(&self) -> usize {
+        self.settings.retries.map_or(MAX_BROKEN, |retries| usize::from(retries) + 1)
     }
 
     /// Its body, from the beginning.
@@ -69,7 +118,7 @@ impl Ask {
 
     /// Whether it may be sent again although a backend may have acted on it (RFC 9110 §9.2.2).
     pub fn may_happen_twice(&self) -> bool {
-        self.method.is_idempotent() && self.is_whole()
+        self.method.is_idempotent() && self.is_whole() && self.settings.retries != Some(0)
     }
 
     /// The client broke off its own body.
@@ -156,12 +205,12 @@ impl Failed {
 /// No backend has answered.
 pub async fn exchange(
     worker: &Rc<Worker>,
-    backends: &Balance,
+    backends: Backends<'_>,
     counters: &ServiceCounters,
     ask: &Ask,
     began: Option<Instant>,
 ) -> Result<Exchanged, Failed> {
-    let mut drawn = backends.draw(ask.had);
+    let mut drawn = backends.with(|balance| balance.draw(ask.had));
     let (mut tried, mut broken, mut closed, mut sent) = (Vec::new(), 0, 0, false);
     let mut problem = Problem::NothingReady;
     // Those whose owners are a moment behind us, and how long to wait for the last of them.
@@ -172,7 +221,11 @@ pub async fn exchange(
         if attempt > 0 {
             count(&counters.retries, 1);
         }
-        let Some(backend) = backends.pick(drawn, &tried, || worker.random()) else {
+        let pick = |balance: &Balance| {
+            let pinned = ask.pinned.and_then(|instance| balance.pinned(instance, &tried));
+            pinned.or_else(|| balance.pick(drawn, &tried, || worker.random()))
+        };
+        let Some(backend) = backends.with(pick) else {
             if early.is_empty() {
                 return Err(Failed { problem, sent, nobody_left: true });
             }
@@ -184,19 +237,7 @@ pub async fn exchange(
         };
         let since = if attempt == 0 { began } else { began.map(|_| Instant::now()) };
         let heard = counters.releases.attempt(backend.release, since, ask.upload.is_some());
-        let lease = backend.lease();
-        let ended = match &backend.way {
-            Way::Here(_) => here(worker, lease, ask, anew).await,
-            Way::There(peer) => {
-                tried.push(backend.key);
-                // Nothing good would be left: then it is better to wait.
-                let another = || backends.has_other(&tried);
-                let ended = hop::attempt(worker, lease, peer, ask, another).await;
-                tried.pop();
-                ended
-            }
-        };
-        let failure = match ended {
+        let failure = match send(worker, backends, &backend, &tried, ask, anew).await {
             Ok(exchanged) => {
                 if let Some(upload) = &ask.upload {
                     upload.settle();
@@ -238,7 +279,7 @@ pub async fn exchange(
             Failure::Doubted => {
                 (problem, sent, broken) = (Problem::Unreachable, true, broken + 1);
                 tried.push(backend.key);
-                if broken > 1 && !worker.budget_spent() {
+                if broken >= ask.max_broken() || (broken > 1 && !worker.budget_spent()) {
                     break;
                 }
             }
@@ -257,7 +298,7 @@ pub async fn exchange(
                 // and nobody gets the load of a request twice.
                 let free = by == By::Kept || (by == By::Node && broken == 1);
                 let again = ask.may_happen_twice() || ask.is_untouched_upload();
-                if !again || broken == MAX_BROKEN || !(free || worker.budget_spent()) {
+                if !again || broken >= ask.max_broken() || !(free || worker.budget_spent()) {
                     break;
                 }
             }
@@ -274,6 +315,38 @@ pub async fn exchange(
     Err(Failed { problem, sent, nobody_left: !sent })
 }
 
+/// Makes one attempt. The paths that a local HTTP/1 app does not need are boxed, to keep every request's future small.
+async fn send(
+    worker: &Rc<Worker>,
+    backends: Backends<'_>,
+    backend: &Rc<Backend>,
+    tried: &[Key],
+    ask: &Ask,
+    anew: bool,
+) -> Result<Exchanged, Failure> {
+    ask.last_backend.set(Some((backend.key.0, backend.release)));
+    let lease = backend.lease();
+    let ended = match &backend.way {
+        Way::Here(_) if ask.settings.is_h2c && !ask.upgrade => {
+            Box::pin(h2c::attempt(worker, lease, ask)).await
+        }
+        Way::Here(_) => here(worker, lease, ask, anew).await,
+        Way::There(peer) => {
+            // While no other backend is good, it is better to keep waiting for this one.
+            let another = || backends.with(|balance| balance.has_other(&[tried, &[backend.key]].concat()));
+            Box::pin(hop::attempt(worker, lease, peer, ask, another)).await
+        }
+    };
+    match ended {
+        Err(Failure::Final(Problem::TimedOut)) => {
+            ask.record_cause(format!("no response within {:?}", ask.timeout(worker)))
+        }
+        Err(Failure::Doubted) => ask.record_cause("the instance's node stopped responding".to_owned()),
+        _ => {}
+    }
+    ended
+}
+
 impl Failure {
     /// Whether the app has had the request, or should have, and has not answered.
     fn is_of_app(&self, ask: &Ask) -> bool {
@@ -288,8 +361,8 @@ impl Failure {
 }
 
 /// Takes note of how a backend did; the node hears if it is left out from now on.
-fn note(worker: &Worker, backends: &Balance, counters: &ServiceCounters, backend: &Backend, well: bool) {
-    if backends.answered(backend, well) {
+fn note(worker: &Worker, backends: Backends<'_>, counters: &ServiceCounters, backend: &Backend, well: bool) {
+    if backends.with(|balance| balance.answered(backend, well)) {
         count(&counters.left_out, 1);
         if backend.is_here() {
             worker.tell_trouble(backend, "it fails where others do not".to_owned());
@@ -299,13 +372,12 @@ fn note(worker: &Worker, backends: &Balance, counters: &ServiceCounters, backend
 
 /// One attempt at an instance of this node.
 async fn here(worker: &Rc<Worker>, lease: Lease, ask: &Ask, anew: bool) -> Result<Exchanged, Failure> {
-    let limits = worker.limits();
     let backend = Rc::clone(lease.backend());
-    let kept = if anew { None } else { backend.take_idle() };
+    let kept = if anew { None } else { backend.take_idle(ask.may_happen_twice() && ask.upload.is_none()) };
     let was_kept = kept.is_some();
     let mut sender = match kept {
         Some(sender) => sender,
-        None => connect(worker, &backend, ask.upgrade, limits.connect_timeout).await?,
+        None => Box::pin(connect(worker, &backend, ask)).await?,
     };
     // The gate may have closed while the connection was made.
     if !backend.is_open() {
@@ -313,7 +385,7 @@ async fn here(worker: &Rc<Worker>, lease: Lease, ask: &Ask, anew: bool) -> Resul
     }
     count(&backend.requests, 1);
     let sent = sender.try_send_request(ask.request());
-    let mut error = match in_time(sent, limits.response_timeout, ask.upload.as_deref()).await {
+    let mut error = match in_time(sent, ask.timeout(worker), ask.upload.as_deref()).await {
         None => return Err(Failure::Final(Problem::TimedOut)),
         Some(Ok(response)) => {
             backend.answered();
@@ -321,6 +393,9 @@ async fn here(worker: &Rc<Worker>, lease: Lease, ask: &Ask, anew: bool) -> Resul
         }
         Some(Err(error)) => error,
     };
+    let hint =
+        if error.error().is_parse() { " (an HTTP/2 app needs protocol = \"h2c\" on its route)" } else { "" };
+    ask.record_cause(error_chain(error.error()) + hint);
     if error.take_message().is_some() {
         return Err(Failure::Closed);
     }
@@ -334,18 +409,25 @@ async fn here(worker: &Rc<Worker>, lease: Lease, ask: &Ask, anew: bool) -> Resul
     Err(Failure::Broken(if was_kept { By::Kept } else { By::App }))
 }
 
-async fn connect(
-    worker: &Worker,
-    backend: &Backend,
-    upgrade: bool,
-    timeout: Duration,
-) -> Result<super::backend::Sender, Failure> {
+async fn connect(worker: &Worker, backend: &Backend, ask: &Ask) -> Result<super::backend::Sender, Failure> {
+    let timeout = ask.connect_timeout(worker);
     let connected =
-        if upgrade { backend.connect_for_upgrade(timeout).await } else { backend.connect(timeout).await };
-    connected.map_err(|error| {
-        worker.refused(backend, || format!("could not connect: {error}"));
-        Failure::Refused
-    })
+        if ask.upgrade { backend.connect_for_upgrade(timeout).await } else { backend.connect(timeout).await };
+    connected.map_err(|error| connect_failed(worker, backend, ask, &error))
+}
+
+/// Records that an app accepted no connection.
+pub fn connect_failed(worker: &Worker, backend: &Backend, ask: &Ask, error: &std::io::Error) -> Failure {
+    let cause = format!("could not connect: {error}");
+    worker.refused(backend, || cause.clone());
+    ask.record_cause(cause);
+    Failure::Refused
+}
+
+/// Returns an error and its sources on one line.
+pub fn error_chain(error: &dyn std::error::Error) -> String {
+    let sources = std::iter::successors(error.source(), |source| (*source).source());
+    sources.fold(error.to_string(), |text, source| format!("{text}: {source}"))
 }
 
 fn is_io(error: &hyper::Error) -> bool {

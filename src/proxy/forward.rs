@@ -1,18 +1,24 @@
-//! One request's way at the edge: host and path to a service, made ready for its backends, sent
+//! One request's way at the edge: matched to a route (`routing/`), made ready for its backends, sent
 //! (`exchange.rs`), and the answer made ready for the client.
 
 use super::body::{Active, Download, Reply, Source, Upload};
-use super::exchange::{Ask, Exchanged, Failed, exchange};
+use super::exchange::{Ask, Backends, Exchanged, Failed, exchange};
 use super::guard::Watched;
-use super::headers::{self, Peer};
+use super::headers::{self, Peer, X_REQUEST_ID};
+use super::host::Host;
 use super::inside::Entered;
 use super::pages::Problem;
+use super::routing::forwarded::Origin;
+use super::routing::{Route, compress};
 use super::stats::{Unanswered, count};
-use super::table::{Elsewhere, Service, Table};
+use super::table::Service;
+use super::upstream::{self, idle_timeout::IdleTimeout};
 use super::worker::{Place, Worker};
 use super::{hop, host, parking, sticky, tunnel};
-use crate::model::routes::internal::is_internal;
+use crate::model::routes::matcher::RequestFacts;
+use crate::model::routes::path;
 use http::header::{CONNECTION, EXPECT, UPGRADE};
+use http::request::Parts;
 use http::{HeaderValue, Request, Response, StatusCode, Version};
 use http_body::Body;
 use hyper::body::Incoming;
@@ -20,7 +26,7 @@ use hyper::upgrade::OnUpgrade;
 use std::convert::Infallible;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 const BROKEN_BODY: Problem = Problem::Malformed("its body is not framed as announced");
 
@@ -48,140 +54,235 @@ pub async fn handle(
 ) -> Result<Response<Reply>, Infallible> {
     let number = client.watched.request_begins();
     let mut active = Active::new(Arc::clone(&client.watched));
-    let http2 = request.version() == Version::HTTP_2;
-    let routed = if client.watched.broke_body_of(number) {
-        // Known before anything was sent: what arrives together is looked at together.
-        Err(BROKEN_BODY)
-    } else {
-        route(&worker, &client, request, &mut active)
-    };
-    let answer = match routed {
-        Ok((routed, service)) => forward(&worker, &client, routed, &service, number, active).await,
+    let (mut parts, body) = request.into_parts();
+    let is_http2 = parts.version == Version::HTTP_2;
+    let origin = client.peer.origin(&parts.headers, |_| false);
+    let mut response = match find_route(&worker, &client, &parts, origin, number) {
+        Ok((host, route)) => {
+            let (began, id) =
+                (Instant::now(), headers::request_id(&parts.headers, || worker.fresh_request_id()));
+            let (service, only_failures) = (&route.service, route.options().access_log == Some(false));
+            active.belongs_to(&service.counters);
+            active.log =
+                Some(service.log.begin(&parts, &host.name, id.as_bytes(), origin, began, only_failures));
+            let call = Call { worker: &worker, client: &client, route: &route, origin, number, began };
+            let admitted = match route.is_plain {
+                true => Ok(()),
+                false => Box::pin(call.admit(&mut parts, &host, &body)).await,
+            };
+            let mut response = match admitted {
+                Ok(()) => {
+                    let on_upgrade = parts.extensions.remove();
+                    let ask = call.prepare(parts, body, host, id.clone());
+                    call.forward(&ask, on_upgrade, active).await
+                }
+                Err(problem) => call.refuse(&problem, None, active),
+            };
+            response.headers_mut().entry(X_REQUEST_ID).or_insert(id);
+            route.edit_response(response.headers_mut(), origin);
+            response
+        }
         Err(problem) => {
             count(&worker.unrouted, 1);
             problem.response(active)
         }
     };
-    Ok(if http2 { without_connection(answer) } else { answer })
+    if is_http2 {
+        response.headers_mut().remove(CONNECTION);
+    }
+    Ok(response)
 }
 
-/// HTTP/2 has no `Connection`.
-fn without_connection(mut answer: Response<Reply>) -> Response<Reply> {
-    answer.headers_mut().remove(CONNECTION);
-    answer
-}
-
-/// A request that has a service, made ready for a backend.
-struct Routed {
-    ask: Ask,
-    /// The client's side, to be taken over after a 101.
-    on_upgrade: Option<OnUpgrade>,
-}
-
-fn route(
+/// Validates the head of the connection's request `number`, and returns its host and route.
+fn find_route(
     worker: &Worker,
     client: &Client,
-    request: Request<Incoming>,
-    active: &mut Active,
-) -> Result<(Routed, Rc<Service>), Problem> {
-    if host::is_refused(request.method()) {
+    parts: &Parts,
+    origin: Origin,
+    number: u64,
+) -> Result<(Host, Rc<Route>), Problem> {
+    // A body that arrived together with its head has been scanned already.
+    if client.watched.broke_body_of(number) {
+        return Err(BROKEN_BODY);
+    }
+    if host::is_refused(&parts.method) {
         return Err(Problem::MethodRefused);
     }
-    if request.headers().get(EXPECT).is_some_and(|e| !e.as_bytes().eq_ignore_ascii_case(b"100-continue")) {
+    if parts.headers.get(EXPECT).is_some_and(|e| !e.as_bytes().eq_ignore_ascii_case(b"100-continue")) {
         return Err(Problem::ExpectationRefused);
     }
-    let (mut parts, body) = request.into_parts();
-    let host = host::of_request(&parts).map_err(Problem::Malformed)?;
+    let host = host::of_request(parts).map_err(Problem::Malformed)?;
     if parts.version >= Version::HTTP_2 {
         headers::check_length(&parts.headers).map_err(Problem::Malformed)?;
     }
     // Before the first table nothing is known of any host.
     let table = worker.table().ok_or(Problem::NothingReady)?;
-    let service =
-        find(&table, client.inside.as_ref().map(|entered| entered.number), &host.name, parts.uri.path())?;
-    active.belongs_to(&service.counters);
-    let ended = body.is_end_stream();
-    // A body before an upgrade is valid but unheard of, and mixes two framings: no upgrade then.
-    let upgrade = headers::wanted_upgrade(&parts).filter(|_| ended);
-    let upgrades = upgrade.is_some();
-    let on_upgrade = if upgrades { parts.extensions.remove() } else { None };
-    parts.extensions.clear();
-    headers::prepare_request(&mut parts, host, &client.peer, upgrade, || worker.fresh_request_id());
-    let upload = (!ended)
-        .then(|| Rc::new(Upload::new(body, Rc::clone(&service.counters), Rc::clone(&worker.kept_bytes))));
-    let http::request::Parts { method, uri, headers, .. } = parts;
-    let had = service.cookie.as_ref().and_then(|name| sticky::release(&headers, name));
-    let ask = Ask { method, uri, headers, upload, upgrade: upgrades, had };
-    Ok((Routed { ask, on_upgrade }, service))
-}
-
-/// The service that a request is for. Names inside mean something to who came by an app's address,
-/// and nothing else means anything to them.
-fn find(table: &Table, inside: Option<u16>, host: &str, path: &str) -> Result<Rc<Service>, Problem> {
-    let found = match inside {
-        None => table.find(host, path).filter(|_| !is_internal(host)),
-        Some(number) => match table.inside(number).map(|app| app.find(host)) {
-            Some(Err(Elsewhere)) => return Err(Problem::Misdirected { host: host.to_owned() }),
-            found => found.and_then(|found| found.unwrap_or(None)),
-        },
+    let path = path::normalize(parts.uri.path());
+    let request = facts(parts, &host, &path);
+    let draw = |route: &Route| route.draws(origin.ip, || worker.random());
+    let route = match client.inside.as_ref().map(|entered| table.inside(entered.number)) {
+        None => table.find(&request, draw)?,
+        Some(Some(app)) => app.routes.find(&request, draw)?,
+        Some(None) => return Err(Problem::NoRule { host: host.name }),
     };
-    found.cloned().ok_or_else(|| Problem::NoRule { host: host.to_owned() })
+    Ok((host, Rc::clone(route)))
 }
 
-async fn forward(
-    worker: &Rc<Worker>,
-    client: &Rc<Client>,
-    routed: Routed,
-    service: &Rc<Service>,
+fn facts<'a>(parts: &'a Parts, host: &'a Host, path: &'a [u8]) -> RequestFacts<'a> {
+    RequestFacts {
+        host: &host.name,
+        method: parts.method.as_str(),
+        raw_path: parts.uri.path(),
+        path,
+        query: parts.uri.query().unwrap_or_default(),
+        headers: &parts.headers,
+    }
+}
+
+/// A request that has a route.
+struct Call<'a> {
+    worker: &'a Rc<Worker>,
+    client: &'a Rc<Client>,
+    route: &'a Route,
+    origin: Origin,
+    /// Position among the requests of its connection.
     number: u64,
-    active: Active,
-) -> Response<Reply> {
-    let began = Instant::now();
-    // Boxed: it is rare, too.
-    if worker.is_crowded_by(&service.counters) && Box::pin(worker.turns_away(&service.counters)).await {
-        let response = Problem::Crowded.response(active);
-        service.counters.answered(response.status(), began.elapsed());
-        return response;
-    }
-    let Routed { ask, on_upgrade } = routed;
-    let unanswered = Unanswered::new(&service.counters);
-    let result = if service.queue.moves() {
-        Err(Failed { problem: Problem::NothingReady, sent: false, nobody_left: true })
-    } else {
-        exchange(worker, &service.backends, &service.counters, &ask, Some(began)).await
-    };
-    let result = match result {
-        Err(failed) if parking::helps(worker, service, &ask, &failed) => {
-            // Boxed: it is rare, and would make room for itself in every request.
-            Box::pin(parking::wait(worker, &client.watched, service, &ask, began, failed)).await
+    began: Instant,
+}
+
+impl Call<'_> {
+    /// Applies the route's policies, and rewrites the target.
+    async fn admit(&self, parts: &mut Parts, host: &Host, body: &Incoming) -> Result<(), Problem> {
+        let path = path::normalize(parts.uri.path());
+        let request = facts(parts, host, &path);
+        if self.client.inside.is_none() {
+            self.route.admit(&request, self.origin, || self.https_port(host)).await?;
         }
-        result => result,
-    };
-    match &result {
-        Ok(_) => unanswered.answered(),
-        Err(_) => drop(unanswered),
+        if self.route.options().max_body_bytes.is_some_and(|max| body.size_hint().lower() > max) {
+            return Err(Problem::BodyTooLarge);
+        }
+        if let Some(target) = self.route.matcher.rewritten_target(&request) {
+            parts.uri = target
+                .try_into()
+                .map_err(|_| Problem::Malformed("its rewritten target is not a valid URL"))?;
+        }
+        Ok(())
     }
-    let had = ask.had;
-    let broken = ask.upload.is_some() && client.watched.broke_body_of(number);
-    let cut_short = ask.upload.is_some_and(|upload| upload.is_broken());
-    let response = match result {
-        _ if broken => BROKEN_BODY.response(active),
-        Err(_) if cut_short => CUT_SHORT.response(active),
-        Ok(mut exchanged) => {
-            let (attempt, now) = (std::mem::take(&mut exchanged.attempt), Instant::now());
-            attempt.answered(exchanged.response.status(), now);
-            let release = exchanged.lease.backend().release;
-            let mut response = answer(client, service, exchanged, on_upgrade, active);
-            if let Some(name) = service.cookie.as_ref().filter(|_| had != Some(release)) {
-                sticky::set(response.headers_mut(), name, release);
+
+    /// Returns the port at which this client reaches HTTPS.
+    fn https_port(&self, host: &Host) -> Option<u16> {
+        // A client that came through a load balancer does not see this node's ports.
+        let names_port =
+            host.authority.as_ref().is_some_and(|authority| authority.len() > host.name.len() + 1);
+        if self.client.peer.is_trusted && !names_port {
+            return Some(443);
+        }
+        None::<u16>
+    }
+
+    /// Turns the client's request into the one for the app.
+    fn prepare(&self, mut parts: Parts, body: Incoming, host: Host, id: HeaderValue) -> Ask {
+        let (options, service) = (self.route.options(), &self.route.service);
+        let settings = upstream::Settings::new(options, &parts);
+        let has_body = !body.is_end_stream();
+        // A body before an upgrade is valid but unheard of, and mixes two framings: no upgrade then.
+        let protocol = headers::wanted_upgrade(&parts).filter(|_| !has_body);
+        let upgrade = protocol.is_some();
+        headers::prepare_request(&mut parts, host, &self.client.peer, self.origin, protocol, id);
+        let had = service.cookie.as_ref().and_then(|name| sticky::release(&parts.headers, name));
+        let pinned = options.sticky.then(|| sticky::instance(&parts.headers, &service.key)).flatten();
+        self.route.edit_request(&mut parts, || self.worker.random());
+        let upload = has_body.then(|| {
+            let upload = Upload::new(body, Rc::clone(&service.counters), Rc::clone(&self.worker.kept_bytes));
+            Rc::new(upload.limited_to(options.max_body_bytes))
+        });
+        let Parts { method, uri, headers, .. } = parts;
+        Ask { method, uri, headers, upload, upgrade, had, pinned, settings, ..Ask::default() }
+    }
+
+    async fn forward(&self, ask: &Ask, on_upgrade: Option<OnUpgrade>, mut active: Active) -> Response<Reply> {
+        let (worker, service, watched) = (self.worker, &self.route.service, &self.client.watched);
+        if let Some(log) = &mut active.log {
+            log.note_trace(&ask.headers);
+        }
+        // The rare paths are boxed, so that they do not enlarge the future of every request.
+        if worker.is_crowded_by(&service.counters) && Box::pin(worker.turns_away(&service.counters)).await {
+            return self.refuse(&Problem::Crowded, None, active);
+        }
+        let unanswered = Unanswered::new(&service.counters);
+        let result = if service.queue.moves() {
+            Err(Failed { problem: Problem::NothingReady, sent: false, nobody_left: true })
+        } else {
+            exchange(worker, Backends::Of(service), &service.counters, ask, Some(self.began)).await
+        };
+        let result = match result {
+            Err(failed) if parking::helps(worker, service, ask, &failed) => {
+                Box::pin(parking::wait(worker, watched, service, ask, self.began, failed)).await
             }
-            service.counters.answered(response.status(), now - began);
-            return response;
+            result => result,
+        };
+        if result.is_ok() {
+            unanswered.answered();
         }
-        Err(failed) => failed.for_client().response(active),
-    };
-    service.counters.answered(response.status(), began.elapsed());
-    response
+        active.record(|outcome| outcome.backend = ask.last_backend.get());
+        let problem = match (result, &ask.upload) {
+            (_, Some(_)) if watched.broke_body_of(self.number) => BROKEN_BODY,
+            (_, Some(upload)) if upload.is_too_large() => Problem::BodyTooLarge,
+            (Err(_), Some(upload)) if upload.is_broken() => CUT_SHORT,
+            (Err(failed), _) => failed.for_client(),
+            (Ok(exchanged), _) => {
+                return self.respond(ask, exchanged, on_upgrade.filter(|_| ask.upgrade), active);
+            }
+        };
+        self.refuse(&problem, ask.cause.take(), active)
+    }
+
+    /// Turns the app's response into the one for the client.
+    fn respond(
+        &self,
+        ask: &Ask,
+        mut exchanged: Exchanged,
+        on_upgrade: Option<OnUpgrade>,
+        mut active: Active,
+    ) -> Response<Reply> {
+        let (options, service) = (self.route.options(), &self.route.service);
+        let (status, now) = (exchanged.response.status(), Instant::now());
+        std::mem::take(&mut exchanged.attempt).answered(status, now);
+        active.record(|outcome| {
+            outcome.status = Some(status.as_u16());
+            outcome.cause = status.is_server_error().then(|| "the app returned this status".to_owned());
+        });
+        let (instance, release) = (exchanged.lease.backend().key.0, exchanged.lease.backend().release);
+        let mut response = answer(self.client, service, exchanged, on_upgrade, active);
+        service.counters.answered(response.status(), now - self.began);
+        if let Some(name) = service.cookie.as_ref().filter(|_| ask.had != Some(release)) {
+            sticky::set(response.headers_mut(), name, release);
+        }
+        if options.sticky && ask.pinned != Some(instance) {
+            sticky::set_instance(response.headers_mut(), &service.key, instance);
+        }
+        if let Some(ms) = options.idle_timeout_ms {
+            response = response.map(|body| IdleTimeout::wrap(body, Duration::from_millis(ms)));
+        }
+        if options.compress && ask.method != http::Method::HEAD {
+            response = compress::apply(&ask.headers, response);
+        }
+        response
+    }
+
+    /// Returns the proxy's own response. `detail` is the error of the last attempt, if there was one.
+    fn refuse(&self, problem: &Problem, detail: Option<String>, mut active: Active) -> Response<Reply> {
+        let service = &self.route.service;
+        service.counters.answered(problem.status(), self.began.elapsed());
+        if let Some(summary) = problem.cause() {
+            let cause = detail.map_or_else(|| summary.to_owned(), |detail| format!("{summary}: {detail}"));
+            if !matches!(problem, Problem::Maintenance(_)) && service.log.should_warn() {
+                tracing::warn!(app = %service.key.app, status = problem.status().as_u16(), cause, "request failed");
+            }
+            active.record(|outcome| outcome.cause = Some(cause));
+        }
+        problem.response(active)
+    }
 }
 
 fn answer(
@@ -189,7 +290,7 @@ fn answer(
     service: &Service,
     exchanged: Exchanged,
     on_upgrade: Option<OnUpgrade>,
-    active: Active,
+    mut active: Active,
 ) -> Response<Reply> {
     let Exchanged { mut response, source, lease, feed, held, .. } = exchanged;
     let counters = Rc::clone(&service.counters);
@@ -200,6 +301,7 @@ fn answer(
         };
         let (mut parts, body) = response.into_parts();
         headers::prepare_response(&mut parts.headers, false);
+        active.record(|outcome| outcome.status = Some(StatusCode::SWITCHING_PROTOCOLS.as_u16()));
         hop::carry(on_upgrade, feed, body, counters, (Rc::clone(client), lease, source, active));
         return changing_over(client, parts, protocol);
     }

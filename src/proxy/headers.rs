@@ -3,63 +3,39 @@
 
 use super::hop;
 use super::host::Host;
+use super::routing::forwarded::Origin;
 use http::header::{
-    self, CONNECTION, COOKIE, EXPECT, FORWARDED, HOST, HeaderMap, HeaderName, HeaderValue,
-    PROXY_AUTHENTICATE, PROXY_AUTHORIZATION, TE, TRANSFER_ENCODING, UPGRADE,
+    self, CONNECTION, COOKIE, EXPECT, HOST, HeaderMap, HeaderName, HeaderValue, PROXY_AUTHENTICATE,
+    PROXY_AUTHORIZATION, TE, TRANSFER_ENCODING, UPGRADE,
 };
 use http::request::Parts;
 use http::{Method, Uri, Version};
-use std::net::IpAddr;
 
-const X_FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
-const X_FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
-const X_FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
-const X_REAL_IP: HeaderName = HeaderName::from_static("x-real-ip");
-const X_REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
+pub use super::routing::forwarded::Peer;
+
+pub const X_REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 const KEEP_ALIVE: HeaderName = HeaderName::from_static("keep-alive");
 const PROXY_CONNECTION: HeaderName = HeaderName::from_static("proxy-connection");
 const HTTP2_SETTINGS: HeaderName = HeaderName::from_static("http2-settings");
 
-/// The other end of a connection. Its header values are made once for each connection.
-#[derive(Debug)]
-pub struct Peer {
-    address: IpAddr,
-    is_tls: bool,
-    /// It is a proxy whose forwarded headers are believed.
-    is_trusted: bool,
-    ip: HeaderValue,
-    forwarded: HeaderValue,
-}
+/// The forwarded headers and the request id.
+const ADDED_HEADERS: usize = 6;
+/// Some frameworks take the client's address, or the real target of a request, from these.
+const CLAIMS: [&str; 9] = [
+    "x-real-ip",
+    "x-original-for",
+    "x-original-host",
+    "x-original-method",
+    "x-original-prefix",
+    "x-original-proto",
+    "x-original-uri",
+    "x-original-url",
+    "x-rewrite-url",
+];
 
-/// The client of a request, which may be behind trusted proxies.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Origin {
-    pub ip: IpAddr,
-    pub is_https: bool,
-}
-
-impl Peer {
-    /// An untrusted client without TLS.
-    pub fn new(ip: IpAddr) -> Self {
-        Self::with(ip, false, false)
-    }
-
-    pub fn with(ip: IpAddr, is_tls: bool, is_trusted: bool) -> Self {
-        let address = ip.to_canonical();
-        let forwarded = match address {
-            IpAddr::V4(ip) => format!("for={ip};proto={}", scheme(is_tls)),
-            IpAddr::V6(ip) => format!("for=\"[{ip}]\";proto={}", scheme(is_tls)),
-        };
-        Self { address, is_tls, is_trusted, ip: ascii(address.to_string()), forwarded: ascii(forwarded) }
-    }
-}
-
-fn scheme(is_https: bool) -> &'static str {
-    if is_https { "https" } else { "http" }
-}
-
-fn ascii(text: String) -> HeaderValue {
-    HeaderValue::try_from(text).expect("addresses are visible ASCII")
+/// Returns the client's request id, or a new one.
+pub fn request_id(headers: &HeaderMap, fresh: impl FnOnce() -> HeaderValue) -> HeaderValue {
+    headers.get(X_REQUEST_ID).filter(|id| !id.is_empty()).cloned().unwrap_or_else(fresh)
 }
 
 /// The protocol that the client asks to change to, if the request may do that: `h2c` is not
@@ -85,15 +61,16 @@ pub fn prepare_request(
     parts: &mut Parts,
     host: Host,
     peer: &Peer,
+    origin: Origin,
     upgrade: Option<HeaderValue>,
-    fresh_id: impl FnOnce() -> HeaderValue,
+    id: HeaderValue,
 ) {
     let wants_trailers = parts.headers.get(TE).is_some_and(|te| {
         te.to_str().is_ok_and(|te| te.split(',').any(|part| part.trim().eq_ignore_ascii_case("trailers")))
     });
     let headers = &mut parts.headers;
     remove_hop_by_hop(headers);
-    remove_claims(headers);
+    remove_claims(headers, peer.is_trusted);
     if parts.version >= Version::HTTP_2 {
         join_cookies(headers);
     }
@@ -106,15 +83,10 @@ pub fn prepare_request(
         headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));
     }
     let authority = host.authority.unwrap_or_else(|| HeaderValue::from_static(""));
-    headers.insert(X_FORWARDED_FOR, peer.ip.clone());
-    headers.insert(X_REAL_IP, peer.ip.clone());
-    headers.insert(X_FORWARDED_PROTO, HeaderValue::from_static(scheme(peer.is_tls)));
-    headers.insert(X_FORWARDED_HOST, authority.clone());
-    headers.insert(FORWARDED, peer.forwarded.clone());
+    headers.reserve(ADDED_HEADERS);
+    peer.set_headers(headers, origin, authority.clone());
     headers.insert(HOST, authority);
-    if !headers.contains_key(X_REQUEST_ID) {
-        headers.insert(X_REQUEST_ID, fresh_id());
-    }
+    headers.insert(X_REQUEST_ID, id);
     if parts.uri.authority().is_some() {
         parts.uri = origin_form(&parts.method, &parts.uri);
     }
@@ -223,7 +195,7 @@ fn remove_listed(headers: &mut HeaderMap) {
 
 /// What only a proxy may claim: set anew afterwards, or not at all. Underscores count as
 /// hyphens, since CGI-like backends take them for the same.
-fn remove_claims(headers: &mut HeaderMap) {
+fn remove_claims(headers: &mut HeaderMap, is_trusted: bool) {
     let is_claim = |name: &&HeaderName| {
         let bytes = name.as_str().as_bytes();
         let starts = |with: &str| {
@@ -231,7 +203,13 @@ fn remove_claims(headers: &mut HeaderMap) {
                 && bytes.iter().zip(with.bytes()).all(|(b, w)| *b == w || (*b == b'_' && w == b'-'))
         };
         match bytes.first() {
-            Some(b'x') => starts("x-forwarded") || starts("x-real-ip") || starts("x-original-"),
+            // A trusted proxy cleans the usual spelling only.
+            Some(b'x' | b'f') if is_trusted && !bytes.contains(&b'_') => false,
+            Some(b'x') => {
+                starts("x-forwarded")
+                    || starts("x-original-forwarded")
+                    || CLAIMS.iter().any(|claim| bytes.len() == claim.len() && starts(claim))
+            }
             Some(b'f') => bytes == b"forwarded",
             // No such field exists, but CGI programs take it for their HTTP_PROXY (CVE-2016-5385).
             Some(b'p') => bytes == b"proxy",
@@ -265,8 +243,10 @@ mod tests {
         let mut parts = request.body(()).unwrap().into_parts().0;
         let upgrade = wanted_upgrade(&parts);
         let host = crate::proxy::host::of_request(&parts).unwrap();
-        let id = || HeaderValue::from_static("fresh");
-        prepare_request(&mut parts, host, &Peer::new([192, 0, 2, 1].into()), upgrade, id);
+        let id = request_id(&parts.headers, || HeaderValue::from_static("fresh"));
+        let peer = Peer::new([192, 0, 2, 1].into());
+        let origin = peer.origin(&parts.headers, |_| false);
+        prepare_request(&mut parts, host, &peer, origin, upgrade, id);
         parts
     }
 
@@ -291,7 +271,8 @@ mod tests {
                 .header("nodectl-hop", "6.6.6.6")
                 .header("nodectl_upgrade", "6.6.6.6")
                 .header("x-request-id", "theirs")
-                .header("x-other", "stays"),
+                .header("x-original-url", "/6.6.6.6")
+                .header("x-original-filename", "stays"),
         );
         assert_eq!(text(&parts, "x-forwarded-for"), ["192.0.2.1"]);
         assert_eq!(text(&parts, "x-real-ip"), ["192.0.2.1"]);
@@ -299,7 +280,7 @@ mod tests {
         assert_eq!(text(&parts, "x-forwarded-host"), ["a:8080"]);
         assert_eq!(text(&parts, "forwarded"), ["for=192.0.2.1;proto=http"]);
         assert_eq!(text(&parts, "x-request-id"), ["theirs"]);
-        assert_eq!(text(&parts, "x-other"), ["stays"]);
+        assert_eq!(text(&parts, "x-original-filename"), ["stays"]);
         let spoofed =
             parts.headers.values().any(|value| value.as_bytes().windows(7).any(|w| w == b"6.6.6.6"));
         assert!(!spoofed, "{:?}", parts.headers);

@@ -35,12 +35,30 @@ impl Heads {
 pub struct Bounded {
     stream: TcpStream,
     heads: Heads,
+    may_upgrade: bool,
 }
 
 impl Bounded {
-    pub fn new(stream: TcpStream) -> (Self, Heads) {
+    pub fn new(stream: TcpStream, may_upgrade: bool) -> (Self, Heads) {
         let heads = Heads(Arc::new(AtomicUsize::new(usize::MAX)));
-        (Self { stream, heads: heads.clone() }, heads)
+        (Self { stream, heads: heads.clone(), may_upgrade }, heads)
+    }
+
+    /// An app may respond (413, say) and close before it has read the request. hyper would give up at the failed
+    /// write and lose that response, so the read side gets to decide how the exchange ends.
+    fn survive_reset(
+        &self,
+        written: io::Result<usize>,
+        length: impl FnOnce() -> usize,
+    ) -> Poll<io::Result<usize>> {
+        let is_reset = |error: &io::Error| {
+            matches!(error.kind(), io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset)
+        };
+        if self.may_upgrade || !written.as_ref().is_err_and(is_reset) {
+            return Poll::Ready(written);
+        }
+        // While nothing has been read, hyper also waits for input, and the reset wakes it.
+        if self.heads.0.load(Relaxed) == MOST { Poll::Pending } else { Poll::Ready(Ok(length())) }
     }
 }
 
@@ -65,7 +83,8 @@ impl AsyncRead for Bounded {
 
 impl AsyncWrite for Bounded {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(cx, buf)
+        let written = ready!(Pin::new(&mut self.stream).poll_write(cx, buf));
+        self.survive_reset(written, || buf.len())
     }
 
     fn poll_write_vectored(
@@ -73,7 +92,8 @@ impl AsyncWrite for Bounded {
         cx: &mut Context<'_>,
         bufs: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write_vectored(cx, bufs)
+        let written = ready!(Pin::new(&mut self.stream).poll_write_vectored(cx, bufs));
+        self.survive_reset(written, || bufs.iter().map(|buf| buf.len()).sum())
     }
 
     fn is_write_vectored(&self) -> bool {

@@ -1,11 +1,15 @@
 //! The answers that the proxy gives itself: short, plain, and without a word of its inside.
 
 use super::body::{Active, Reply};
+use crate::model::routes::options::Maintenance;
 use bytes::Bytes;
-use http::header::{CACHE_CONTROL, CONNECTION, CONTENT_TYPE, RETRY_AFTER, X_CONTENT_TYPE_OPTIONS};
+use http::header::{
+    CACHE_CONTROL, CONNECTION, CONTENT_TYPE, LOCATION, RETRY_AFTER, WWW_AUTHENTICATE, X_CONTENT_TYPE_OPTIONS,
+};
 use http::{HeaderValue, Response, StatusCode};
+use std::time::Duration;
 
-/// What went wrong, as far as the client may know.
+/// The reason for a response of the proxy's own, as far as the client may know it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Problem {
     /// Why the request means nothing; the connection closes.
@@ -24,6 +28,17 @@ pub enum Problem {
     Crowded,
     Unreachable,
     TimedOut,
+    Redirect {
+        status: StatusCode,
+        location: String,
+    },
+    Unauthorized,
+    /// The client's address is not on the route's allow-list.
+    Forbidden,
+    BodyTooLarge,
+    /// With the time until the client may try again.
+    RateLimited(Duration),
+    Maintenance(Maintenance),
 }
 
 impl Problem {
@@ -34,9 +49,28 @@ impl Problem {
             Problem::ExpectationRefused => StatusCode::EXPECTATION_FAILED,
             Problem::NoRule { .. } => StatusCode::NOT_FOUND,
             Problem::Misdirected { .. } => StatusCode::MISDIRECTED_REQUEST,
-            Problem::NothingReady | Problem::Crowded => StatusCode::SERVICE_UNAVAILABLE,
+            Problem::NothingReady | Problem::Crowded | Problem::Maintenance(_) => {
+                StatusCode::SERVICE_UNAVAILABLE
+            }
             Problem::Unreachable => StatusCode::BAD_GATEWAY,
             Problem::TimedOut => StatusCode::GATEWAY_TIMEOUT,
+            Problem::Redirect { status, .. } => *status,
+            Problem::Unauthorized => StatusCode::UNAUTHORIZED,
+            Problem::Forbidden => StatusCode::FORBIDDEN,
+            Problem::BodyTooLarge => StatusCode::PAYLOAD_TOO_LARGE,
+            Problem::RateLimited(_) => StatusCode::TOO_MANY_REQUESTS,
+        }
+    }
+
+    /// Returns the cause that is logged for a 502, 503 or 504.
+    pub fn cause(&self) -> Option<&'static str> {
+        match self {
+            Problem::NothingReady => Some("no instance is ready"),
+            Problem::Crowded => Some("too many requests are waiting for the app"),
+            Problem::Unreachable => Some("no valid response from the app"),
+            Problem::TimedOut => Some("timeout"),
+            Problem::Maintenance(_) => Some("the route is under maintenance"),
+            _ => None,
         }
     }
 
@@ -62,28 +96,52 @@ impl Problem {
             }
             Problem::Unreachable => "The app did not accept the request, or broke off.".into(),
             Problem::TimedOut => "The app did not answer in time.".into(),
+            Problem::Redirect { location, .. } => format!("This page is at {}.", escape(location)),
+            Problem::Unauthorized => "A user name and password are required.".into(),
+            Problem::Forbidden => "Your address is not allowed to access this page.".into(),
+            Problem::BodyTooLarge => "The request body is too large.".into(),
+            Problem::RateLimited(_) => "Too many requests. Try again later.".into(),
+            Problem::Maintenance(Maintenance::Message(text) | Maintenance::Html(text)) => escape(text),
         }
     }
 
     /// The page as a response.
-    pub fn response(&self, active: Active) -> Response<Reply> {
+    pub fn response(&self, mut active: Active) -> Response<Reply> {
         let status = self.status();
         let reason = status.canonical_reason().unwrap_or_default();
-        let page = format!(
-            "<!doctype html><title>{code} {reason}</title><h1>{code} {reason}</h1><p>{}</p>\n",
-            self.text(),
-            code = status.as_u16()
-        );
+        let page = match self {
+            Problem::Maintenance(Maintenance::Html(html)) => html.clone(),
+            _ => format!(
+                "<!doctype html><title>{code} {reason}</title><h1>{code} {reason}</h1><p>{}</p>\n",
+                self.text(),
+                code = status.as_u16()
+            ),
+        };
+        active.record(|outcome| {
+            (outcome.status, outcome.bytes) = (Some(status.as_u16()), page.len() as u64);
+            outcome.cause = outcome.cause.take().or_else(|| self.cause().map(str::to_owned));
+        });
         let mut response = Response::new(Reply::Page { page: Some(Bytes::from(page)), _active: active });
         *response.status_mut() = status;
         let headers = response.headers_mut();
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/html; charset=utf-8"));
         headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
         headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
-        if matches!(self, Problem::NothingReady | Problem::Crowded) {
-            headers.insert(RETRY_AFTER, HeaderValue::from_static("1"));
-        }
-        if matches!(self, Problem::Malformed(_) | Problem::MethodRefused | Problem::Crowded) {
+        headers.extend(match self {
+            Problem::NothingReady | Problem::Crowded => Some((RETRY_AFTER, HeaderValue::from(1))),
+            Problem::Maintenance(_) => Some((RETRY_AFTER, HeaderValue::from(60))),
+            Problem::RateLimited(wait) => Some((RETRY_AFTER, HeaderValue::from(wait.as_secs() + 1))),
+            Problem::Redirect { location, .. } => location.parse().ok().map(|location| (LOCATION, location)),
+            Problem::Unauthorized => Some((
+                WWW_AUTHENTICATE,
+                HeaderValue::from_static("Basic realm=\"Restricted\", charset=\"UTF-8\""),
+            )),
+            _ => None,
+        });
+        if matches!(
+            self,
+            Problem::Malformed(_) | Problem::MethodRefused | Problem::Crowded | Problem::BodyTooLarge
+        ) {
             headers.insert(CONNECTION, HeaderValue::from_static("close"));
         }
         response

@@ -11,7 +11,7 @@
 //! here already, and counts. Only the proxy to which the client came lets it wait: the owner at the end of a hop
 //! answers at once.
 
-use super::exchange::{Ask, Exchanged, Failed, exchange};
+use super::exchange::{Ask, Backends, Exchanged, Failed, exchange};
 use super::guard::Watched;
 use super::hop::STREAM_WINDOW;
 use super::stats::{ServiceCounters, count};
@@ -237,7 +237,8 @@ pub async fn wait(
                 return Err(failed);
             }
             // Somebody is there, only too many wait.
-            return exchange(worker, &service.backends, &service.counters, ask, Some(Instant::now())).await;
+            return exchange(worker, Backends::Of(&service), &service.counters, ask, Some(Instant::now()))
+                .await;
         };
         let waits = Waits::new(worker, &service.counters);
         let turn = service.queue.join();
@@ -252,7 +253,8 @@ pub async fn wait(
         drop((place, waits));
         let Some(mut turn) = turn else { return Err(failed) };
         service = Rc::clone(&turn.service);
-        let sent = exchange(worker, &service.backends, &service.counters, ask, Some(Instant::now())).await;
+        let sent =
+            exchange(worker, Backends::Of(&service), &service.counters, ask, Some(Instant::now())).await;
         match sent {
             Err(again) if !again.sent && helps(worker, &service, ask, &again) => failed = again,
             result => {

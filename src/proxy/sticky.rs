@@ -1,33 +1,57 @@
 //! The cookie that keeps people with the release that they got. It names the app's process by a hash,
 //! since several share a host, and the release by its number: `_rel1f3a9c2d=13`. Nobody gets by a forged one
 //! what chance would not give them, and an app's own cookies stay as they are.
+//!
+//! A route with `sticky = true` sets a second cookie of the same form, `_ins1f3a9c2d=42`, for the instance.
 
-use crate::model::ids::{ProcessKey, ReleaseNumber};
+use crate::model::ids::{InstanceId, ProcessKey, ReleaseNumber};
 use http::header::{CACHE_CONTROL, COOKIE, SET_COOKIE};
 use http::{HeaderMap, HeaderValue};
 
 /// The cookie's name: the same on every node, of every version.
 pub fn name(key: &ProcessKey) -> String {
+    prefixed_name("_rel", key)
+}
+
+fn prefixed_name(prefix: &str, key: &ProcessKey) -> String {
     let text = format!("{}/{}/{}", key.app.tenant, key.app.app, key.process);
     // FNV-1a, 32 bits: two of one host that have the same take each other's numbers for a draw.
     let hash = text.bytes().fold(0x811c_9dc5u32, |hash, b| (hash ^ u32::from(b)).wrapping_mul(0x0100_0193));
-    format!("_rel{hash:08x}")
+    format!("{prefix}{hash:08x}")
 }
 
 /// The release that a client says it had.
 pub fn release(headers: &HeaderMap, name: &str) -> Option<ReleaseNumber> {
+    number(headers, name).map(ReleaseNumber)
+}
+
+/// Returns the instance that a client is pinned to.
+pub fn instance(headers: &HeaderMap, key: &ProcessKey) -> Option<InstanceId> {
+    number(headers, &prefixed_name("_ins", key)).map(InstanceId)
+}
+
+fn number(headers: &HeaderMap, name: &str) -> Option<u64> {
     let pairs = headers.get_all(COOKIE).iter().flat_map(|value| value.as_bytes().split(|b| *b == b';'));
     let mut values =
         pairs.filter_map(|pair| pair.trim_ascii().strip_prefix(name.as_bytes())?.strip_prefix(b"="));
     let value = values.next()?;
     let digits = !value.is_empty() && value.iter().all(u8::is_ascii_digit);
     let number = std::str::from_utf8(value).ok().filter(|_| digits)?;
-    number.parse().ok().map(ReleaseNumber)
+    number.parse().ok()
 }
 
 /// Tells a client which release it has, beside what the app sets. Not in an answer that caches share: all
 /// their clients would have that release.
 pub fn set(headers: &mut HeaderMap, name: &str, release: ReleaseNumber) {
+    set_number(headers, name, release.0);
+}
+
+/// Pins a client to an instance, under the same conditions as [`set`].
+pub fn set_instance(headers: &mut HeaderMap, key: &ProcessKey, instance: InstanceId) {
+    set_number(headers, &prefixed_name("_ins", key), instance.0);
+}
+
+fn set_number(headers: &mut HeaderMap, name: &str, number: u64) {
     let is_shared = |value: &HeaderValue| {
         let text = value.as_bytes().to_ascii_lowercase();
         [&b"public"[..], b"s-maxage"].iter().any(|word| text.windows(word.len()).any(|w| w == *word))
@@ -35,7 +59,7 @@ pub fn set(headers: &mut HeaderMap, name: &str, release: ReleaseNumber) {
     if headers.get_all(CACHE_CONTROL).iter().any(is_shared) {
         return;
     }
-    let cookie = format!("{name}={}; Path=/; HttpOnly; SameSite=Lax", release.0);
+    let cookie = format!("{name}={number}; Path=/; HttpOnly; SameSite=Lax");
     if let Ok(cookie) = HeaderValue::try_from(cookie) {
         headers.append(SET_COOKIE, cookie);
     }

@@ -3,21 +3,25 @@
 
 use super::backend::Backend;
 use super::balance::Balance;
+use super::pages::Problem;
 use super::parking::Queue;
+use super::routing::access_log::AccessLog;
+use super::routing::{Index, InternalRoutes, Route};
 use super::stats::ServiceCounters;
 use super::sticky;
-use crate::model::ids::{ProcessKey, ProcessName, ViewVersion};
-use crate::model::routes::internal::parse_host;
-use crate::model::routes::{self, Backend as Listed, RoutingTable, path_matches};
+use crate::model::ids::{AppKey, ProcessKey, ProcessName, ViewVersion};
+use crate::model::routes::internal::is_internal;
+use crate::model::routes::matcher::RequestFacts;
+use crate::model::routes::{self, Backend as Listed, RoutingTable};
+use std::cell::RefCell;
 use std::collections::HashMap;
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 
 #[derive(Debug)]
 pub struct Table {
     pub version: ViewVersion,
-    /// Rules of one host, each with its place in the whole order.
-    by_host: HashMap<Box<str>, Vec<Rule>>,
-    any_host: Vec<Rule>,
+    routes: Vec<Rc<Route>>,
+    index: Index,
     services: Vec<Rc<Service>>,
     /// By the number in their address.
     inside: HashMap<u16, Inside>,
@@ -26,17 +30,8 @@ pub struct Table {
 /// What an app's address leads to.
 #[derive(Debug)]
 pub struct Inside {
-    name: Box<str>,
-    main: Option<Rc<Service>>,
-    processes: HashMap<Box<str>, Rc<Service>>,
+    pub routes: InternalRoutes,
     tcp: HashMap<u16, Rc<Service>>,
-}
-
-#[derive(Debug)]
-struct Rule {
-    place: usize,
-    path: Box<str>,
-    service: usize,
 }
 
 /// A process with its backends.
@@ -46,6 +41,8 @@ pub struct Service {
     pub backends: Balance,
     pub counters: Rc<ServiceCounters>,
     pub queue: Rc<Queue>,
+    pub log: Rc<AccessLog>,
+    newest: Rc<RefCell<Weak<Service>>>,
     /// One is on its way, or wanted.
     pub expected: bool,
     /// One of before has not gone yet, and may have to first.
@@ -59,6 +56,8 @@ pub struct Service {
 pub struct Lasting {
     pub counters: Rc<ServiceCounters>,
     pub queue: Rc<Queue>,
+    pub log: Rc<AccessLog>,
+    newest: Rc<RefCell<Weak<Service>>>,
 }
 
 impl Table {
@@ -77,23 +76,21 @@ impl Table {
             let backends = service.backends.iter().map(|listed| (backend(listed), near(listed))).collect();
             services.push(Rc::new(Service::new(key, backends, lasting(key), service, &random)));
         }
-        let mut by_host: HashMap<Box<str>, Vec<Rule>> = HashMap::new();
-        let mut any_host = Vec::new();
-        for (place, rule) in table.rules.iter().enumerate() {
+        let mut routes = Vec::with_capacity(table.rules.len());
+        for rule in &table.rules {
             // A rule may come before its service: then it leads to a service without backends.
             let service = *places.entry(&rule.to).or_insert_with(|| {
                 let (key, none) = (&rule.to, routes::Service::default());
                 services.push(Rc::new(Service::new(key, Vec::new(), lasting(key), &none, &random)));
                 services.len() - 1
             });
-            let entry = Rule { place, path: rule.path.as_str().into(), service };
-            match &rule.host {
-                Some(host) => by_host.entry(host.as_str().into()).or_default().push(entry),
-                None => any_host.push(entry),
-            }
+            routes.push(Rc::new(Route::new(rule.clone(), Rc::clone(&services[service]))));
         }
-        let inside = inside(table, |key| places.get(key).map(|at| Rc::clone(&services[*at])));
-        Self { version: table.version, by_host, any_host, services, inside }
+        for service in &services {
+            service.newest.replace(Rc::downgrade(service));
+        }
+        let inside = inside(table, &routes, &services);
+        Self { version: table.version, routes, index: Index::new(&table.rules), services, inside }
     }
 
     pub fn services(&self) -> impl Iterator<Item = &Rc<Service>> {
@@ -104,65 +101,56 @@ impl Table {
         self.inside.get(&number)
     }
 
-    /// The service that the first matching rule leads to; as `RoutingTable::find`.
-    pub fn find(&self, host: &str, path: &str) -> Option<&Rc<Service>> {
-        let first = |rules: &'_ [Rule]| rules.iter().position(|rule| path_matches(&rule.path, path));
-        let own = self.by_host.get(host).and_then(|rules| first(rules).map(|at| &rules[at]));
-        let any = first(&self.any_host).map(|at| &self.any_host[at]);
-        let rule = match (own, any) {
-            (Some(own), Some(any)) => Some(if own.place < any.place { own } else { any }),
-            (own, any) => own.or(any),
+    /// Returns the first route that matches a public request. `draw` decides for routes with a percentage.
+    ///
+    /// # Errors
+    /// No route matches, or the path is spelled so that it could bypass one with access restrictions.
+    pub fn find(
+        &self,
+        request: &RequestFacts<'_>,
+        draw: impl Fn(&Route) -> bool,
+    ) -> Result<&Rc<Route>, Problem> {
+        let first = |request: &RequestFacts<'_>| {
+            let accepts =
+                |route: &Route| route.is_plain || (route.matcher.check(request).is_ok() && draw(route));
+            self.index
+                .find(request.host, request.path, |at| accepts(&self.routes[at]))
+                .map(|at| &self.routes[at])
         };
-        rule.map(|rule| &self.services[rule.service])
+        let route = first(request).filter(|_| !is_internal(request.host));
+        let route = route.ok_or_else(|| Problem::NoRule { host: request.host.to_owned() })?;
+        if route.matcher.is_ambiguous(request, |other| first(other).map(|route| &route.matcher)) {
+            return Err(Problem::Malformed("its path is ambiguous"));
+        }
+        Ok(route)
     }
 }
 
-fn inside(
-    table: &RoutingTable,
-    service: impl Fn(&ProcessKey) -> Option<Rc<Service>>,
-) -> HashMap<u16, Inside> {
-    let mut inside = HashMap::new();
-    let mut app_of = HashMap::new();
-    for (app, listed) in &table.internal {
-        let of = |process: &ProcessName| service(&ProcessKey { app: app.clone(), process: process.clone() });
-        let tcp = listed.tcp.iter().filter_map(|(port, process)| Some((*port, of(process)?)));
-        let entry = Inside {
-            name: app.app.as_str().into(),
-            main: listed.main.as_ref().and_then(of),
-            processes: HashMap::new(),
-            tcp: tcp.collect(),
-        };
-        inside.insert(listed.number, entry);
-        app_of.insert(app, listed.number);
+fn inside(table: &RoutingTable, routes: &[Rc<Route>], services: &[Rc<Service>]) -> HashMap<u16, Inside> {
+    let mut by_app: HashMap<&AppKey, (Vec<_>, Vec<_>)> = HashMap::new();
+    for route in routes {
+        by_app.entry(&route.service.key.app).or_default().0.push(Rc::clone(route));
     }
-    for key in table.services.keys() {
-        let app = app_of.get(&key.app).and_then(|number| inside.get_mut(number));
-        if let Some((app, service)) = app.zip(service(key)) {
-            app.processes.insert(key.process.as_str().into(), service);
-        }
+    for service in services {
+        by_app.entry(&service.key.app).or_default().1.push(Rc::clone(service));
+    }
+    let mut inside = HashMap::new();
+    for (app, listed) in &table.internal {
+        let (routes, services) = by_app.remove(app).unwrap_or_default();
+        let of =
+            |process: &ProcessName| services.iter().find(|service| service.key.process == *process).cloned();
+        let tcp = listed.tcp.iter().filter_map(|(port, process)| Some((*port, of(process)?))).collect();
+        let routes = InternalRoutes::new(app.app.as_str(), listed.main.clone(), routes, &services);
+        inside.insert(listed.number, Inside { routes, tcp });
     }
     inside
 }
 
 impl Inside {
-    /// Whom a host means at this address: `APP.internal`, `PROCESS.APP.internal`. An error if it
-    /// is not of this app.
-    pub fn find(&self, host: &str) -> Result<Option<&Rc<Service>>, Elsewhere> {
-        match parse_host(host) {
-            Some((None, app)) if app == &*self.name => Ok(self.main.as_ref()),
-            Some((Some(process), app)) if app == &*self.name => Ok(self.processes.get(process)),
-            _ => Err(Elsewhere),
-        }
-    }
-
     pub fn tcp(&self, port: u16) -> Option<&Rc<Service>> {
         self.tcp.get(&port)
     }
 }
-
-/// The host is not one of the app whose address was connected to.
-#[derive(Debug, PartialEq, Eq)]
-pub struct Elsewhere;
 
 impl Service {
     fn new(
@@ -172,12 +160,17 @@ impl Service {
         listed: &routes::Service,
         random: impl Fn() -> u64,
     ) -> Self {
-        let Lasting { counters, queue } = lasting;
+        let Lasting { counters, queue, log, newest } = lasting;
         counters.releases.has(&listed.backends.iter().map(|backend| backend.release).collect());
         let backends = Balance::new(backends, &listed.shares, random);
         let cookie = (listed.sticky && backends.is_split()).then(|| sticky::name(key).into());
         let (expected, leaving) = (listed.expected, listed.leaving);
-        Self { key: key.clone(), backends, counters, queue, expected, leaving, cookie }
+        Self { key: key.clone(), backends, counters, queue, log, newest, expected, leaving, cookie }
+    }
+
+    /// Returns this service as the newest table has it.
+    pub fn newest(&self) -> Option<Rc<Service>> {
+        self.newest.borrow().upgrade()
     }
 
     /// Whether somebody may come for a request that nobody takes now: one is on its way, or was there a
@@ -192,12 +185,23 @@ mod tests {
     use super::*;
     use crate::model::ids::{AppKey, AppName, ProcessName, TenantName};
     use crate::model::routes as model;
-    use proptest::prelude::*;
 
     fn key(app: &str) -> ProcessKey {
         ProcessKey {
             app: AppKey { tenant: TenantName::default_tenant(), app: AppName::new(app).unwrap() },
             process: ProcessName::new("web").unwrap(),
+        }
+    }
+
+    fn get<'a>(host: &'a str, path: &'a str) -> RequestFacts<'a> {
+        static HEADERS: std::sync::LazyLock<http::HeaderMap> = std::sync::LazyLock::new(Default::default);
+        RequestFacts {
+            host,
+            method: "GET",
+            raw_path: path,
+            path: path.as_bytes(),
+            query: "",
+            headers: &HEADERS,
         }
     }
 
@@ -210,7 +214,7 @@ mod tests {
         let rule =
             model::Rule { host: None, path: "/".into(), to: key("later"), options: Default::default() };
         let table = build(&RoutingTable { rules: vec![rule], ..Default::default() });
-        assert!(table.find("x", "/").unwrap().backends.iter().next().is_none());
+        assert!(table.find(&get("x", "/"), |_| true).unwrap().service.backends.iter().next().is_none());
     }
 
     #[test]
@@ -221,40 +225,44 @@ mod tests {
             main: Some(web.clone()),
             tcp: [(5432, web), (1, ProcessName::new("gone").unwrap())].into(),
         };
+        let rule = |host: &str, path: &str, app, process| model::Rule {
+            host: Some(host.into()),
+            path: path.into(),
+            to: ProcessKey { process: ProcessName::new(process).unwrap(), ..key(app) },
+            options: Default::default(),
+        };
         let table = RoutingTable {
+            rules: vec![
+                rule("admin.example", "/jobs", "shop", "api"),
+                rule("admin.example", "/", "shop", "admin"),
+                rule("other.example", "/", "other", "web"),
+                rule("shop.example", "/api", "shop", "api"),
+                rule("shop.example", "/", "shop", "web"),
+            ],
             internal: [(key("shop").app, internal)].into(),
             services: [(key("shop"), model::Service::default())].into(),
             ..Default::default()
         };
         let table = build(&table);
         let shop = table.inside(7).unwrap();
-        for host in ["shop.internal", "web.shop.internal"] {
-            assert_eq!(shop.find(host).unwrap().map(|service| &service.key), Some(&key("shop")), "{host}");
+        let find = |host, path| {
+            shop.routes.find(&get(host, path), |_| true).map(|route| route.service.key.process.as_str())
+        };
+        for (host, path, process) in [
+            ("shop.internal", "/", "web"),
+            ("shop.internal", "/api/x", "api"),
+            ("shop.internal", "/jobs", "web"),
+            ("web.shop.internal", "/api", "web"),
+            ("shop.example", "/api", "api"),
+            ("admin.example", "/", "admin"),
+        ] {
+            assert_eq!(find(host, path), Ok(process), "{host}{path}");
         }
-        assert!(shop.find("api.shop.internal").unwrap().is_none());
-        for host in ["other.internal", "shop.localhost", "shop", "", "240.209.0.7", "a.web.shop.internal"] {
-            assert_eq!(shop.find(host).unwrap_err(), Elsewhere, "{host}");
+        assert!(matches!(find("gone.shop.internal", "/"), Err(Problem::NoRule { .. })));
+        for host in ["other.internal", "other.example", "shop", "", "240.209.0.7", "a.web.shop.internal"] {
+            assert_eq!(find(host, "/"), Err(Problem::Misdirected { host: host.into() }));
         }
         assert!(shop.tcp(5432).is_some() && shop.tcp(80).is_none() && shop.tcp(1).is_none());
         assert!(table.inside(8).is_none());
-    }
-
-    proptest! {
-        #[test]
-        fn index_finds_what_looking_at_each_rule_finds(
-            rules in proptest::collection::vec((
-                proptest::option::of(proptest::sample::select(vec!["a", "b"])),
-                proptest::sample::select(vec!["/", "/x", "/x/y", "/z"]),
-                proptest::sample::select(vec!["one", "two", "three"]),
-            ), 0..8),
-            host in proptest::sample::select(vec!["a", "b", "c"]),
-            path in proptest::sample::select(vec!["/", "/x", "/x/y/z", "/xy", "*"]),
-        ) {
-            let rules = rules.into_iter().map(|(host, path, to)| model::Rule {
-                host: host.map(str::to_owned), path: path.to_owned(), to: key(to), options: Default::default() });
-            let table = RoutingTable { rules: rules.collect(), ..Default::default() };
-            let found = build(&table).find(host, path).map(|service| service.key.clone());
-            prop_assert_eq!(found, table.find(host, path).map(|rule| rule.to.clone()));
-        }
     }
 }

@@ -107,6 +107,20 @@ impl Matcher {
         Ok(())
     }
 
+    /// Whether a request that matched this rule could reach pages that another rule protects. The app gets the
+    /// original path, and may take `/admin/../x` for a page under `/admin`. `first` finds the rule for a request.
+    pub fn is_ambiguous<'a>(
+        &self,
+        request: &RequestFacts<'_>,
+        first: impl Fn(&RequestFacts<'_>) -> Option<&'a Matcher>,
+    ) -> bool {
+        request.path != request.raw_path.as_bytes()
+            && path::alternative_readings(request.raw_path).iter().any(|reading| {
+                let other = first(&RequestFacts { path: reading, ..*request });
+                other.is_some_and(|other| other.rule.options.is_bypassed_by(&self.rule.options))
+            })
+    }
+
     /// Returns the `Location` for a matching request, if the rule redirects.
     pub fn redirect_location(&self, request: &RequestFacts<'_>) -> Option<String> {
         let options = &self.rule.options;

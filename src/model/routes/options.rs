@@ -148,6 +148,11 @@ impl RouteOptions {
         !self.basic_auth.is_empty() || !self.allow.is_empty()
     }
 
+    /// Whether `other` may admit clients that these options refuse.
+    pub fn is_bypassed_by(&self, other: &Self) -> bool {
+        self.restricts_access() && (&self.basic_auth, &self.allow) != (&other.basic_auth, &other.allow)
+    }
+
     /// Whether the app sees another path than the client sent.
     pub fn changes_path(&self) -> bool {
         self.strip_prefix || self.rewrite.is_some()

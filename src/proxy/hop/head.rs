@@ -10,22 +10,28 @@
 //!                              with `end` in a trailer: that direction has ended
 //! nodectl-problem: gone        the answer is the owner's proxy's own: nothing of it is for clients
 //! nodectl-table: 1.4711        with it, the owner's table
+//! nodectl-cause: …             with it, the error for the access log
+//! nodectl-upstream: h2c=1,timeout=5000   the route's settings for the connection to the app
 //! ```
 
 use crate::model::ids::{InstanceId, ViewVersion};
 use crate::proxy::backend::Key;
 use crate::proxy::exchange::Ask;
+use crate::proxy::upstream::Settings;
 use crate::proxy::{headers, host};
 use http::header::{CONNECTION, HOST, TE, UPGRADE};
 use http::request::Parts;
 use http::uri::{Authority, PathAndQuery, Scheme};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Uri, Version};
+use std::time::Duration;
 
 const HOP: HeaderName = HeaderName::from_static("nodectl-hop");
 const HOP_UPGRADE: HeaderName = HeaderName::from_static("nodectl-upgrade");
 const STREAM: HeaderName = HeaderName::from_static("nodectl-stream");
 const PROBLEM: HeaderName = HeaderName::from_static("nodectl-problem");
 const TABLE: HeaderName = HeaderName::from_static("nodectl-table");
+const CAUSE: HeaderName = HeaderName::from_static("nodectl-cause");
+const UPSTREAM: HeaderName = HeaderName::from_static("nodectl-upstream");
 const TCP: HeaderValue = HeaderValue::from_static("tcp");
 const END: HeaderValue = HeaderValue::from_static("end");
 const TRAILERS: HeaderValue = HeaderValue::from_static("trailers");
@@ -83,6 +89,9 @@ pub fn request(ask: &Ask, backend: Key) -> Result<Request<()>, http::Error> {
     };
     let name = format!("{}.{}", backend.0, backend.1);
     headers.insert(HOP, HeaderValue::try_from(name)?);
+    if ask.settings != Settings::default() {
+        headers.insert(UPSTREAM, HeaderValue::try_from(encode_settings(ask.settings))?);
+    }
     let mut uri = http::uri::Parts::default();
     uri.scheme = Some(Scheme::HTTP);
     uri.authority = Some(authority);
@@ -101,6 +110,7 @@ pub fn request(ask: &Ask, backend: Key) -> Result<Request<()>, http::Error> {
 pub struct Asked {
     pub backend: Key,
     pub upgrade: Option<HeaderValue>,
+    pub settings: Settings,
 }
 
 /// Makes a hop's head into the one for the app, as strictly as the edge takes HTTP/2's.
@@ -130,6 +140,7 @@ pub fn accept(parts: &mut Parts) -> Result<Asked, &'static str> {
         return Err("a target that is no path");
     }
     let upgrade = parts.headers.remove(&HOP_UPGRADE);
+    let settings = parts.headers.get(UPSTREAM).map(decode_settings).unwrap_or_default();
     let trailers = parts.headers.get(TE) == Some(&TRAILERS);
     headers::remove_hop_by_hop(&mut parts.headers);
     headers::remove_ours(&mut parts.headers);
@@ -148,7 +159,47 @@ pub fn accept(parts: &mut Parts) -> Result<Asked, &'static str> {
     Ok(Asked {
         backend: (InstanceId(backend.0), u32::try_from(backend.1).map_err(|_| "no such attempt")?),
         upgrade,
+        settings,
     })
+}
+
+fn encode_settings(settings: Settings) -> String {
+    let fields = [
+        ("h2c", settings.is_h2c.then_some(1)),
+        ("timeout", settings.timeout.map(|timeout| timeout.as_millis())),
+        ("connect", settings.connect_timeout.map(|timeout| timeout.as_millis())),
+        // The sender counts the retries of a route that limits them, so the owner must add none.
+        ("retries", settings.retries.map(|_| 0)),
+    ];
+    Vec::from_iter(fields.into_iter().filter_map(|(name, value)| Some(format!("{name}={}", value?))))
+        .join(",")
+}
+
+/// Ignores the fields of later versions.
+fn decode_settings(value: &HeaderValue) -> Settings {
+    let field = |name: &str| -> Option<u64> {
+        value
+            .to_str()
+            .ok()?
+            .split(',')
+            .find_map(|field| field.strip_prefix(name)?.strip_prefix('=')?.parse().ok())
+    };
+    Settings {
+        is_h2c: field("h2c") == Some(1),
+        timeout: field("timeout").map(Duration::from_millis),
+        connect_timeout: field("connect").map(Duration::from_millis),
+        retries: field("retries").and_then(|retries| retries.try_into().ok()),
+        ..Settings::default()
+    }
+}
+
+pub fn set_cause(headers: &mut HeaderMap, cause: Option<String>) {
+    headers.extend(cause.and_then(|cause| Some((CAUSE, HeaderValue::try_from(cause).ok()?))));
+}
+
+/// Returns the error that the owner's proxy had with the app.
+pub fn cause(headers: &HeaderMap) -> Option<String> {
+    headers.get(CAUSE).map(|cause| String::from_utf8_lossy(cause.as_bytes()).into_owned())
 }
 
 /// The head of a request for a TCP connection to `backend`. Its target is one that a proxy which
@@ -247,7 +298,7 @@ mod tests {
             headers.append(*name, HeaderValue::from_static(value));
         }
         let method = method.parse().unwrap();
-        Ask { method, uri: Uri::from_static(uri), headers, upload: None, upgrade: false, had: None }
+        Ask { method, uri: Uri::from_static(uri), headers, upload: None, upgrade: false, ..Ask::default() }
     }
 
     const TO: Key = (InstanceId(17), 2);

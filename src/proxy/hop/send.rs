@@ -2,7 +2,7 @@
 
 use super::super::backend::{Backend, Lease};
 use super::super::body::{Outgoing, Source};
-use super::super::exchange::{Ask, By, Exchanged, Failure, in_time};
+use super::super::exchange::{Ask, By, Exchanged, Failure, error_chain, in_time};
 use super::super::pages::Problem;
 use super::super::stats::count;
 use super::super::worker::Worker;
@@ -44,7 +44,9 @@ pub async fn attempt(
         // It may be that the handshake hangs; nothing was sent.
         () = doubted(peer, &another) => return Err(Failure::NotSent(Problem::Unreachable)),
     };
-    let stream = stream.map_err(|error| unreachable(peer, &error))?;
+    let stream = stream
+        .inspect_err(|error| ask.record_cause(format!("could not reach the instance's node: {error}")))
+        .map_err(|error| unreachable(peer, &error))?;
     let (feed, body) = match ask.upgrade {
         true => {
             let (feed, raw) = Raw::new();
@@ -55,11 +57,8 @@ pub async fn attempt(
     count(&backend.requests, 1);
     let request = request.map(|()| body);
     let mut sender = stream.sender();
-    let mut sent = std::pin::pin!(in_time(
-        sender.try_send_request(request),
-        limits.response_timeout,
-        ask.upload.as_deref()
-    ));
+    let mut sent =
+        std::pin::pin!(in_time(sender.try_send_request(request), ask.timeout(worker), ask.upload.as_deref()));
     let answered = tokio::select! {
         biased;
         answered = &mut sent => answered,
@@ -70,14 +69,23 @@ pub async fn attempt(
     match answered {
         None => Err(Failure::Final(Problem::TimedOut)),
         Some(Ok(response)) => {
+            if let Some(cause) = head::cause(response.headers()) {
+                ask.record_cause(cause);
+            }
             let mut response = read(&backend, worker, response)?;
-            let held = match ask.may_happen_twice() && !ask.upgrade {
+            let held = match ask.may_happen_twice() && !ask.upgrade && !ask.settings.has_idle_timeout {
                 true => whole_if_short(&mut response, peer, &another).await?,
                 false => Vec::new(),
             };
             Ok(Exchanged { held, ..Exchanged::new(response, Source::There(stream), lease, feed) })
         }
-        Some(Err(error)) => Err(broken(peer, &stream, error)),
+        Some(Err(error)) => {
+            ask.record_cause(format!(
+                "the request to the instance's node failed: {}",
+                error_chain(error.error())
+            ));
+            Err(broken(peer, &stream, error))
+        }
     }
 }
 

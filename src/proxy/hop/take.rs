@@ -4,7 +4,7 @@
 use super::super::balance::Balance;
 use super::super::body::{Active, Download, Reply, Upload};
 use super::super::connection;
-use super::super::exchange::{Ask, Exchanged, Failed, exchange};
+use super::super::exchange::{Ask, Backends, Exchanged, Failed, exchange};
 use super::super::guard::Watched;
 use super::super::headers;
 use super::super::pages::Problem;
@@ -137,11 +137,23 @@ async fn handle(
         (Some(Rc::new(upload)), None)
     };
     let http::request::Parts { method, uri, headers, .. } = parts;
-    let ask = Ask { method, uri, headers, upload, upgrade: asked.upgrade.is_some(), had: None };
+    let ask = Ask {
+        method,
+        uri,
+        headers,
+        upload,
+        upgrade: asked.upgrade.is_some(),
+        settings: asked.settings,
+        ..Ask::default()
+    };
     let backends = Balance::of_one(backend);
-    Ok(match exchange(&worker, &backends, &counters, &ask, None).await {
+    Ok(match exchange(&worker, Backends::Fixed(&backends), &counters, &ask, None).await {
         Ok(exchanged) => answer(&worker, &sender, exchanged, raw, active),
-        Err(failed) => speak(&worker, word_for(&failed), active),
+        Err(failed) => {
+            let mut response = speak(&worker, word_for(&failed), active);
+            head::set_cause(response.headers_mut(), ask.cause.take());
+            response
+        }
     })
 }
 

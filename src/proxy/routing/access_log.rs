@@ -1,0 +1,263 @@
+//! The access log: each worker keeps the latest requests of each service in memory, and the node asks for them.
+//!
+//! Recording copies a few fields into a reused buffer. JSON is produced only when somebody reads the log.
+
+use super::forwarded::Origin;
+use super::trace;
+use crate::model::ids::{InstanceId, ProcessKey, ReleaseNumber};
+use crate::proxy::tick;
+use http::Version;
+use http::header::{REFERER, USER_AGENT};
+use http::request::Parts;
+use prost::Message;
+use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
+use std::rc::Rc;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+/// Per service and worker. Failures have their own ring, so that successes do not push them out.
+const MAX_REQUESTS: usize = 1000;
+const MAX_FAILURES: usize = 200;
+/// Once a worker holds this many records (about 6 MB), no ring grows beyond [`GUARANTEED`].
+const MAX_PER_WORKER: usize = 16_384;
+const GUARANTEED: usize = 32;
+const MAX_FIELD_BYTES: usize = 512;
+/// Keeps a page within one gRPC message.
+const MAX_PAGE_BYTES: usize = 2 << 20;
+/// The conventional status for a client that left before the response.
+const CLIENT_CLOSED: u16 = 499;
+
+thread_local! {
+    static HELD: Cell<usize> = const { Cell::new(0) };
+}
+
+/// Selects entries. Also a message on the control socket.
+#[derive(Clone, PartialEq, Message)]
+pub struct AccessQuery {
+    /// Pairs the reply with the query; set by the supervisor.
+    #[prost(uint64, tag = "1")]
+    pub request: u64,
+    #[prost(string, tag = "2")]
+    pub tenant: String,
+    #[prost(string, tag = "3")]
+    pub app: String,
+    /// Empty: all processes.
+    #[prost(string, tag = "4")]
+    pub process: String,
+    #[prost(uint64, tag = "5")]
+    pub after_unix_nanos: u64,
+}
+
+/// The reply to an [`AccessQuery`], oldest entry first.
+#[derive(Clone, PartialEq, Message)]
+pub struct AccessPage {
+    #[prost(uint64, tag = "1")]
+    pub request: u64,
+    #[prost(message, repeated, tag = "2")]
+    pub entries: Vec<AccessEntry>,
+    /// The `after_unix_nanos` with which the next query continues.
+    #[prost(uint64, tag = "3")]
+    pub until_unix_nanos: u64,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct AccessEntry {
+    /// The end of the response.
+    #[prost(uint64, tag = "1")]
+    pub at_unix_nanos: u64,
+    #[prost(string, tag = "2")]
+    pub json: String,
+}
+
+impl AccessQuery {
+    pub(crate) fn selects(&self, key: &ProcessKey) -> bool {
+        key.app.tenant.as_str() == self.tenant
+            && key.app.app.as_str() == self.app
+            && (self.process.is_empty() || key.process.as_str() == self.process)
+    }
+}
+
+impl AccessPage {
+    /// An empty page that ends now. Later entries are left to the next page, since workers are read in turn.
+    pub(crate) fn new(request: u64) -> Self {
+        Self { request, entries: Vec::new(), until_unix_nanos: now_unix_nanos() }
+    }
+
+    /// Merges one worker's entries, and keeps the newest that fit.
+    pub(crate) fn add(&mut self, entries: Vec<AccessEntry>) {
+        self.entries.extend(entries.into_iter().filter(|entry| entry.at_unix_nanos <= self.until_unix_nanos));
+        self.entries.sort_by_key(|entry| entry.at_unix_nanos);
+        let mut bytes = 0;
+        let overflow = self.entries.iter().rposition(|entry| {
+            bytes += entry.json.len();
+            bytes > MAX_PAGE_BYTES
+        });
+        self.entries.drain(..overflow.map_or(0, |at| at + 1));
+    }
+}
+
+/// The records of one service in one worker.
+#[derive(Debug, Default)]
+pub struct AccessLog {
+    requests: RefCell<VecDeque<Record>>,
+    failures: RefCell<VecDeque<Record>>,
+    /// The buffer of the record that was dropped last.
+    spare: RefCell<Vec<u8>>,
+    next_warning_ms: Cell<u64>,
+}
+
+#[derive(Debug)]
+struct Record {
+    at_unix_nanos: u64,
+    duration: Duration,
+    origin: Origin,
+    version: Version,
+    /// The values of [`TEXT_FIELDS`], each ending in a newline, which none of them can contain.
+    text: Vec<u8>,
+    outcome: Outcome,
+}
+
+const TEXT_FIELDS: [&str; 7] = ["method", "host", "path", "request_id", "user_agent", "referer", "trace_id"];
+
+/// The part of a record that becomes known while the request is served.
+#[derive(Debug, Default)]
+pub struct Outcome {
+    pub status: Option<u16>,
+    pub bytes: u64,
+    pub backend: Option<(InstanceId, ReleaseNumber)>,
+    pub cause: Option<String>,
+}
+
+/// A request in progress. It is logged when this is dropped.
+#[derive(Debug)]
+pub struct Pending {
+    log: Rc<AccessLog>,
+    began: Instant,
+    origin: Origin,
+    version: Version,
+    text: Vec<u8>,
+    only_failures: bool,
+    pub outcome: Outcome,
+}
+
+impl AccessLog {
+    /// Starts a record from the request as the client sent it.
+    pub fn begin(
+        self: &Rc<Self>,
+        request: &Parts,
+        host: &str,
+        id: &[u8],
+        origin: Origin,
+        began: Instant,
+        only_failures: bool,
+    ) -> Box<Pending> {
+        let header = |name| request.headers.get(name).map_or(&[][..], |value| value.as_bytes());
+        let target = request.uri.path_and_query().map_or("/", |target| target.as_str());
+        let fields = [
+            request.method.as_str().as_bytes(),
+            host.as_bytes(),
+            target.as_bytes(),
+            id,
+            header(USER_AGENT),
+            header(REFERER),
+        ]
+        .map(|field| &field[..field.len().min(MAX_FIELD_BYTES)]);
+        let mut text = self.spare.take();
+        text.clear();
+        text.reserve_exact(fields.iter().map(|field| field.len() + 1).sum());
+        for field in fields {
+            text.extend_from_slice(field);
+            text.push(b'\n');
+        }
+        let (log, version) = (Rc::clone(self), request.version);
+        Box::new(Pending { log, began, origin, version, text, only_failures, outcome: Outcome::default() })
+    }
+
+    pub fn entries(&self, key: &ProcessKey, after_unix_nanos: u64) -> Vec<AccessEntry> {
+        let (requests, failures) = (self.requests.borrow(), self.failures.borrow());
+        let records =
+            requests.iter().chain(failures.iter()).filter(|record| record.at_unix_nanos > after_unix_nanos);
+        records
+            .map(|record| AccessEntry { at_unix_nanos: record.at_unix_nanos, json: record.to_json(key) })
+            .collect()
+    }
+
+    /// Whether a failure should also go to the proxy's own log: one in ten seconds, so that an outage cannot flood it.
+    pub fn should_warn(&self) -> bool {
+        let is_due = tick::now_ms() >= self.next_warning_ms.get();
+        if is_due {
+            self.next_warning_ms.set(tick::now_ms() + 10_000);
+        }
+        is_due
+    }
+
+    fn push(&self, record: Record) {
+        let (ring, max) = match record.outcome.cause {
+            Some(_) => (&self.failures, MAX_FAILURES),
+            None => (&self.requests, MAX_REQUESTS),
+        };
+        let mut ring = ring.borrow_mut();
+        if ring.len() < GUARANTEED || (ring.len() < max && HELD.get() < MAX_PER_WORKER) {
+            HELD.set(HELD.get() + 1);
+        } else if let Some(oldest) = ring.pop_front() {
+            self.spare.replace(oldest.text);
+        }
+        ring.push_back(record);
+    }
+}
+
+impl Drop for AccessLog {
+    fn drop(&mut self) {
+        HELD.set(HELD.get() - self.requests.get_mut().len() - self.failures.get_mut().len());
+    }
+}
+
+impl Pending {
+    /// Adds the trace id of the request as it is forwarded.
+    pub fn note_trace(&mut self, headers: &http::HeaderMap) {
+        self.text.extend_from_slice(trace::trace_id(headers).unwrap_or_default().as_bytes());
+    }
+}
+
+impl Drop for Pending {
+    fn drop(&mut self) {
+        if self.only_failures && self.outcome.cause.is_none() {
+            return;
+        }
+        self.log.push(Record {
+            at_unix_nanos: now_unix_nanos(),
+            duration: self.began.elapsed(),
+            origin: self.origin,
+            version: self.version,
+            text: std::mem::take(&mut self.text),
+            outcome: std::mem::take(&mut self.outcome),
+        });
+    }
+}
+
+impl Record {
+    fn to_json(&self, key: &ProcessKey) -> String {
+        let Outcome { status, bytes, backend, cause } = &self.outcome;
+        let mut json = serde_json::json!({
+            "app": key.app.app.as_str(),
+            "process": key.process.as_str(),
+            "client": self.origin.ip,
+            "scheme": self.origin.scheme(),
+            "protocol": format!("{:?}", self.version),
+            "status": status.unwrap_or(CLIENT_CLOSED),
+            "bytes": bytes,
+            "duration_ms": self.duration.as_micros() as f64 / 1000.0,
+            "instance": backend.map(|(instance, _)| instance.0),
+            "release": backend.map(|(_, release)| release.0),
+            "cause": cause,
+        });
+        for (name, value) in TEXT_FIELDS.into_iter().zip(self.text.split(|byte| *byte == b'\n')) {
+            json[name] = (!value.is_empty()).then(|| String::from_utf8_lossy(value)).into();
+        }
+        json.to_string()
+    }
+}
+
+fn now_unix_nanos() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos() as u64
+}

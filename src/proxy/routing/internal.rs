@@ -1,0 +1,94 @@
+//! Routing for requests that containers send to an app's internal address.
+//!
+//! The app's routes choose the process, path and upstream settings. Redirects and access policies are for
+//! public clients only: a container can reach every process directly anyway.
+
+use super::Route;
+use crate::model::ids::ProcessName;
+use crate::model::routes::Rule;
+use crate::model::routes::internal::{is_internal, parse_host};
+use crate::model::routes::matcher::RequestFacts;
+use crate::model::routes::options::RouteOptions;
+use crate::proxy::pages::Problem;
+use crate::proxy::table::Service;
+use std::rc::Rc;
+use std::sync::Arc;
+
+/// The routes behind one app's internal address.
+#[derive(Debug)]
+pub struct InternalRoutes {
+    app: Box<str>,
+    main: Option<ProcessName>,
+    /// The app's forwarding routes, in table order.
+    public: Vec<Rc<Route>>,
+    /// Those of them that apply to `APP.internal`.
+    by_path: Vec<Rc<Route>>,
+    /// One catch-all route for each process.
+    direct: Vec<Rc<Route>>,
+}
+
+impl InternalRoutes {
+    pub fn new(
+        app: &str,
+        main: Option<ProcessName>,
+        mut public: Vec<Rc<Route>>,
+        services: &[Rc<Service>],
+    ) -> Self {
+        public.retain(|route| route.options().redirect.is_none());
+        let is_catch_all =
+            |route: &Route| route.matcher.rule.path == "/" && !route.options().has_conditions();
+        // `APP.internal` stands for the main process, so a host that belongs to another one says nothing about it.
+        let foreign = public
+            .iter()
+            .filter(|route| is_catch_all(route) && Some(&route.service.key.process) != main.as_ref());
+        let foreign_hosts: Vec<&String> =
+            foreign.filter_map(|route| route.matcher.rule.host.as_ref()).collect();
+        let is_foreign = |route: &Route| {
+            route.matcher.rule.host.as_ref().is_some_and(|host| foreign_hosts.contains(&host))
+        };
+        let by_path =
+            public.iter().filter(|route| !is_catch_all(route) && !is_foreign(route)).cloned().collect();
+        let direct = services.iter().map(|service| {
+            let own = public.iter().filter(|route| Rc::ptr_eq(&route.service, service));
+            let widest =
+                own.min_by_key(|route| (route.options().has_conditions(), route.matcher.rule.path.len()));
+            let options = widest.map_or_else(RouteOptions::default, |route| {
+                let RouteOptions { protocol, timeout_ms, retries, access_log, .. } = *route.options();
+                RouteOptions { protocol, timeout_ms, retries, access_log, ..RouteOptions::default() }
+            });
+            let rule =
+                Rule { host: None, path: "/".into(), to: service.key.clone(), options: Arc::new(options) };
+            Rc::new(Route::new(rule, Rc::clone(service)))
+        });
+        let direct = direct.collect();
+        Self { app: app.into(), main, public, by_path, direct }
+    }
+
+    /// Returns the route for a request. `draw` decides for routes with a percentage.
+    ///
+    /// # Errors
+    /// The host is not this app's, or names a process that it does not have.
+    pub fn find(
+        &self,
+        request: &RequestFacts<'_>,
+        draw: impl Fn(&Route) -> bool,
+    ) -> Result<&Rc<Route>, Problem> {
+        let direct =
+            |process: &str| self.direct.iter().find(|route| route.service.key.process.as_str() == process);
+        let found = match parse_host(request.host).filter(|(_, app)| *app == &*self.app) {
+            Some((Some(process), _)) => direct(process),
+            Some((None, _)) => {
+                let takes =
+                    |route: &&Rc<Route>| route.matcher.check_without_host(request).is_ok() && draw(route);
+                self.by_path.iter().find(takes).or_else(|| direct(self.main.as_ref()?.as_str()))
+            }
+            None => {
+                let found =
+                    self.public.iter().find(|route| route.matcher.check(request).is_ok() && draw(route));
+                let found = found.filter(|_| !is_internal(request.host));
+                return found.ok_or_else(|| Problem::Misdirected { host: request.host.to_owned() });
+            }
+        };
+        found.ok_or_else(|| Problem::NoRule { host: request.host.to_owned() })
+    }
+}

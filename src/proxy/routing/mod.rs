@@ -1,0 +1,48 @@
+//! Routes inside a worker: finding the one for a request (`index.rs`) and applying its options (`policy.rs`).
+//! Matching itself is `model::routes::matcher`.
+
+pub mod access_log;
+mod basic_auth;
+pub mod compress;
+pub mod forwarded;
+mod index;
+mod internal;
+mod policy;
+mod rate_limit;
+mod trace;
+
+pub use index::Index;
+pub use internal::InternalRoutes;
+
+use super::table::Service;
+use crate::model::routes::Rule;
+use crate::model::routes::matcher::Matcher;
+use crate::model::routes::options::RouteOptions;
+use std::cell::OnceCell;
+use std::rc::Rc;
+
+/// A rule with the service that it leads to.
+#[derive(Debug)]
+pub struct Route {
+    pub matcher: Matcher,
+    pub service: Rc<Service>,
+    /// It has no options, so requests skip the policies.
+    pub is_plain: bool,
+    /// Built on first use, and never for a route that needs none of it.
+    parsed: OnceCell<Box<policy::Parsed>>,
+}
+
+impl Route {
+    pub fn new(rule: Rule, service: Rc<Service>) -> Self {
+        Self {
+            is_plain: rule.options.is_default(),
+            matcher: Matcher::new(rule),
+            service,
+            parsed: OnceCell::new(),
+        }
+    }
+
+    pub fn options(&self) -> &RouteOptions {
+        &self.matcher.rule.options
+    }
+}

@@ -1,0 +1,158 @@
+//! HTTP/2 without TLS to an app on this node, as gRPC servers speak it. Requests share connections.
+
+use crate::proxy::backend::{Backend, Lease};
+use crate::proxy::body::{Outgoing, Source};
+use crate::proxy::connection::LocalExecutor;
+use crate::proxy::exchange::{Ask, By, Exchanged, Failure, connect_failed, error_chain, in_time};
+use crate::proxy::hop::STREAM_WINDOW;
+use crate::proxy::pages::Problem;
+use crate::proxy::stats::count;
+use crate::proxy::tick;
+use crate::proxy::worker::Worker;
+use http::header::{CONNECTION, HOST};
+use http::{Request, Uri, Version};
+use hyper::client::conn::http2::{Builder, SendRequest};
+use hyper_util::rt::TokioIo;
+use std::cell::{Cell, RefCell};
+use std::error::Error;
+use std::io;
+use std::rc::Rc;
+use std::time::Duration;
+
+/// The lowest stream limit that RFC 9113 §6.5.2 recommends to servers. Beyond it another connection is opened.
+const MAX_STREAMS: u32 = 100;
+const MAX_RESPONSE_HEAD_BYTES: u32 = 256 * 1024;
+/// Below the keep-alive timeouts of common servers, not all of which announce their close with GOAWAY.
+const IDLE_MS: u64 = 1_500;
+
+/// One worker's connections to one backend.
+#[derive(Debug, Default)]
+pub struct Pool {
+    connections: RefCell<Vec<Rc<Connection>>>,
+    connecting: tokio::sync::Mutex<()>,
+}
+
+/// Each open stream holds one reference, and the pool another.
+#[derive(Debug)]
+pub struct Connection {
+    sender: SendRequest<Outgoing>,
+    has_answered: Cell<bool>,
+    used_ms: Cell<u64>,
+}
+
+impl Pool {
+    /// Lets each connection close after its last stream.
+    pub fn clear(&self) {
+        self.connections.borrow_mut().clear();
+    }
+
+    /// Drops connections that are closed or idle.
+    pub fn sweep(&self, now_ms: u64) {
+        self.connections.borrow_mut().retain(|connection| {
+            if Rc::strong_count(connection) > 1 {
+                connection.used_ms.set(now_ms);
+            }
+            !connection.sender.is_closed() && now_ms - connection.used_ms.get() < IDLE_MS
+        });
+    }
+
+    async fn get(&self, backend: &Backend, timeout: Duration) -> io::Result<Rc<Connection>> {
+        if let Some(connection) = self.with_capacity() {
+            return Ok(connection);
+        }
+        let _turn = tokio::time::timeout(timeout, self.connecting.lock()).await?;
+        if let Some(connection) = self.with_capacity() {
+            return Ok(connection);
+        }
+        let stream = backend.connect_stream(timeout).await?;
+        let (sender, driver) = Builder::new(LocalExecutor)
+            .initial_stream_window_size(STREAM_WINDOW)
+            // Enough for all streams, so that one slow client cannot stall the others.
+            .initial_connection_window_size(MAX_STREAMS * STREAM_WINDOW)
+            .max_send_buf_size(STREAM_WINDOW as usize)
+            .max_header_list_size(MAX_RESPONSE_HEAD_BYTES)
+            .handshake(TokioIo::new(stream))
+            .await
+            .map_err(io::Error::other)?;
+        // Its errors reach the open streams.
+        tokio::task::spawn_local(driver);
+        let connection = Rc::new(Connection {
+            sender,
+            has_answered: Cell::new(false),
+            used_ms: Cell::new(tick::now_ms()),
+        });
+        self.connections.borrow_mut().push(Rc::clone(&connection));
+        Ok(connection)
+    }
+
+    fn with_capacity(&self) -> Option<Rc<Connection>> {
+        let is_usable =
+            |c: &&Rc<Connection>| Rc::strong_count(c) <= MAX_STREAMS as usize && !c.sender.is_closed();
+        self.connections.borrow().iter().find(is_usable).cloned().inspect(|c| c.used_ms.set(tick::now_ms()))
+    }
+
+    fn retire(&self, connection: &Rc<Connection>) {
+        self.connections.borrow_mut().retain(|other| !Rc::ptr_eq(other, connection));
+    }
+}
+
+/// Makes one attempt at an instance of this node.
+///
+/// # Errors
+/// The app did not respond.
+pub async fn attempt(worker: &Worker, lease: Lease, ask: &Ask) -> Result<Exchanged, Failure> {
+    let backend = Rc::clone(lease.backend());
+    let connection = backend.h2c.get(&backend, ask.connect_timeout(worker)).await;
+    let connection = connection.map_err(|error| connect_failed(worker, &backend, ask, &error))?;
+    // The gate may have closed while the connection was made.
+    if !backend.is_open() {
+        return Err(Failure::NotSent(Problem::NothingReady));
+    }
+    let request = request(ask)
+        .map_err(|_| Failure::Final(Problem::Malformed("its target or host is not valid in HTTP/2")))?;
+    count(&backend.requests, 1);
+    let mut sender = connection.sender.clone();
+    let mut error =
+        match in_time(sender.try_send_request(request), ask.timeout(worker), ask.upload.as_deref()).await {
+            None => return Err(Failure::Final(Problem::TimedOut)),
+            Some(Ok(response)) => {
+                backend.answered();
+                connection.has_answered.set(true);
+                return Ok(Exchanged::new(response, Source::Multiplexed(connection), lease, None));
+            }
+            Some(Err(error)) => error,
+        };
+    let hint = if connection.has_answered.get() { "" } else { " (does the app speak h2c?)" };
+    ask.record_cause(format!("HTTP/2 request failed: {}{hint}", error_chain(error.error())));
+    let is_unsent = error.take_message().is_some();
+    let cause = error.error().source().and_then(|source| source.downcast_ref::<h2::Error>());
+    // RFC 9113 §8.7: in these two cases the app has not processed the request.
+    let is_unprocessed = cause.is_some_and(|cause| {
+        cause.reason() == Some(h2::Reason::REFUSED_STREAM)
+            || (cause.is_go_away() && cause.is_remote() && cause.reason() == Some(h2::Reason::NO_ERROR))
+    });
+    if is_unsent || is_unprocessed {
+        backend.h2c.retire(&connection);
+        return Err(Failure::Closed);
+    }
+    if cause.is_some_and(h2::Error::is_reset) {
+        return Err(Failure::Broken(By::App));
+    }
+    backend.h2c.retire(&connection);
+    Err(Failure::Broken(if connection.has_answered.get() { By::Kept } else { By::App }))
+}
+
+fn request(ask: &Ask) -> Result<Request<Outgoing>, http::Error> {
+    let mut headers = ask.headers.clone();
+    headers.remove(CONNECTION);
+    let host = headers.remove(HOST).filter(|host| !host.is_empty());
+    let uri = Uri::builder()
+        .scheme("http")
+        .authority(host.as_ref().map_or(&b"localhost"[..], |host| host.as_bytes()))
+        .path_and_query(ask.uri.path_and_query().map_or("/", |target| target.as_str()))
+        .build()?;
+    let mut request =
+        Request::builder().method(&ask.method).uri(uri).version(Version::HTTP_2).body(ask.body())?;
+    *request.headers_mut() = headers;
+    Ok(request)
+}

@@ -1,0 +1,48 @@
+//! Per-request settings for the connection to an app, and the parts that only some routes use.
+
+pub mod h2c;
+pub mod idle_timeout;
+
+use crate::model::routes::options::{Protocol, RouteOptions};
+use http::Version;
+use http::header::CONTENT_TYPE;
+use http::request::Parts;
+use std::time::Duration;
+
+/// Settings for sending one request. `None` means the proxy's default.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Settings {
+    pub is_h2c: bool,
+    pub timeout: Option<Duration>,
+    pub connect_timeout: Option<Duration>,
+    /// The response body must not be awaited outside of that timer.
+    pub has_idle_timeout: bool,
+    pub retries: Option<u8>,
+}
+
+impl Settings {
+    /// `request` must still have the client's HTTP version.
+    pub fn new(options: &RouteOptions, request: &Parts) -> Self {
+        let is_h2c = match options.protocol {
+            Protocol::Auto => request.version == Version::HTTP_2 && is_grpc(request),
+            Protocol::Http1 => false,
+            Protocol::H2c => true,
+        };
+        Self {
+            is_h2c,
+            timeout: options.timeout_ms.map(Duration::from_millis),
+            connect_timeout: options.connect_timeout_ms.map(Duration::from_millis),
+            has_idle_timeout: options.idle_timeout_ms.is_some(),
+            retries: options.retries,
+        }
+    }
+}
+
+/// gRPC needs HTTP/2. gRPC-Web (`application/grpc-web`) does not.
+fn is_grpc(request: &Parts) -> bool {
+    let rest = request
+        .headers
+        .get(CONTENT_TYPE)
+        .and_then(|value| value.as_bytes().strip_prefix(b"application/grpc"));
+    matches!(rest, Some([] | [b'+' | b';', ..]))
+}
