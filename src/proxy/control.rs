@@ -6,7 +6,7 @@ use super::hop::{Pinger, Tls};
 use super::sockets::{self, Sockets};
 use super::stats::Stats;
 use super::worker::{self, ToWorker};
-use super::{Limits, convert, descriptors, wire};
+use super::{AccessPage, AccessQuery, Limits, convert, descriptors, wire};
 use crate::model::ids::InstanceId;
 use crate::model::routes::{DeltaRefused, RoutingTable};
 use std::io;
@@ -226,6 +226,7 @@ impl Control {
                 None
             }
             wire::Body::AskStats(number) => Some(wire::Body::Stats(self.stats().await.to_wire(number.value))),
+            wire::Body::AccessQuery(query) => Some(wire::Body::AccessPage(self.access_log(&query).await)),
             wire::Body::Identity(identity) => {
                 self.take_identity(identity);
                 None
@@ -335,6 +336,16 @@ impl Control {
             }
         }
         sum
+    }
+
+    async fn access_log(&self, query: &AccessQuery) -> AccessPage {
+        let mut page = AccessPage::new(query.request);
+        for worker in &self.workers {
+            let (reply, entries) = oneshot::channel();
+            worker.tell(ToWorker::AccessLog { query: query.clone(), reply });
+            page.add(entries.await.unwrap_or_default());
+        }
+        page
     }
 
     fn tell_all(&self, mut message: impl FnMut() -> ToWorker) {

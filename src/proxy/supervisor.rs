@@ -9,7 +9,7 @@ use super::link::Link;
 use super::sockets::{Inside, Sockets};
 use super::spawn::{self, First, Living};
 use super::stats::Stats;
-use super::{ANSWER_TIMEOUT, Config, Error, convert, wire};
+use super::{ANSWER_TIMEOUT, AccessPage, AccessQuery, Config, Error, convert, wire};
 use crate::model::ids::{InstanceId, ProcessKey, ViewVersion};
 use crate::model::routes::RoutingTable;
 use crate::model::routes::counted::Sums;
@@ -55,6 +55,7 @@ pub struct GateClosed {
 enum Ask {
     Gate { instance: InstanceId, attempt: u32, drain: Duration, reply: oneshot::Sender<GateClosed> },
     Stats { reply: oneshot::Sender<Stats> },
+    AccessLog { query: AccessQuery, reply: oneshot::Sender<AccessPage> },
     Shutdown { reply: oneshot::Sender<()> },
 }
 
@@ -105,6 +106,7 @@ impl Supervisor {
             gates: VecDeque::new(),
             waiting_gates: BTreeMap::new(),
             waiting_stats: BTreeMap::new(),
+            waiting_logs: BTreeMap::new(),
             next_request: 1,
         };
         tokio::spawn(task.run(living));
@@ -158,6 +160,15 @@ impl Supervisor {
     pub async fn stats(&self) -> Result<Stats, Error> {
         let (reply, answer) = oneshot::channel();
         question(&self.asks, Ask::Stats { reply }, answer, ANSWER_TIMEOUT).await
+    }
+
+    /// Returns the access log entries that the proxy holds for an app.
+    ///
+    /// # Errors
+    /// As [`Self::stats`].
+    pub async fn access_log(&self, query: AccessQuery) -> Result<AccessPage, Error> {
+        let (reply, answer) = oneshot::channel();
+        question(&self.asks, Ask::AccessLog { query, reply }, answer, ANSWER_TIMEOUT).await
     }
 
     /// What the proxy counted for releases that share their app's requests. It is asked only if there
@@ -279,6 +290,7 @@ struct Task {
     gates: VecDeque<wire::CloseGate>,
     waiting_gates: BTreeMap<u64, (wire::CloseGate, oneshot::Sender<GateClosed>)>,
     waiting_stats: BTreeMap<u64, oneshot::Sender<Stats>>,
+    waiting_logs: BTreeMap<u64, oneshot::Sender<AccessPage>>,
     next_request: u64,
 }
 
@@ -429,6 +441,11 @@ impl Task {
                 self.waiting_stats.insert(request, reply);
                 wire::Body::AskStats(wire::Number { value: request })
             }
+            Ask::AccessLog { query, reply } => {
+                self.waiting_logs.retain(|_, reply| !reply.is_closed());
+                self.waiting_logs.insert(request, reply);
+                wire::Body::AccessQuery(AccessQuery { request, ..query })
+            }
             Ask::Shutdown { .. } => unreachable!("the caller ends on it"),
         }
     }
@@ -445,6 +462,11 @@ impl Task {
             Some(wire::Body::Stats(stats)) => {
                 if let Some(reply) = self.waiting_stats.remove(&stats.request) {
                     let _ = reply.send(Stats::from_wire(stats));
+                }
+            }
+            Some(wire::Body::AccessPage(page)) => {
+                if let Some(reply) = self.waiting_logs.remove(&page.request) {
+                    let _ = reply.send(page);
                 }
             }
             Some(wire::Body::Trouble(trouble)) => self.tell(Event::BackendTrouble {
@@ -481,6 +503,7 @@ impl Task {
             let _ = reply.send(GateClosed { in_flight: 0 });
         }
         self.waiting_stats.clear();
+        self.waiting_logs.clear();
         if served && self.table.borrow().is_none() && !self.wait_for_a_table().await {
             return None;
         }
@@ -524,35 +547,36 @@ impl Task {
         tokio::pin!(patience);
         loop {
             tokio::select! {
-                changed = self.table.changed() => match changed {
-                    Err(_) => return false,
-                    Ok(()) if self.table.borrow_and_update().is_some() => return true,
-                    Ok(()) => {}
-                },
-                ask = self.asked.recv() => match ask {
-                    None => return false,
-                    Some(Ask::Shutdown { reply }) => {
-                        self.sockets = None;
-                        let config = Arc::clone(&self.config);
-                        let _ = blocking(move || {
-                            spawn::forget(&config.run_dir);
-                            Ok(())
-                        })
-                        .await;
-                        let _ = reply.send(());
-                        return false;
-                    }
-                    // Remembered for the next proxy; in this one nothing is in flight.
-                    Some(ask) => {
-                        self.frame_for(ask);
-                        for (_, (_, reply)) in std::mem::take(&mut self.waiting_gates) {
-                            let _ = reply.send(GateClosed { in_flight: 0 });
+                            changed = self.table.changed() => match changed {
+                                Err(_) => return false,
+                                Ok(()) if self.table.borrow_and_update().is_some() => return true,
+                                Ok(()) => {}
+                            },
+                            ask = self.asked.recv() => match ask {
+                                None => return false,
+                                Some(Ask::Shutdown { reply }) => {
+                                    self.sockets = None;
+                                    let config = Arc::clone(&self.config);
+                                    let _ = blocking(move || {
+                                        spawn::forget(&config.run_dir);
+                                        Ok(())
+                                    })
+                                    .await;
+                                    let _ = reply.send(());
+                                    return false;
+                                }
+                                // Remembered for the next proxy; in this one nothing is in flight.
+                                Some(ask) => {
+                                    self.frame_for(ask);
+                                    for (_, (_, reply)) in std::mem::take(&mut self.waiting_gates) {
+                                        let _ = reply.send(GateClosed { in_flight: 0 });
+                                    }
+                                    self.waiting_stats.clear();
+            self.waiting_logs.clear();
+                                }
+                            },
+                            () = &mut patience => return true,
                         }
-                        self.waiting_stats.clear();
-                    }
-                },
-                () = &mut patience => return true,
-            }
         }
     }
 

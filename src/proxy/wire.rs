@@ -411,7 +411,7 @@ pub struct Boot {
 
 #[derive(Clone, PartialEq, Message)]
 pub struct Frame {
-    #[prost(oneof = "Body", tags = "1, 2, 3, 4, 5, 6, 7, 8, 16, 17, 18, 19, 20, 21, 22")]
+    #[prost(oneof = "Body", tags = "1, 2, 3, 4, 5, 6, 7, 8, 12, 16, 17, 18, 19, 20, 21, 22, 28")]
     pub body: Option<Body>,
 }
 
@@ -435,6 +435,8 @@ pub enum Body {
     Boot(Boot),
     #[prost(message, tag = "8")]
     Identity(Identity),
+    #[prost(message, tag = "12")]
+    AccessQuery(super::AccessQuery),
     // From the proxy.
     #[prost(message, tag = "16")]
     Hello(Hello),
@@ -452,6 +454,8 @@ pub enum Body {
     /// Every worker serves this table now.
     #[prost(message, tag = "22")]
     TableServed(Version),
+    #[prost(message, tag = "28")]
+    AccessPage(super::AccessPage),
 }
 
 /// The frame's bytes, ready to be written.

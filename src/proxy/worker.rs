@@ -8,7 +8,7 @@ use super::hop::{self, Hops, Tls};
 use super::parking::{Lot, Queue};
 use super::stats::{InstanceStats, ServiceCounters, Stats};
 use super::table::{Lasting, Table};
-use super::{Limits, connection, inside, tick, wire};
+use super::{AccessEntry, AccessQuery, Limits, connection, inside, tick, wire};
 use crate::model::ids::{InstanceId, NodeId, ProcessKey};
 use crate::model::routes::{Place as Listed, RoutingTable};
 use http::HeaderValue;
@@ -47,6 +47,10 @@ pub enum ToWorker {
     },
     Stats {
         reply: oneshot::Sender<Stats>,
+    },
+    AccessLog {
+        query: AccessQuery,
+        reply: oneshot::Sender<Vec<AccessEntry>>,
     },
     /// For handshakes from now on.
     Identity(Arc<Tls>),
@@ -185,6 +189,7 @@ async fn obey(
                 let _ = reply.send(in_flight);
             }
             ToWorker::Stats { reply } => drop(reply.send(worker.stats())),
+            ToWorker::AccessLog { query, reply } => drop(reply.send(worker.access_log(&query))),
             ToWorker::Accept => {
                 for listener in std::mem::take(&mut http) {
                     tokio::task::spawn_local(accept(Rc::clone(&worker), listener));
@@ -409,6 +414,12 @@ impl Worker {
             }
             let _ = closed.send(());
         });
+    }
+
+    fn access_log(&self, query: &AccessQuery) -> Vec<AccessEntry> {
+        let services = self.services.borrow();
+        let selected = services.iter().filter(|(key, _)| query.selects(key));
+        selected.flat_map(|(key, service)| service.log.entries(key, query.after_unix_nanos)).collect()
     }
 
     fn stats(&self) -> Stats {
