@@ -43,6 +43,7 @@ fn main() -> ExitCode {
         Parsed::Over(code) => code,
         Parsed::Oci(args) => runtime::oci::main(&args),
         Parsed::Recover(data_dir, options) => start::recover(&data_dir, options),
+        Parsed::Doctor(options) => start::doctor(&options),
         Parsed::Addresses(options) => start::addresses(&options),
         Parsed::Member(options) => {
             runtime::run_from_sealed_copy();

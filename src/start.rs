@@ -107,6 +107,22 @@ pub fn addresses(options: &cli::AddressOptions) -> ExitCode {
     }))
 }
 
+/// Checks this machine and prints the results.
+pub fn doctor(options: &cli::DoctorOptions) -> ExitCode {
+    let checked = node::doctor::run(&node::doctor::Options {
+        data_dir: options.data_dir.clone(),
+        ports: options.ports.clone(),
+        server: options.server.clone(),
+    });
+    let shown = |node::doctor::Check { name, detail, fix, is_failure }| cli::DoctorCheck {
+        name,
+        detail,
+        fix,
+        is_failure,
+    };
+    cli::ended(checked.and_then(|checks| options.report(&checks.into_iter().map(shown).collect::<Vec<_>>())))
+}
+
 fn choice(options: &MemberOptions) -> node::Choice {
     node::Choice {
         data_dir: options.data_dir.clone(),

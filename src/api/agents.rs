@@ -5,11 +5,13 @@ use super::stream::Reply;
 use super::{Api, Fault, projection};
 use crate::mesh::Caller;
 use crate::model::cluster::Session;
+use crate::model::cluster::condition::{Kind, Observer};
 use crate::model::command::{Action, NodeFacts, Report};
 use crate::model::ids::NodeId;
 use crate::model::project;
 use crate::model::routes::counted::Sums;
 use crate::model::time::Timestamp;
+use crate::proto::convert::maintenance::findings_from_wire;
 use crate::proto::convert::trial::sums_from_wire;
 use crate::proto::v1;
 use std::collections::BTreeMap;
@@ -58,6 +60,10 @@ impl Heartbeats {
 
     pub fn all(&self) -> BTreeMap<NodeId, Heartbeat> {
         self.beats.lock().expect("no panic while it is locked").clone()
+    }
+
+    pub(crate) fn last(&self, node: NodeId) -> Option<Heartbeat> {
+        self.beats.lock().expect("no panic while it is locked").get(&node).copied()
     }
 
     /// Milliseconds since each node was heard.
@@ -202,6 +208,22 @@ impl v1::agents_server::Agents for Api {
     async fn report_duplicate(&self, request: Request<v1::Nothing>) -> Result<Response<v1::Nothing>, Status> {
         self.record_duplicate(node_of(&request)?).await?;
         Ok(Response::new(v1::Nothing {}))
+    }
+
+    async fn report_findings(
+        &self,
+        request: Request<v1::ReportFindingsRequest>,
+    ) -> Result<Response<v1::ReportFindingsReply>, Status> {
+        let node = node_of(&request)?;
+        check_session(&self.store.view().state, node, session_of(&request))?;
+        let findings = findings_from_wire(request.into_inner().findings)
+            .map_err(|error| Fault::Invalid(error.to_string()))?;
+        let will_collect = findings.contains_key(&Kind::DiskPressure);
+        self.record_findings(node, Observer::Node, findings).await?;
+        let keep = will_collect.then(|| self.store.view().state.images_to_keep_on(node));
+        Ok(Response::new(v1::ReportFindingsReply {
+            keep_images: keep.iter().flatten().map(ToString::to_string).collect(),
+        }))
     }
 
     async fn membership(

@@ -275,7 +275,8 @@ impl Query {
         match &self.only {
             None => {
                 let own = state.apps.values().filter(|app| app.key.tenant == self.tenant);
-                reply.apps = own.map(|app| show::app_status(state, app, self.http_port, |_| true)).collect();
+                reply.apps =
+                    show::listing(own.map(|app| show::app_status(state, app, self.http_port, |_| true)));
                 reply.nodes = state.nodes.values().map(|node| v1::Node::from(&**node)).collect();
             }
             Some(only) => {

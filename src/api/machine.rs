@@ -30,6 +30,17 @@ impl v1::machine_server::Machine for Machine {
     type LogStream = Reply<v1::LogPiece>;
     type ExecStream = Reply<v1::ExecOutput>;
 
+    async fn probe_port(
+        &self,
+        request: Request<v1::ProbePortRequest>,
+    ) -> Result<Response<v1::ProbePortReply>, Status> {
+        let v1::ProbePortRequest { addresses, timeout_ms } = request.into_inner();
+        let timeout = std::time::Duration::from_millis(timeout_ms.into());
+        Ok(Response::new(v1::ProbePortReply {
+            is_open: crate::mesh::probe::is_open(&addresses, timeout).await,
+        }))
+    }
+
     async fn kept_logs(
         &self,
         request: Request<v1::KeptLogsRequest>,

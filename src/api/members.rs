@@ -100,14 +100,16 @@ impl Api {
             .map_err(|error| Fault::Internal(error.to_string()))?;
         let state = self.store.view().state;
         let known = state.nodes.get(&node);
-        let name =
-            &known.ok_or_else(|| Fault::Internal("it was let in, and is not known here yet".into()))?.name;
+        let known =
+            known.ok_or_else(|| Fault::Internal("it was let in, and is not known here yet".into()))?;
+        let warning = if message.is_listening { self.check_joiner(&state, known).await } else { None };
         let keys =
             raft_id.is_some().then(|| (gate.authority.key_der().to_vec(), gate.cluster_key.0.to_vec()));
         let (authority_key, cluster_key) = keys.unwrap_or_default();
         Ok(v1::JoinReply {
             node_id: node.to_string(),
-            name: name.to_string(),
+            name: known.name.to_string(),
+            warnings: warning.into_iter().collect(),
             raft_id: raft_id.map(|id| id.0),
             certificate: Bytes::copy_from_slice(&certificate),
             authority: Bytes::copy_from_slice(gate.authority.certificate()),

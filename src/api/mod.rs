@@ -18,6 +18,7 @@ mod backup;
 mod blobs;
 mod blobs_remote;
 mod capacity;
+mod conditions;
 mod config;
 mod deploy;
 mod distribution;
@@ -114,7 +115,7 @@ tokio::task_local! {
     static CALLER: Caller;
 }
 
-/// A message in either direction. Status of thousands of instances fits; nothing else comes near.
+/// A message in either direction. Status replies and projections have larger limits.
 const MESSAGE_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// What a worker is told at first: the table of 100,000 instances is some ten megabytes.
 const PROJECTION_BYTES_MAX: usize = 64 * 1024 * 1024;
@@ -208,7 +209,10 @@ pub fn routes(deps: Deps, stopping: CancellationToken) -> Result<Routes, ServeEr
     let (_, health) = tonic_health::server::health_reporter();
     let mut routes = Routes::builder();
     routes
-        .add_service(bounded!(v1::apps_server::AppsServer<Api>))
+        .add_service(
+            bounded!(v1::apps_server::AppsServer<Api>)
+                .max_encoding_message_size(crate::proto::STATUS_BYTES_MAX),
+        )
         .add_service(bounded!(v1::instances_server::InstancesServer<Api>))
         .add_service(bounded!(v1::images_server::ImagesServer<Api>))
         .add_service(bounded!(v1::registry_server::RegistryServer<Api>))

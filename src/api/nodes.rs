@@ -19,7 +19,10 @@ impl v1::nodes_server::Nodes for Api {
         &self,
         request: Request<v1::ListNodesRequest>,
     ) -> Result<Response<v1::ListNodesReply>, Status> {
-        let view = self.view(request.get_ref().stale).await?;
+        let mut view = self.view(request.get_ref().stale).await?;
+        if request.get_ref().stale {
+            self.check_quorum(&mut view.state).await;
+        }
         Ok(Response::new(v1::ListNodesReply { nodes: self.node_views(&view.state).await }))
     }
 
@@ -100,7 +103,13 @@ impl v1::cluster_server::Cluster for Api {
         _: Request<v1::ClusterStatusRequest>,
     ) -> Result<Response<v1::ClusterStatusReply>, Status> {
         let unconfirmed = self.store.read().await.err().map(|error| error.to_string());
-        let View { state, .. } = self.store.view();
+        let View { mut state, .. } = self.store.view();
+        let lost_quorum = if unconfirmed.is_some() { self.check_quorum(&mut state).await } else { None };
+        let conditions = lost_quorum
+            .into_iter()
+            .chain(state.conditions(self.store.now()))
+            .map(super::conditions::to_wire)
+            .collect();
         let leader = self.store.leader();
         let named = leader.raft_id.and_then(|id| state.nodes.values().find(|node| node.raft_id == Some(id)));
         let survives = if unconfirmed.is_none() { self.survives(&state).await } else { None };
@@ -124,6 +133,7 @@ impl v1::cluster_server::Cluster for Api {
                 .as_ref()
                 .map(|all| self.survival(&state, &all.any_zone, |node| node.zone.to_string())),
             unconfirmed: unconfirmed.unwrap_or_default(),
+            conditions,
         }))
     }
 

@@ -1,13 +1,12 @@
 //! `raft::Handle` as the API's store: its errors in the words of one who called the API.
 
 use super::store::{Leader, Store, StoreError, Watch};
+use crate::model::cluster::condition::Condition;
 use crate::model::command::{Action, Reply};
 use crate::model::ids::RaftId;
 use crate::model::resources::Bytes;
 use crate::model::time::Timestamp;
 use crate::raft::{Handle, ProposeError, ReadError, Subscription, View};
-use std::pin::pin;
-use std::time::Duration;
 
 #[tonic::async_trait]
 impl Store for Handle {
@@ -16,7 +15,7 @@ impl Store for Handle {
         let proposed = unless_lost(self, Handle::propose(self, by, action), is_leaderless).await;
         let proposed = proposed.map_err(|missing| {
             let why = self.no_quorum(&missing);
-            StoreError::NoLeader(format!("{why}; this change may be carried out then"))
+            StoreError::NoLeader(format!("{why}. This change may still take effect when the quorum returns"))
         })?;
         proposed.map_err(|error| match error {
             ProposeError::Rejected(rejection) => StoreError::Rejected(rejection),
@@ -57,6 +56,10 @@ impl Store for Handle {
         self.metrics().voters.into_iter().map(RaftId).collect()
     }
 
+    async fn lost_quorum(&self) -> Option<Vec<RaftId>> {
+        Some(Handle::lost_quorum(self).await?.into_iter().map(RaftId).collect())
+    }
+
     fn now(&self) -> Timestamp {
         Handle::now(self)
     }
@@ -74,9 +77,6 @@ impl Watch for Subscription {
     }
 }
 
-/// Two looks at servers that say nothing.
-const LOST_WITHIN: Duration = Duration::from_secs(3);
-
 /// What is asked of the store, unless most of the servers turn out not to answer: then those. Where there is no
 /// leader it takes a moment longer to know why.
 async fn unless_lost<T, E>(
@@ -84,15 +84,14 @@ async fn unless_lost<T, E>(
     asked: impl Future<Output = Result<T, E>>,
     is_leaderless: impl Fn(&E) -> bool,
 ) -> Result<Result<T, E>, Vec<u64>> {
-    let mut lost = pin!(store.majority_lost());
     let done = tokio::select! {
         done = asked => done,
-        missing = &mut lost => return Err(missing),
+        missing = store.majority_lost() => return Err(missing),
     };
     match done {
-        Err(error) if is_leaderless(&error) => match tokio::time::timeout(LOST_WITHIN, lost).await {
-            Ok(missing) => Err(missing),
-            Err(_) => Ok(Err(error)),
+        Err(error) if is_leaderless(&error) => match Handle::lost_quorum(store).await {
+            Some(missing) => Err(missing),
+            None => Ok(Err(error)),
         },
         done => Ok(done),
     }
@@ -119,22 +118,21 @@ impl Told for Handle {
 
     fn no_leader(&self, leader: Option<u64>) -> String {
         match leader {
-            Some(id) => format!("this node does not lead the cluster: ask {}", self.named(id)),
+            Some(id) => format!(
+                "the leader, {}, does not answer this node: try again in a moment, or ask another server",
+                self.named(id)
+            ),
             None => format!("the cluster has no leader now, try again in a moment{}", self.needed()),
         }
     }
 
     fn no_quorum(&self, missing: &[u64]) -> String {
-        let missing: Vec<String> = missing.iter().map(|id| self.named(*id)).collect();
-        let who = match &missing[..] {
-            [] => String::new(),
-            [one] => format!(" ({one} does not)"),
-            all => format!(" ({} do not)", all.join(", ")),
-        };
+        let missing: Vec<RaftId> = missing.iter().copied().map(RaftId).collect();
+        let lost = Condition::quorum_lost(&Handle::view(self).state, &missing, self.metrics().voters.len());
         format!(
-            "too few of the servers answer{who}: nothing can be changed until they are back; what runs goes on, and \
-             `--stale` with status, why, events and the lists shows what this node knows{}",
-            self.needed()
+            "{}. Running apps keep serving, and `--stale` shows this node's last known state. To fix it, {}",
+            lost.message,
+            lost.kind.fix()
         )
     }
 

@@ -45,6 +45,27 @@ pub(super) fn separate_data(name: &ProcessName, process: &ProcessSpec, count: u3
     ))
 }
 
+/// Collects a listing. If it would exceed gRPC's default message size, release specs are left out,
+/// since their environments dominate it; the status of a single app always has its spec.
+pub(super) fn listing(statuses: impl Iterator<Item = v1::AppStatus>) -> Vec<v1::AppStatus> {
+    let (mut all, mut bytes, mut trimmed) = (Vec::new(), 0, 0);
+    for status in statuses {
+        bytes += prost::Message::encoded_len(&status);
+        all.push(status);
+        if bytes > DEFAULT_REPLY_BYTES {
+            all[trimmed..]
+                .iter_mut()
+                .filter_map(|status| status.release.as_mut())
+                .for_each(|release| release.spec = None);
+            trimmed = all.len();
+        }
+    }
+    all
+}
+
+/// The size that any gRPC client accepts, less a margin for framing.
+const DEFAULT_REPLY_BYTES: usize = super::MESSAGE_BYTES_MAX - 64 * 1024;
+
 /// Makes a reply fit a message: the logs' last lines go first, which `logs` has too.
 ///
 /// # Errors
@@ -53,15 +74,13 @@ pub(super) fn fit<M: prost::Message>(
     mut reply: M,
     instances: impl FnOnce(&mut M) -> Vec<&mut v1::Instance>,
 ) -> Result<M, Fault> {
-    // A little is left for what is around the message.
-    let limit = super::MESSAGE_BYTES_MAX - 64 * 1024;
-    if reply.encoded_len() <= limit {
+    if reply.encoded_len() <= DEFAULT_REPLY_BYTES {
         return Ok(reply);
     }
     for observed in instances(&mut reply).into_iter().filter_map(|instance| instance.observed.as_mut()) {
         observed.log_tail.clear();
     }
-    if reply.encoded_len() <= limit {
+    if reply.encoded_len() <= crate::proto::STATUS_BYTES_MAX {
         return Ok(reply);
     }
     Err(Fault::TooLarge(

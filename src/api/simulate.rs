@@ -3,12 +3,14 @@
 use super::{Api, Fault, nodes};
 use crate::model::ClusterState;
 use crate::model::ids::{RaftId, Zone};
+use crate::model::members::Timing;
 use crate::model::near::nearest;
 use crate::model::node::{Node, NodeStatus};
 use crate::model::resources::Resources;
 use crate::proto::v1;
 use crate::scheduler::simulate::{Survival, Survives, What, simulate, survives};
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 /// Above so many nodes the loss of each is not tried for every look at the status.
 const TRIED_MAX: usize = 200;
@@ -48,9 +50,19 @@ impl Api {
             .servers()
             .filter(|node| node.raft_id.is_some_and(|id| voters.contains(&id)) && is_lost(node));
         let without_quorum = lost.count() * 2 >= voters.len().max(1);
+        let loses_nodes = what.iter().any(|what| !matches!(what, What::AddNodes { .. }));
+        let detection = if loses_nodes { detection_time(state.timing) } else { Duration::ZERO };
         let told = tokio::task::spawn_blocking(move || simulate(&state, &what))
             .await
             .map_err(|error| Fault::Internal(error.to_string()))?;
+        let within = if told.moves.is_empty() { told.within } else { told.within + detection };
+        let without_image = told.impact.without_image.iter().map(|(instance, image)| {
+            format!(
+                "{instance}: its image {image} would be on no remaining node; add a server in another zone"
+            )
+        });
+        let interrupted =
+            told.impact.interrupted.into_iter().map(|(process, delay)| (String::new(), process, delay));
         let moves = told.moves.into_iter().map(|moved| v1::SimulatedMove {
             name: moved.name,
             from: moved.from.map(|node| node.to_string()).unwrap_or_default(),
@@ -58,11 +70,12 @@ impl Api {
         });
         Ok(v1::SimulateReply {
             moves: moves.collect(),
-            unplaced: told.unplaced.iter().map(ToString::to_string).collect(),
+            unplaced: told.unplaced.iter().map(ToString::to_string).chain(without_image).collect(),
             unplaced_before: told.unplaced_before.iter().map(ToString::to_string).collect(),
             short: Some(told.short.into()),
-            within_ms: u64::try_from(told.within.as_millis()).unwrap_or(u64::MAX),
+            within_ms: u64::try_from(within.as_millis()).unwrap_or(u64::MAX),
             settles: !told.unsettled,
+            interruptions: interruptions(interrupted, detection),
             without_quorum,
         })
     }
@@ -93,9 +106,32 @@ impl Api {
         v1::Survival {
             is_given: survival.is_given() && quorum_needs.is_empty(),
             short: short.collect(),
+            interruptions: interruptions(survival.interrupted.iter().cloned(), detection_time(state.timing)),
             quorum_needs,
         }
     }
+}
+
+/// The longest silence that the failure detector tolerates: ten heartbeats.
+fn detection_time(timing: Timing) -> Duration {
+    Duration::from_secs(if timing == Timing::Wan { 20 } else { 5 })
+}
+
+/// The longest first.
+fn interruptions(
+    all: impl Iterator<Item = (String, String, Duration)>,
+    detection: Duration,
+) -> Vec<v1::Interruption> {
+    let millis = |delay: Duration| u64::try_from((detection + delay).as_millis()).unwrap_or(u64::MAX);
+    let mut all: Vec<_> = all
+        .map(|(without, process, delay)| v1::Interruption {
+            process,
+            without,
+            recovers_after_ms: millis(delay),
+        })
+        .collect();
+    all.sort_by_key(|one| std::cmp::Reverse(one.recovers_after_ms));
+    all
 }
 
 /// Parts of the cluster without which fewer than a majority of the voters would be up.

@@ -29,6 +29,11 @@ pub trait Store: Send + Sync + 'static {
     fn leader(&self) -> Leader;
     /// Who votes.
     fn voters(&self) -> Vec<RaftId>;
+    /// The unreachable voters, if too few are left for a quorum.
+    async fn lost_quorum(&self) -> Option<Vec<RaftId>> {
+        None
+    }
+
     /// Cluster time, as this node would stamp it.
     fn now(&self) -> Timestamp;
 }

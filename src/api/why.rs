@@ -11,7 +11,10 @@ impl Api {
     pub(super) fn explain(&self, view: &View, tenant: &TenantName, text: &str) -> Result<Vec<String>, Fault> {
         let subject = subject(&view.state, tenant, text)?;
         let explanation = why(&view.state, &subject, self.store.now().max(view.state.now));
-        let lines = explanation.findings.iter().map(ToString::to_string).collect::<Vec<_>>();
+        let mut lines: Vec<String> = explanation.findings.iter().map(ToString::to_string).collect();
+        let mut conditions = view.state.conditions(self.store.now());
+        conditions.retain(|condition| super::conditions::concerns(&view.state, condition, &subject));
+        lines.extend(conditions.iter().map(ToString::to_string));
         Ok(lines.iter().flat_map(|text| text.lines()).map(str::to_owned).collect())
     }
 }

@@ -74,6 +74,11 @@ pub enum Verb {
     #[command(after_help = "Examples:\n  nodectl recover          what this server holds\n  \
         nodectl recover --yes    go on from it, without the others")]
     Recover(super::backup::RecoverArguments),
+    /// Check whether this machine can run a node
+    #[command(
+        after_help = "Examples:\n  nodectl doctor\n  nodectl doctor 10.0.0.1    also check that this server is reachable"
+    )]
+    Doctor(super::doctor::DoctorArguments),
     /// Upgrade the nodes to a new nodectl binary, one at a time and without stopping apps
     #[command(
         after_help = "Examples:\n  nodectl upgrade ./nodectl\n  nodectl upgrade ./nodectl --node node-4"

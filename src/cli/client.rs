@@ -47,7 +47,7 @@ impl Client {
     }
 
     pub async fn apps(&self) -> anyhow::Result<AppsClient<Channel>> {
-        Ok(AppsClient::new(self.channel().await?))
+        Ok(AppsClient::new(self.channel().await?).max_decoding_message_size(crate::proto::STATUS_BYTES_MAX))
     }
     pub async fn instances(&self) -> anyhow::Result<InstancesClient<Channel>> {
         Ok(InstancesClient::new(self.channel().await?))

@@ -6,7 +6,7 @@ use super::failure::{Failure, from_status};
 use super::output::{Cell, Out, Table, Tone};
 use super::{node, views, when};
 use crate::proto::v1::{
-    AddNodes, ClusterStatusRequest, MetricsRequest, Resources, SimulateRequest, Survival,
+    AddNodes, ClusterStatusRequest, Condition, MetricsRequest, Resources, SimulateRequest, Survival,
 };
 
 pub async fn status(args: OutputOnly, client: Client) -> anyhow::Result<()> {
@@ -19,6 +19,7 @@ pub async fn status(args: OutputOnly, client: Client) -> anyhow::Result<()> {
         return out.json(&views::Cluster {
             leader,
             nodes: reply.nodes.iter().map(views::Node::new).collect(),
+            conditions: reply.conditions.into_iter().map(Into::into).collect(),
             cluster_id: reply.cluster_id,
             term: reply.term,
             index: reply.index,
@@ -32,8 +33,10 @@ pub async fn status(args: OutputOnly, client: Client) -> anyhow::Result<()> {
             unconfirmed: (!reply.unconfirmed.is_empty()).then_some(reply.unconfirmed),
         });
     }
+    let is_quorum_lost = reply.conditions.iter().any(|condition| condition.kind == "quorum-lost");
     if !reply.unconfirmed.is_empty() {
-        let text = format!("what follows is what {} last heard: {}", reply.answered_by, reply.unconfirmed);
+        let cause = if is_quorum_lost { "quorum is lost" } else { &reply.unconfirmed };
+        let text = format!("what follows is what {} last heard: {cause}", reply.answered_by);
         out.line(out.paint.paint(Tone::Bad, &text))?;
     }
     let line = |label: &str, text: String| out.line(format!("{label:<11}{text}"));
@@ -51,18 +54,40 @@ pub async fn status(args: OutputOnly, client: Client) -> anyhow::Result<()> {
             .into_iter()
             .filter_map(|(what, survival)| Some(survives(&out, what, survival.as_ref()?)))
             .collect();
-        if !said.is_empty() {
-            line("survives", said.join(" · "))?;
+        for (label, text) in ["survives", ""].into_iter().zip(said) {
+            line(label, text)?;
         }
     }
     out.line("")?;
-    out.table(&node::table(&reply.nodes))
+    out.table(&node::table(&reply.nodes))?;
+    reply.conditions.iter().try_for_each(|condition| print_condition(&out, condition))
+}
+
+fn print_condition(out: &Out, condition: &Condition) -> anyhow::Result<()> {
+    let tone = if condition.severity == "critical" { Tone::Bad } else { Tone::Warn };
+    out.line(format!(
+        "\n{}: {}\n  fix: {}",
+        out.paint.paint(tone, &condition.kind),
+        condition.message,
+        condition.fix
+    ))
 }
 
 /// `any 1 zone ✘ (short 1.2 GB without b)`.
 fn survives(out: &Out, what: &str, survival: &Survival) -> String {
     if survival.is_given {
-        return format!("{what} {}", out.paint.paint(Tone::Good, "✔"));
+        let Some((worst, others)) = survival.interruptions.split_first() else {
+            return format!("{what} {} no downtime", out.paint.paint(Tone::Good, "✔"));
+        };
+        let more =
+            if others.is_empty() { String::new() } else { format!(" ({} more in -o json)", others.len()) };
+        let text = format!(
+            "{} goes down without {} and recovers after about {}{more}",
+            worst.process,
+            worst.without,
+            when::duration(worst.recovers_after_ms)
+        );
+        return format!("{what}: {}", out.paint.paint(Tone::Warn, &text));
     }
     let mut why = Vec::new();
     if let Some(short) = survival.short.first() {
@@ -127,6 +152,14 @@ pub async fn simulate(args: SimulateArguments, client: Client) -> anyhow::Result
             reply.moves.len(),
             when::duration(reply.within_ms)
         ));
+    }
+    for one in &reply.interruptions {
+        let text = format!(
+            "downtime: {} recovers after about {}",
+            one.process,
+            when::duration(one.recovers_after_ms)
+        );
+        out.line(out.paint.paint(Tone::Warn, &text))?;
     }
     for line in &reply.unplaced {
         out.line(out.paint.paint(Tone::Bad, &format!("no place: {line}")))?;

@@ -20,6 +20,7 @@ mod deploy_plan;
 mod deploy_screen;
 mod deploy_watch;
 mod dev;
+mod doctor;
 mod enrol;
 mod events;
 mod exec;
@@ -61,6 +62,7 @@ use args::{AppVerb, Arguments, ClusterVerb, ImageVerb, NodeVerb, ServiceVerb, To
 pub use backup::{Held, RecoverOptions, held};
 use clap::{CommandFactory, Parser};
 pub use dev::is_up as dev_is_up;
+pub use doctor::{DoctorCheck, DoctorOptions};
 pub use enrol::{How, MemberOptions, MemberUp, Role, is_up as member_is_up};
 pub use stage::{StageOptions, StageUp, is_up as stage_is_up};
 
@@ -92,6 +94,8 @@ pub enum Parsed {
     Recover(PathBuf, RecoverOptions),
     /// Look at the addresses of this machine's node, and perhaps change them.
     Addresses(AddressOptions),
+    /// Check this machine.
+    Doctor(DoctorOptions),
     /// The OCI command line, which is the runtime's.
     Oci(Vec<OsString>),
     /// Ask a node: call [`Request::run`].
@@ -139,6 +143,10 @@ pub fn parse() -> Parsed {
         Some(Verb::Node(NodeVerb::Run(args))) => member(enrol::run(args)),
         Some(Verb::Node(NodeVerb::Address(args))) => match addresses::options(args) {
             Ok(options) => Parsed::Addresses(options),
+            Err(error) => Parsed::Over(failure::report(&error)),
+        },
+        Some(Verb::Doctor(args)) => match doctor::options(args) {
+            Ok(options) => Parsed::Doctor(options),
             Err(error) => Parsed::Over(failure::report(&error)),
         },
         Some(Verb::Oci(args)) => Parsed::Oci(args.args),
@@ -212,6 +220,7 @@ async fn run(verb: Verb, client: client::Client) -> anyhow::Result<ExitCode> {
         | Verb::Join(_)
         | Verb::Restore(_)
         | Verb::Recover(_)
+        | Verb::Doctor(_)
         | Verb::Oci(_)
         | Verb::Node(NodeVerb::Run(_) | NodeVerb::Address(_)) => {
             unreachable!("parse hands nodes and the runtime to main")

@@ -175,11 +175,11 @@ fn sides(words: Vec<String>) -> (Vec<String>, Vec<String>) {
 fn socket(data_dir: Option<&Path>, client: &Client) -> anyhow::Result<PathBuf> {
     let folder = match (data_dir, client.address()) {
         (Some(named), _) => std::path::absolute(named)?,
-        // DIR/nodes/NAME/api.sock
+        // DIR/api.sock or DIR/nodes/NAME/api.sock
         (None, Ok(address::Address::Socket { socket, named: true })) => socket
             .ancestors()
-            .nth(3)
-            .filter(|folder| folder.join("stage.lock").exists())
+            .take(4)
+            .find(|folder| folder.join("stage.lock").exists())
             .map_or_else(default_data_dir, |folder| Ok(folder.to_owned()))?,
         _ => default_data_dir()?,
     };

@@ -156,12 +156,17 @@ pub fn app_state(status: &v1::AppStatus) -> (String, Tone) {
 pub fn node_state(node: &v1::Node) -> (String, Tone) {
     let down = node.status == v1::NodeStatus::Down as i32;
     let mut text = node_status(node.status).to_owned();
+    let is_unreachable =
+        !down && node.health.as_ref().is_some_and(|health| health.findings.contains_key("node-unreachable"));
+    if is_unreachable {
+        text.push_str(", unreachable");
+    }
     if node.draining {
         text.push_str(", draining");
     } else if node.cordoned {
         text.push_str(", cordoned");
     }
-    let tone = match (down, node.draining || node.cordoned) {
+    let tone = match (down || is_unreachable, node.draining || node.cordoned) {
         (true, _) => Tone::Bad,
         (false, true) => Tone::Warn,
         (false, false) => Tone::Good,

@@ -137,6 +137,11 @@ impl Dialer {
         self.dial(node).await.is_ok()
     }
 
+    /// Like [`Dialer::answers`], with the reason for a failure.
+    pub(crate) async fn check(&self, node: NodeId) -> io::Result<()> {
+        self.dial(node).await.map(drop)
+    }
+
     /// Whether `node` itself answers at one of `addresses`.
     pub async fn answers_at(&self, node: NodeId, addresses: &[String]) -> bool {
         self.dial_at(node, addresses).await.is_ok()

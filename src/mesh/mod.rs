@@ -12,6 +12,7 @@ mod caller;
 mod crowd;
 mod dial;
 mod lifelines;
+pub(crate) mod probe;
 mod tunnel;
 
 pub use accept::Servers;

@@ -1,6 +1,7 @@
 //! A machine of the cluster, as the scheduler sees it.
 
 use super::cluster::NodeHealth;
+use super::cluster::condition::Kind;
 use super::ids::{NodeId, NodeName, RaftId, Zone};
 use super::resources::Resources;
 use super::time::Timestamp;
@@ -48,7 +49,11 @@ pub const DRAIN_PARALLEL: u32 = 10;
 
 impl Node {
     pub fn accepts_instances(&self) -> bool {
-        self.status == NodeStatus::Up && !self.cordoned && !self.draining && !self.witness
+        self.status == NodeStatus::Up
+            && !self.cordoned
+            && !self.draining
+            && !self.witness
+            && !self.has_finding(Kind::NodeUnreachable)
     }
 }
 

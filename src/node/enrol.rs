@@ -208,7 +208,10 @@ pub async fn join(choice: &Choice, address: SocketAddr, token: &Token) -> anyhow
         hops: vec![SocketAddr::new(advertise.ip(), choice.hop.port()).to_string()],
         witness: choice.witness,
     };
+    // Held during the request, so that the server can check that they are reachable.
+    let listeners = [choice.listen, choice.hop].map(std::net::TcpListener::bind);
     let asked = v1::JoinRequest {
+        is_listening: listeners.iter().all(Result::is_ok),
         token_id: token.id.clone(),
         secret: bytes::Bytes::copy_from_slice(token.secret()),
         wish: v1::Wish::from(choice.wish).into(),
@@ -218,6 +221,10 @@ pub async fn join(choice: &Choice, address: SocketAddr, token: &Token) -> anyhow
         replace: choice.replace,
     };
     let (joined, pinned) = ask_to_join(address, token, asked).await?;
+    drop(listeners);
+    for warning in &joined.warnings {
+        eprintln!("warning: {warning}");
+    }
     let (server, authority) = pinned.found().context("the server did not say who it is")?;
     let node: NodeId = joined.node_id.parse().ok().context("the server issued an id that makes no sense")?;
     let credentials = request.into_credentials(joined.certificate.to_vec().into(), authority.clone())?;

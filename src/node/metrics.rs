@@ -3,7 +3,8 @@
 
 use super::ground::Ground;
 use crate::agent::containers;
-use crate::model::ids::{InstanceId, NodeId, ProcessKey};
+use crate::model::cluster::condition::Condition;
+use crate::model::ids::{InstanceId, NodeId, ProcessKey, RaftId};
 use crate::model::instance::{Instance, Phase};
 use crate::model::node::NodeStatus;
 use crate::proxy::{self, Supervisor};
@@ -35,6 +36,7 @@ pub async fn page(
     if let Some(raft) = ground.store() {
         families.extend(of_raft(&raft.metrics()));
         families.extend(of_cluster(raft));
+        families.extend(of_conditions(raft).await);
     }
     let known = ground.instances(node);
     families.extend(of_runtime(&containers.usage(), &known));
@@ -202,6 +204,29 @@ fn of_cluster(raft: &raft::Handle) -> Vec<Family> {
     ]
 }
 
+async fn of_conditions(raft: &raft::Handle) -> [Family; 2] {
+    let state = raft.view().state;
+    let mut conditions = state.conditions(raft.now());
+    if let Some(missing) = raft.lost_quorum().await {
+        let missing: Vec<RaftId> = missing.into_iter().map(RaftId).collect();
+        conditions.push(Condition::quorum_lost(&state, &missing, raft.metrics().voters.len()));
+    }
+    let count = gauge("nodectl_conditions", "Number of current cluster conditions", conditions.len() as f64);
+    // Several volumes of one app would have the same labels.
+    conditions.dedup_by_key(|condition| (condition.kind, condition.node.clone(), condition.app.clone()));
+    let mut each = Family::new("nodectl_condition", "A current cluster condition; always 1", None);
+    for Condition { kind, node, app, .. } in conditions {
+        let subject = node
+            .map(|name| name.to_string())
+            .or(app.map(|key| key.to_string()))
+            .unwrap_or_else(|| "cluster".into());
+        let labels =
+            vec![("kind", kind.as_str().into()), ("severity", kind.severity().into()), ("subject", subject)];
+        each = each.with(labels, Value::Gauge(1.0));
+    }
+    [count, each]
+}
+
 fn of_runtime(
     usage: &[(InstanceId, u32, runtime::Stats)],
     known: &BTreeMap<InstanceId, Arc<Instance>>,
@@ -224,6 +249,10 @@ fn of_runtime(
                 ("app", instance.app.app.to_string()),
                 ("process", instance.process.to_string()),
                 ("instance", format!("{}.{}", instance.process, instance.slot)),
+                // Prometheus renames `instance`, and during a rollout two containers share its value.
+                ("slot", instance.slot.to_string()),
+                ("release", format!("v{}", instance.release)),
+                ("instance_id", instance.id.to_string()),
             ]
         };
         cpu = cpu.with(labels(), Value::Counter(used.cpu_us as f64 / 1e6));

@@ -9,6 +9,7 @@ mod enrol;
 mod folder;
 mod gate;
 mod ground;
+mod health;
 mod host;
 mod identity;
 mod images;
@@ -35,6 +36,7 @@ mod worker;
 
 pub use addresses::{Addresses, NewAddresses, addresses};
 pub use enrol::{Choice, Enrolment};
+pub use health::doctor;
 pub use recovery::{Holdings, Voter, holdings, recover};
 pub use run::{Options, Part, Standing, Up};
 

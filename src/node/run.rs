@@ -419,6 +419,7 @@ impl Node {
             program: program.path().to_path_buf(),
         };
         let (cluster, listener) = mesh.unzip();
+        super::health::spawn(&mut tasks, &host, &runtime, cluster.as_ref());
         let mesh = cluster.as_ref().zip(listener);
         let ledger = Ledger::default();
         match &ground {

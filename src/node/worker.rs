@@ -6,11 +6,13 @@ use super::identity::{SessionFiles, WithSession};
 use super::renewal::wait_for_renewal;
 use super::tasks::{Policy, Tasks};
 use crate::clock;
+use crate::model::cluster::condition::Findings;
 use crate::model::command::Report;
-use crate::model::ids::{InstanceId, NodeId, ViewVersion};
+use crate::model::ids::{Digest, InstanceId, NodeId, ViewVersion};
 use crate::model::project::Assignments;
 use crate::model::routes::RoutingTable;
 use crate::pki::Request;
+use crate::proto::convert::maintenance::findings_to_wire;
 use crate::proto::convert::routes as wire;
 use crate::proto::v1;
 use crate::proto::v1::agents_client::AgentsClient;
@@ -192,6 +194,15 @@ impl Link {
                 None => {}
             }
         }
+    }
+
+    /// Under disk pressure, returns the images that this node must keep.
+    pub(super) async fn report_findings(&self, findings: &Findings) -> anyhow::Result<BTreeSet<Digest>> {
+        let reply = self.ask(|mut client| {
+            let message = v1::ReportFindingsRequest { findings: findings_to_wire(findings) };
+            async move { client.report_findings(message).await }
+        });
+        reply.await?.keep_images.iter().map(|digest| Ok(Digest::new(digest)?)).collect()
     }
 
     /// The loops of a worker.

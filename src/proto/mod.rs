@@ -36,3 +36,6 @@ pub const INSTANCE_KEY: &str = "nodectl-instance";
 
 /// The descriptors of every proto file, for server reflection.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
+
+/// The largest status reply: some hundreds of thousands of instances.
+pub(crate) const STATUS_BYTES_MAX: usize = 256 << 20;

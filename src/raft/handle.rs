@@ -357,6 +357,18 @@ impl Handle {
         }
     }
 
+    /// The unreachable voters, if too few are left for a quorum right now.
+    pub(crate) async fn lost_quorum(&self) -> Option<Vec<u64>> {
+        let (dialer, election) = (self.dialer()?, self.inner.setting.election);
+        // A confirmed read proves a quorum more cheaply than dialling every voter.
+        if let Ok(Ok(_)) = tokio::time::timeout(election / 4, self.read()).await {
+            return None;
+        }
+        let voters = self.metrics().voters;
+        let silent = self.silent_voters(dialer, &voters, election * 2).await;
+        (!silent.is_empty() && silent.len() * 2 >= voters.len()).then_some(silent)
+    }
+
     /// Those of `voters` who do not answer. One look serves all who ask within `fresh`: on a busy cluster many wait.
     async fn silent_voters(&self, dialer: &Dialer, voters: &[u64], fresh: Duration) -> Vec<u64> {
         let mut last = self.inner.silent.lock().await;

@@ -43,6 +43,7 @@ mod nameservers;
 pub mod network;
 pub mod oci;
 mod placed;
+pub(crate) mod preflight;
 pub mod protocol;
 mod reclaim;
 mod remove;

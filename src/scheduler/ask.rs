@@ -13,6 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 pub(super) struct Ask<'a> {
     pub need: Resources,
+    pub needs_user_namespace: bool,
     pub placement: &'a Placement,
     pub limits: Vec<Limit<'a>>,
     pub relations: Vec<Relation<'a>>,
@@ -73,7 +74,14 @@ impl<'a> Ask<'a> {
             .iter()
             .map(|affinity| relation(ctx, app, process, affinity, placed))
             .collect();
-        Self { need: spec.need(), placement, limits: limits.collect(), relations, bound: BTreeSet::new() }
+        Self {
+            need: spec.need(),
+            needs_user_namespace: spec.user_namespace == crate::model::app::UserNamespace::Private,
+            placement,
+            limits: limits.collect(),
+            relations,
+            bound: BTreeSet::new(),
+        }
     }
 
     /// Whether nodes are chosen by more than balance and room: then each is looked at.

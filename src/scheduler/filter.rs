@@ -2,6 +2,7 @@
 //! the reasons add up to when no node is left is in `refusal.rs`.
 
 use super::ask::Ask;
+use crate::model::cluster::condition::Kind;
 use crate::model::node::{Node, NodeStatus};
 use crate::model::resources::Resources;
 
@@ -22,6 +23,8 @@ pub(super) enum No {
     /// Its data lies elsewhere.
     Volume,
     Down,
+    Unreachable,
+    Kernel,
     Draining,
     Cordoned,
     Relation(usize),
@@ -33,13 +36,15 @@ type Filter = fn(&Ask<'_>, &Offer<'_>) -> Result<(), No>;
 
 /// In the order in which a reason is worth telling: what the node is, what is wrong with it just
 /// now, what it lacks last.
-pub(super) const CHAIN: [Filter; 11] = [
+pub(super) const CHAIN: [Filter; 13] = [
     runs_instances,
     is_in_pool,
     meets_constraints,
     is_in_a_group,
     has_its_data,
     is_up,
+    is_reachable,
+    has_kernel_support,
     is_not_draining,
     is_not_cordoned,
     is_related,
@@ -75,6 +80,14 @@ fn has_its_data(ask: &Ask<'_>, offer: &Offer<'_>) -> Result<(), No> {
 
 fn is_up(_: &Ask<'_>, offer: &Offer<'_>) -> Result<(), No> {
     or(No::Down, offer.node.status == NodeStatus::Up)
+}
+
+fn is_reachable(_: &Ask<'_>, offer: &Offer<'_>) -> Result<(), No> {
+    or(No::Unreachable, !offer.node.has_finding(Kind::NodeUnreachable))
+}
+
+fn has_kernel_support(ask: &Ask<'_>, offer: &Offer<'_>) -> Result<(), No> {
+    or(No::Kernel, !(ask.needs_user_namespace && offer.node.has_finding(Kind::NoUserNamespaces)))
 }
 
 fn is_not_draining(_: &Ask<'_>, offer: &Offer<'_>) -> Result<(), No> {

@@ -23,6 +23,7 @@ pub mod explain;
 mod extent;
 mod filter;
 mod goal;
+pub mod impact;
 mod placer;
 mod plan;
 mod pool;

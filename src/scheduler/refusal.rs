@@ -23,6 +23,10 @@ pub enum Reason {
     /// The instance's data lies on another node.
     Volume,
     Down,
+    /// Other nodes cannot connect to it.
+    Unreachable,
+    /// Its kernel cannot give the instance a user namespace.
+    Kernel,
     Draining,
     Cordoned,
     /// It must run near this, and nothing of it is there.
@@ -49,6 +53,8 @@ impl Reason {
             ),
             No::Volume => Reason::Volume,
             No::Down => Reason::Down,
+            No::Unreachable => Reason::Unreachable,
+            No::Kernel => Reason::Kernel,
             No::Draining => Reason::Draining,
             No::Cordoned => Reason::Cordoned,
             No::Relation(at) => {
@@ -111,6 +117,8 @@ pub enum Remedy {
     Uncordon(NodeName),
     /// The node has room and is down.
     BringBack(NodeName),
+    /// The node has room, and a condition keeps instances off it.
+    Repair(NodeName),
     /// So much more on this node.
     Free { on: NodeName, more: Resources },
     /// The node has room, and would do if it had what is asked for.
@@ -126,10 +134,12 @@ pub enum Remedy {
 impl Refusal {
     /// Whether a larger node, or one more, would have taken it: not where its data or a limit speaks against all.
     pub fn wants_room(&self) -> bool {
-        let is_room = |reason: &Reason| {
-            matches!(reason, Reason::Resources | Reason::Down | Reason::Draining | Reason::Cordoned)
+        let reasons = || self.by_reason.iter().map(|(reason, ..)| reason);
+        let is_closed = |reason: &Reason| {
+            matches!(reason, Reason::Down | Reason::Draining | Reason::Cordoned | Reason::Witness)
         };
-        !self.bound && self.by_reason.iter().any(|(reason, ..)| is_room(reason))
+        // If the open nodes were all refused by a rule, more memory on them would not help.
+        !self.bound && (reasons().any(|reason| *reason == Reason::Resources) || reasons().all(is_closed))
     }
 }
 
@@ -218,6 +228,10 @@ fn remedy<'a>(ask: &Ask<'_>, offers: impl Iterator<Item = Offer<'a>> + Clone) ->
     if let Some(down) = offers.clone().find(down) {
         return Remedy::BringBack(name(&down));
     }
+    let faulty = |o: &Offer<'_>| check(ask, o).is_err() && only_lacks(ask, o, &[No::Unreachable, No::Kernel]);
+    if let Some(faulty) = offers.clone().find(faulty) {
+        return Remedy::Repair(name(&faulty));
+    }
     let lack = |offer: &Offer<'_>| ask.need.saturating_sub(offer.free);
     // The node that lacks the smallest part of what is asked, in its scarcest resource.
     let part = |offer: &Offer<'_>| {
@@ -301,6 +315,8 @@ impl Reason {
             Reason::Ungrouped(label) => format!("{has} no label {label}"),
             Reason::Volume => format!("{has} not its data"),
             Reason::Down => format!("{is} down"),
+            Reason::Unreachable => format!("{is} unreachable from other nodes"),
+            Reason::Kernel => format!("{has} no support for user namespaces"),
             Reason::Draining => format!("{is} being drained"),
             Reason::Cordoned => format!("{is} cordoned"),
             Reason::NotNear(app) => format!("{is} not near {app}"),
@@ -344,6 +360,7 @@ impl fmt::Display for Remedy {
             Remedy::AddNode => f.write_str("add a node"),
             Remedy::Uncordon(node) => write!(f, "it would fit on {node}: uncordon it"),
             Remedy::BringBack(node) => write!(f, "it would fit on {node}: bring it back"),
+            Remedy::Repair(node) => write!(f, "it would fit on {node}: `nodectl why {node}` names the fix"),
             Remedy::Label { on, what } => write!(f, "it would fit on {on} if that had {what}"),
             Remedy::Raise { attribute, to, on } => {
                 write!(f, "it would fit on {on} with max_per {attribute} = {to}")

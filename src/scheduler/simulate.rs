@@ -3,6 +3,7 @@
 //! changes. So the answer is exact as of the state that it was asked of.
 
 use super::agenda::Agenda;
+use super::impact::Impact;
 use super::plan::{Plan, plan};
 use super::unplaced::Unplaced;
 use crate::model::ClusterState;
@@ -46,6 +47,7 @@ pub struct Simulation {
     pub within: Duration,
     /// It did not come to rest within the bound: what is told is as far as it went.
     pub unsettled: bool,
+    pub impact: Impact,
 }
 
 /// An instance that would run elsewhere, or had none before.
@@ -61,9 +63,24 @@ pub struct Move {
 pub struct Survival {
     /// Those whose loss would not be made up for, with what is missing then. Empty: any may go.
     pub short_without: Vec<(String, Resources)>,
+    /// The lost node or zone, a process that goes down with it, and its delay as in [`Impact`].
+    pub interrupted: Vec<(String, String, Duration)>,
 }
 
 impl Survival {
+    fn of(losses: impl Iterator<Item = (String, Simulation)>) -> Self {
+        let mut survival = Self::default();
+        for (name, Simulation { unplaced, short, impact, .. }) in losses {
+            survival.interrupted.extend(
+                impact.interrupted.into_iter().map(|(process, delay)| (name.clone(), process, delay)),
+            );
+            if !unplaced.is_empty() || !impact.without_image.is_empty() {
+                survival.short_without.push((name, short));
+            }
+        }
+        survival
+    }
+
     pub fn is_given(&self) -> bool {
         self.short_without.is_empty()
     }
@@ -176,15 +193,16 @@ pub fn survives(state: &ClusterState) -> Survives {
         let mut dirty = BTreeSet::new();
         world.happen(0, &what, &mut dirty);
         dirty.extend(before.unplaced.iter().map(|unplaced| unplaced.app.clone()));
-        let simulation = compare(&before, &world.settle(Some(dirty)), start);
-        (!simulation.unplaced.is_empty()).then_some((name, simulation.short))
+        (name, compare(&before, &world.settle(Some(dirty)), start))
     };
     let up = || before.state.nodes.values().filter(|node| node.status == NodeStatus::Up);
     let zones: BTreeSet<&Zone> = up().map(|node| &node.zone).collect();
-    let nodes = up().filter_map(|node| without(node.name.to_string(), What::LoseNode(node.id)));
-    let any_node = Survival { short_without: nodes.collect() };
-    let zones = zones.into_iter().filter_map(|zone| without(zone.to_string(), What::LoseZone(zone.clone())));
-    Survives { any_node, any_zone: Survival { short_without: zones.collect() } }
+    Survives {
+        any_node: Survival::of(up().map(|node| without(node.name.to_string(), What::LoseNode(node.id)))),
+        any_zone: Survival::of(
+            zones.into_iter().map(|zone| without(zone.to_string(), What::LoseZone(zone.clone()))),
+        ),
+    }
 }
 
 /// A state at rest, and what has no place in it.
@@ -414,8 +432,10 @@ fn compare(before: &Rest, after: &Rest, start: Timestamp) -> Simulation {
             unplaced.push(new);
         }
     }
+    let impact = Impact::between(&before.state, &after.state);
     Simulation {
-        moves: moves.collect(),
+        moves: moves.filter(|moved| !impact.without_image.contains_key(&moved.name)).collect(),
+        impact,
         unplaced,
         unplaced_before: before.unplaced.clone(),
         short,

@@ -24,7 +24,7 @@ async fn channel(socket: &Path) -> anyhow::Result<Channel> {
 }
 
 /// By way of its folder: the path of a socket may have 107 bytes, a data folder's more.
-async fn connect(socket: &Path) -> std::io::Result<UnixStream> {
+pub async fn connect(socket: &Path) -> std::io::Result<UnixStream> {
     let (Some(folder), Some(name)) = (socket.parent(), socket.file_name()) else {
         return Err(std::io::ErrorKind::InvalidInput.into());
     };

@@ -14,10 +14,10 @@ use tonic::{Request, Response, Status};
 ///
 /// # Errors
 /// The folder cannot be written.
-pub fn bind(folder: &Path) -> std::io::Result<UnixListener> {
+pub fn bind(folder: &Path, name: &str) -> std::io::Result<UnixListener> {
     let dir = std::fs::File::open(folder)?;
     // The path of a socket may have 107 bytes, a data folder's more.
-    let path = PathBuf::from(format!("/proc/self/fd/{}", dir.as_raw_fd())).join(super::SOCKET);
+    let path = PathBuf::from(format!("/proc/self/fd/{}", dir.as_raw_fd())).join(name);
     match std::fs::remove_file(&path) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error),
         _ => {}

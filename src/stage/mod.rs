@@ -15,6 +15,7 @@
 //! Nothing is made in the caller's namespaces but the listener: when the parent dies, however it
 //! dies, the kernel ends the machines and takes their network away.
 
+mod api_socket;
 mod ask;
 mod chaos;
 mod control;

@@ -2,7 +2,7 @@
 
 use super::machine::{PREFIX_LEN, SWITCH};
 use super::machines::Machines;
-use super::{control, forward};
+use super::{api_socket, control, forward};
 use crate::runtime::network::wires;
 use anyhow::{Context, bail};
 use std::fs::{DirBuilder, File, OpenOptions};
@@ -34,7 +34,7 @@ pub struct Options {
 #[derive(Clone, Debug)]
 pub struct Up {
     pub http: SocketAddr,
-    /// Of the first node's API.
+    /// Reaches the API of any live server.
     pub socket: PathBuf,
     pub data_dir: PathBuf,
     pub nodes: Vec<NodeUp>,
@@ -131,12 +131,18 @@ where
             _ = terminate.recv() => {}
         }
     };
-    let socket = control::bind(&data_dir).context("could not make the socket of chaos")?;
-    let up =
-        Up { http, socket: machines.all[0].socket(), data_dir: data_dir.clone(), nodes: nodes(&machines) };
+    let api = control::bind(&data_dir, api_socket::NAME).context("could not make the API socket")?;
+    let socket = control::bind(&data_dir, super::SOCKET).context("could not make the socket of chaos")?;
+    let up = Up {
+        http,
+        socket: data_dir.join(api_socket::NAME),
+        data_dir: data_dir.clone(),
+        nodes: nodes(&machines),
+    };
     let ended = tokio::select! {
         // People may come before all nodes are there.
         () = forward::run(listener, machines.all.to_vec()) => Ok(()),
+        () = api_socket::run(api, machines.all.to_vec()) => Ok(()),
         served = control::serve(socket, machines.clone()) => served,
         failed = async {
             machines.start().await?;
@@ -145,7 +151,9 @@ where
         } => failed,
         () = stop() => Ok(()),
     };
-    let _ = std::fs::remove_file(data_dir.join(super::SOCKET));
+    for name in [super::SOCKET, api_socket::NAME] {
+        let _ = std::fs::remove_file(data_dir.join(name));
+    }
     tokio::select! {
         stopped = machines.stop() => {
             stopped?;

@@ -178,6 +178,7 @@ fn the_cluster_is_shown() {
         answered_by: "node-1".into(),
         any_node: None,
         any_zone: None,
+        conditions: Vec::new(),
         cluster_id: NODE_ID.into(),
         term: 2,
         leader: "node-1".into(),

@@ -162,7 +162,43 @@ pub struct Cluster {
     /// Why this may be old; absent where a leader has confirmed it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub unconfirmed: Option<String>,
+    pub conditions: Vec<Condition>,
     pub nodes: Vec<Node>,
+}
+
+#[derive(Serialize)]
+pub struct Condition {
+    pub kind: String,
+    pub severity: String,
+    pub node: Option<String>,
+    pub app: Option<String>,
+    pub message: String,
+    pub fix: String,
+}
+
+impl From<v1::Condition> for Condition {
+    fn from(condition: v1::Condition) -> Self {
+        let v1::Condition { kind, severity, node, app, message, fix } = condition;
+        Self { kind, severity, node, app, message, fix }
+    }
+}
+
+#[derive(Serialize)]
+pub struct Interruption {
+    pub process: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub without: String,
+    pub recovers_after_ms: u64,
+}
+
+impl Interruption {
+    fn new(one: &v1::Interruption) -> Self {
+        Self {
+            process: one.process.clone(),
+            without: one.without.clone(),
+            recovers_after_ms: one.recovers_after_ms,
+        }
+    }
 }
 
 #[derive(Serialize)]
@@ -170,6 +206,7 @@ pub struct Survival {
     pub survives: bool,
     pub short: Vec<Short>,
     pub quorum_needs: Vec<String>,
+    pub interruptions: Vec<Interruption>,
 }
 
 #[derive(Serialize)]
@@ -186,6 +223,7 @@ impl Survival {
         };
         Self {
             survives: survival.is_given,
+            interruptions: survival.interruptions.iter().map(Interruption::new).collect(),
             short: survival.short.iter().map(short).collect(),
             quorum_needs: survival.quorum_needs.clone(),
         }
@@ -202,6 +240,7 @@ pub struct Simulation {
     pub settles: bool,
     /// Too few servers would be left to decide anything: nothing would move until some are back.
     pub without_quorum: bool,
+    pub interruptions: Vec<Interruption>,
 }
 
 #[derive(Serialize)]
@@ -225,6 +264,7 @@ impl Simulation {
             short: Resources::new(reply.short.as_ref()),
             within_ms: reply.within_ms,
             settles: reply.settles,
+            interruptions: reply.interruptions.iter().map(Interruption::new).collect(),
             without_quorum: reply.without_quorum,
         }
     }

@@ -63,7 +63,8 @@ const SETTINGS: [(&str, &str); 5] = [
 /// socket of the host's. Both ends are up at the end. On an error the caller deletes the veth.
 pub fn connect(host: &mut Socket, namespace: &Namespace, plan: &Plan) -> io::Result<()> {
     let mac = mac_of(plan.address);
-    links::create_veth(host, &plan.veth, plan.bridge, namespace.0.as_raw_fd(), mac)?;
+    let mtu = links::container_mtu(host)?.unwrap_or(links::ETHERNET_MTU);
+    links::create_veth(host, &plan.veth, plan.bridge, namespace.0.as_raw_fd(), mac, mtu)?;
     configure_port(host, plan)?;
     thread::scope(|scope| {
         let inside = scope.spawn(|| configure_inside(namespace, plan));

@@ -2,6 +2,7 @@
 //!
 //! Which links there should be is decided in `mod.rs`; what is inside the container in `inside`.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::net::Ipv4Addr;
 use std::os::fd::RawFd;
@@ -22,6 +23,8 @@ const GET_ROUTE: u16 = 26;
 const NEW_NEIGHBOUR: u16 = 28;
 const DELETE_NEIGHBOUR: u16 = 29;
 
+pub const ETHERNET_MTU: u32 = 1500;
+
 const FAMILY_BRIDGE: u8 = 7;
 const FAMILY_INET: u8 = 2;
 const IF_UP: u32 = 1;
@@ -30,6 +33,7 @@ const IF_NO_ARP: u32 = 0x80;
 // IFLA_*
 const LINK_ADDRESS: u16 = 1;
 const LINK_NAME: u16 = 3;
+const LINK_MTU: u16 = 4;
 const LINK_MASTER: u16 = 10;
 const LINK_PORT: u16 = 12;
 const LINK_STATE: u16 = 16;
@@ -68,6 +72,7 @@ pub struct Link {
     /// Whether the bridge that it is a port of passes its packets on; `false` if it is no port.
     pub is_forwarding: bool,
     pub is_bridge: bool,
+    pub mtu: u32,
 }
 
 pub fn list(socket: &mut Socket) -> io::Result<Vec<Link>> {
@@ -86,7 +91,8 @@ fn parse_link(payload: &[u8]) -> Option<Link> {
     let is_forwarding = port.and_then(|port| find(port, PORT_STATE)) == Some(FORWARDING);
     let kind = find(attributes, LINK_INFO).and_then(|info| find(info, INFO_KIND));
     let is_bridge = kind.is_some_and(|kind| text(kind) == "bridge");
-    Some(Link { index, name, is_operational, is_forwarding, is_bridge })
+    let mtu = find(attributes, LINK_MTU).and_then(|value| u32_at(value, 0)).unwrap_or(ETHERNET_MTU);
+    Some(Link { index, name, is_operational, is_forwarding, is_bridge, mtu })
 }
 
 /// The link called `name`, or `None`.
@@ -147,9 +153,11 @@ pub fn create_veth(
     bridge: u32,
     namespace: RawFd,
     mac: Mac,
+    mtu: u32,
 ) -> io::Result<()> {
     let peer = Attributes::with_header(&link_header(0, 0, 0, 0))
         .string(LINK_NAME, "eth0")
+        .attribute(LINK_MTU, &mtu.to_ne_bytes())
         .attribute(LINK_ADDRESS, &mac)
         .attribute(LINK_NAMESPACE_FD, &namespace.to_ne_bytes());
     let info = Attributes::new()
@@ -158,6 +166,7 @@ pub fn create_veth(
     let message = Message::new(NEW_LINK, CREATE | EXCLUSIVE, &link_header(0, 0, 0, 0))
         .string(LINK_NAME, name)
         .attribute(LINK_MASTER, &bridge.to_ne_bytes())
+        .attribute(LINK_MTU, &mtu.to_ne_bytes())
         .nested(LINK_INFO, info);
     socket.request(message)
 }
@@ -271,6 +280,29 @@ pub fn networks_in_use(socket: &mut Socket) -> io::Result<Vec<(Subnet, u32)>> {
     let addresses = addresses.iter().filter_map(|payload| parse_address(payload));
     let routes = routes.iter().filter_map(|payload| parse_route(payload));
     Ok(addresses.chain(routes).filter(|(subnet, _)| subnet.prefix_len() > 1).collect())
+}
+
+/// The MTU for containers: the smallest among the links with a default route, or else with any
+/// route, and at most Ethernet's. `None` without an IPv4 route.
+pub fn container_mtu(socket: &mut Socket) -> io::Result<Option<u32>> {
+    const UNICAST: u8 = 1;
+    let routes = socket.dump(Message::new(GET_ROUTE, 0, &[FAMILY_INET, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]))?;
+    let unicast = routes.iter().filter(|payload| payload.get(7) == Some(&UNICAST));
+    // VPNs split the default route into two of prefix length 1.
+    let routed: BTreeSet<(bool, u32)> = unicast
+        .filter_map(|payload| Some((*payload.get(1)? > 1, u32_at(find(payload.get(12..)?, 4)?, 0)?)))
+        .collect();
+    let has_default = routed.first().is_some_and(|(is_specific, _)| !is_specific);
+    let uplinks = routed.into_iter().filter(|(is_specific, _)| !(has_default && *is_specific)).filter_map(
+        |(_, index)| {
+            // The link may have gone since the routes were read.
+            parse_link(&socket.get(Message::new(GET_LINK, 0, &link_header(0, index, 0, 0))).ok()??)
+        },
+    );
+    Ok(uplinks
+        .filter(|link| !super::rules::is_container_bridge(&link.name))
+        .map(|link| link.mtu.min(ETHERNET_MTU))
+        .min())
 }
 
 fn parse_address(payload: &[u8]) -> Option<(Subnet, u32)> {

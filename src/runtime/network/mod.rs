@@ -88,6 +88,11 @@ fn kernel(what: impl Into<String>) -> impl FnOnce(io::Error) -> Error {
     move |source| Error::Kernel { what, source }
 }
 
+/// The MTU that a new container gets; `None` if the host has no IPv4 uplink.
+pub(crate) fn container_mtu() -> io::Result<Option<u32>> {
+    links::container_mtu(&mut netlink::Socket::route()?)
+}
+
 /// A transport protocol of which the gateway offers a port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Proto {

@@ -48,7 +48,14 @@ pub fn plug(switch: &str, cable: &str, pid: i32, address: Ipv4Addr, prefix_len: 
     let mut socket = Socket::route()?;
     let namespace = Namespace::of_process(pid)?;
     let bridge = index(&mut socket, switch)?;
-    links::create_veth(&mut socket, cable, bridge, namespace.descriptor().as_raw_fd(), mac_of(address))?;
+    links::create_veth(
+        &mut socket,
+        cable,
+        bridge,
+        namespace.descriptor().as_raw_fd(),
+        mac_of(address),
+        links::ETHERNET_MTU,
+    )?;
     let port = index(&mut socket, cable)?;
     links::set_up(&mut socket, port)?;
     within(&namespace, |inside| {

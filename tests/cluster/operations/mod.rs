@@ -2,3 +2,4 @@
 
 mod accidents;
 mod lab;
+mod status;

@@ -88,8 +88,15 @@ impl Host {
         host.space.run(move || {
             let mut socket = Socket::route().expect("a socket");
             let namespace = std::fs::File::open(format!("/proc/{world}/ns/net")).expect("the namespace");
-            links::create_veth(&mut socket, "up0", 0, namespace.as_raw_fd(), [2, 0, 0, 0, 0, 2])
-                .expect("veth");
+            links::create_veth(
+                &mut socket,
+                "up0",
+                0,
+                namespace.as_raw_fd(),
+                [2, 0, 0, 0, 0, 2],
+                links::ETHERNET_MTU,
+            )
+            .expect("veth");
             configure(&mut socket, "up0", &[(HOST_ADDRESS, 24)]);
             configure(&mut socket, "lo", &[]);
             let up = links::index_of(&mut socket, "up0").expect("list").expect("up0");

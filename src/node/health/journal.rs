@@ -1,0 +1,80 @@
+//! Logs a node's important transitions, so that its own log explains an incident: the states of its
+//! instances and, on a server, leader changes and events about nodes and deployments.
+
+use crate::model::event::EventKind;
+use crate::model::ids::{InstanceId, NodeId};
+use crate::model::instance::Instance;
+use crate::node::ground::Ground;
+use crate::raft;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Polling merges the steps of an ordinary start into one line.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+type Instances = BTreeMap<InstanceId, Arc<Instance>>;
+
+pub(super) async fn run(ground: Ground, node: NodeId) -> anyhow::Result<()> {
+    let mut instances = Instances::new();
+    let mut logged_index = ground.store().map_or(0, |store| store.view().state.index);
+    let mut leader = None;
+    loop {
+        tokio::time::sleep(INTERVAL).await;
+        let before = std::mem::replace(&mut instances, ground.instances(node));
+        log_instances(&before, &instances);
+        if let Some(store) = ground.store() {
+            log_leader(store, &mut leader);
+            logged_index = log_events(store, logged_index);
+        }
+    }
+}
+
+fn log_instances(before: &Instances, now: &Instances) {
+    let state = |instance: &Arc<Instance>| {
+        (instance.observed.attempt, instance.observed.phase, instance.observed.ready)
+    };
+    for instance in
+        now.values().filter(|instance| before.get(&instance.id).map(state) != Some(state(instance)))
+    {
+        let (attempt, phase, ready) = state(instance);
+        let last_exit = instance.observed.last_exit.as_ref().map(ToString::to_string);
+        tracing::info!(
+            release = instance.release.0,
+            attempt,
+            ?phase,
+            ready,
+            last_exit,
+            "instance {}",
+            instance.name()
+        );
+    }
+    for instance in before.values().filter(|instance| !now.contains_key(&instance.id)) {
+        tracing::info!(release = instance.release.0, "instance {} was removed", instance.name());
+    }
+}
+
+fn log_leader(store: &raft::Handle, logged: &mut Option<NodeId>) {
+    let metrics = store.metrics();
+    let leader = metrics.leader.and_then(|id| store.view().state.nodes.get(&store.node_of(id)?).cloned());
+    let id = leader.as_ref().map(|node| node.id);
+    if std::mem::replace(logged, id) != id {
+        let name = leader.as_ref().map_or("unknown", |node| node.name.as_str());
+        tracing::info!(term = metrics.term, "the leader is {name}");
+    }
+}
+
+/// Returns the index up to which events are now logged.
+fn log_events(store: &raft::Handle, after: u64) -> u64 {
+    let view = store.view();
+    for event in view.events.after(after, u32::MAX) {
+        if matches!(
+            event.kind,
+            EventKind::NodeChanged | EventKind::VolumeChanged | EventKind::DeploymentEnded
+        ) {
+            // A failed deployment's further lines quote the app's output.
+            tracing::info!(subject = event.target, "{}", event.message.lines().next().unwrap_or_default());
+        }
+    }
+    view.state.index
+}
