@@ -46,7 +46,10 @@ fn main() -> ExitCode {
         Parsed::Doctor(options) => start::doctor(&options),
         Parsed::Addresses(options) => start::addresses(&options),
         Parsed::Member(options) => {
-            runtime::run_from_sealed_copy();
+            // The unit needs the path of this program's file.
+            if !options.service {
+                runtime::run_from_sealed_copy();
+            }
             start::member(*options)
         }
         Parsed::Stage(options) => {

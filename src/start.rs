@@ -41,6 +41,14 @@ pub fn member(options: MemberOptions) -> ExitCode {
         How::Restore { file, key } => Some(node::Enrolment::Restore { file, key }),
         How::Join { address, token } => Some(node::Enrolment::Join { address, token: *token }),
     };
+    if options.service {
+        let enrolled = node::enrol_for_service(&choice, enrolment);
+        return if enrolled == ExitCode::SUCCESS {
+            cli::ended(cli::start_service(&options, is_new))
+        } else {
+            enrolled
+        };
+    }
     if options.no_run {
         return node::enrol_only(&choice, enrolment, "nodectl node run");
     }
@@ -137,6 +145,7 @@ fn choice(options: &MemberOptions) -> node::Choice {
         wide: options.wide,
         witness: options.witness,
         replace: options.replace,
+        container_subnet: options.container_subnet.clone(),
         wish: match options.role {
             cli::Role::Any => Wish::Any,
             cli::Role::Server => Wish::Server,

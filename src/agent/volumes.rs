@@ -89,6 +89,13 @@ fn tidy(host: &Host, view: &Assignments, now: Timestamp) -> io::Result<()> {
             }
         }
     }
+    for record in view.volumes.iter().filter(|record| volumes.is_staged(record)) {
+        host.unless_in_use(&record.key, || match volumes.claim(&record.key)? {
+            // The folder of the replaced content has to go first.
+            Some(claim) if !claim.is_of(record) => Ok(()),
+            _ => volumes.prepare(record, view.version.incarnation).map(drop),
+        })?;
+    }
     let held_ms = u64::try_from(HELD_FOR.as_millis()).unwrap_or(u64::MAX);
     volumes.empty_trash(Timestamp::from_unix_ms(now.unix_ms.saturating_sub(held_ms)))
 }

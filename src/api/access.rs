@@ -63,6 +63,7 @@ pub fn allowed(service: &str, method: &str) -> &'static [Who] {
         ("nodectl.v1.Upgrades", "Upload" | "Stage" | "Activate" | "Status") => {
             &[Who::Local, Who::Operator, Who::Server]
         }
+        ("nodectl.v1.VolumeData" | "nodectl.v1.Rebalancer", _) => PEOPLE,
         ("nodectl.v1.Raft", _) => SERVERS,
         // What a node has: logs, commands in its instances.
         ("nodectl.v1.Machine", _) => SERVERS,

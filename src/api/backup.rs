@@ -2,21 +2,20 @@
 
 use super::members::Gatekeeper;
 use super::stream::Reply as Pieces;
-use super::{Api, Fault, View};
-use crate::backup::{self, Recipient};
+use super::volume_data::check_readable;
+use super::{Api, Fault, HostError, View};
+use crate::backup::{self, Recipient, pipe, sections};
+use crate::model::ClusterState;
 use crate::model::command::Action;
 use crate::model::time::Timestamp;
+use crate::model::volume::VolumeRecord;
 use crate::proto::v1;
 use crate::raft::write_view;
 use bytes::Bytes;
+use futures_util::{StreamExt, TryStreamExt};
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write};
-use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
-
-/// On their way to a client that reads slowly.
-const PIECES: usize = 4;
-const PIECE_BYTES: usize = 64 << 10;
 
 /// Writes a backup of `view`, sealed to `to`.
 ///
@@ -30,9 +29,14 @@ pub fn write_backup<W: Write>(
     node: &str,
     at: Timestamp,
 ) -> io::Result<W> {
-    let state = &view.state;
+    backup::write(out, Recipient(to), header(&view.state, node, at), &sealed_keys(keys), |mut body| {
+        write_view(&mut body, view)
+    })
+}
+
+fn header(state: &ClusterState, node: &str, at: Timestamp) -> v1::BackupHeader {
     let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
-    let header = v1::BackupHeader {
+    v1::BackupHeader {
         cluster_id: format!("{:032x}", state.cluster_id),
         made_at_ms: at.unix_ms,
         version: env!("CARGO_PKG_VERSION").into(),
@@ -42,17 +46,22 @@ pub fn write_backup<W: Write>(
         nodes: count(state.nodes.len()),
         apps: count(state.apps.len()),
         ..Default::default()
-    };
-    let keys = v1::BackupKeys {
+    }
+}
+
+fn sealed_keys(keys: &Gatekeeper) -> v1::BackupKeys {
+    v1::BackupKeys {
         authority_certificate: Bytes::copy_from_slice(keys.authority.certificate()),
         authority_key: Bytes::copy_from_slice(keys.authority.key_der()),
         cluster_key: Bytes::copy_from_slice(&keys.cluster_key.0),
-    };
-    backup::write(out, Recipient(to), header, &keys, |mut body| write_view(&mut body, view))
+    }
 }
 
 impl Api {
-    pub(super) async fn make_backup(&self) -> Result<Pieces<v1::BackupPiece>, Fault> {
+    pub(super) async fn make_backup(
+        &self,
+        request: v1::BackupRequest,
+    ) -> Result<Pieces<v1::BackupPiece>, Fault> {
         let keys = self.gatekeeper.clone().ok_or_else(alone)?;
         let view = self.view(false).await?;
         let to = view.state.recovery_key.ok_or_else(|| {
@@ -62,20 +71,74 @@ impl Api {
             )
         })?;
         let (node, at) = (self.own_name(&view.state), self.store.now());
-        let (sender, pieces) = mpsc::channel(PIECES);
-        tokio::task::spawn_blocking(move || {
-            let out = io::BufWriter::with_capacity(PIECE_BYTES, ToClient(sender.clone()));
-            let written = write_backup(out, &view, &keys, to, &node, at);
-            let written = written.and_then(|out| out.into_inner().map_err(io::IntoInnerError::into_error));
-            match written {
-                Ok(_) => {}
-                // Whoever has gone away needs no reason.
-                Err(error) => drop(
-                    sender.blocking_send(Err(Status::internal(format!("the backup broke off: {error}")))),
-                ),
+        if request.with_volumes {
+            reachable_volumes(&view.state).try_for_each(|record| check_readable(&view.state, record))?;
+        }
+        let api = self.clone();
+        let pieces = pipe::produce(move |out| {
+            let v1::BackupRequest { with_images, with_volumes } = request;
+            if !with_images && !with_volumes {
+                return write_backup(out, &view, &keys, to, &node, at).map(drop);
             }
+            let header = v1::BackupHeader { with_images, with_volumes, ..header(&view.state, &node, at) };
+            let body = |body: &mut dyn Write| {
+                sections::write(body, sections::STATE, |mut section| write_view(&mut section, &view))?;
+                if with_volumes {
+                    api.write_volumes(body, &view.state)?;
+                }
+                if with_images {
+                    api.write_images(body, &view.state)?;
+                }
+                Ok(())
+            };
+            backup::write(out, Recipient(to), header, &sealed_keys(&keys), body).map(drop)
         });
-        Ok(Box::pin(ReceiverStream::new(pieces)))
+        let pieces =
+            pieces.map_err(|error| Status::failed_precondition(format!("the backup failed: {error}")));
+        Ok(pieces.map_ok(|data| v1::BackupPiece { data }).boxed())
+    }
+
+    /// Blocks.
+    fn write_volumes(&self, body: &mut dyn Write, state: &ClusterState) -> io::Result<()> {
+        let runtime = tokio::runtime::Handle::current();
+        for record in reachable_volumes(state) {
+            runtime.block_on(self.wait_for_stop(record));
+            let key = &record.key;
+            match runtime.block_on(self.host.export_volume(record)) {
+                Ok(tar) => write_section(body, &sections::volume_name(key.app.tenant.as_str(), key), tar)?,
+                // It was never mounted.
+                Err(HostError::NotFound(_)) => {}
+                Err(error) => return Err(io::Error::other(format!("volume {key}: {error}"))),
+            }
+            // Its node may have deleted the files while they were being read.
+            if self.store.view().state.volumes.get(key).is_none_or(|now| **now != *record) {
+                return Err(io::Error::other(format!(
+                    "volume {key} was moved or removed meanwhile: try again"
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// Blocks. Writes the named images, and those of releases that run or are about to.
+    fn write_images(&self, body: &mut dyn Write, state: &ClusterState) -> io::Result<()> {
+        let current = state.apps.values().flat_map(|app| state.current_releases(app));
+        let running = state.instances().filter_map(|instance| state.release(&instance.app, instance.release));
+        let mut images: BTreeMap<_, _> =
+            current.chain(running).map(|release| (&release.image, &release.image_name)).collect();
+        images.extend(state.images.iter().map(|((_, name), image)| (&image.digest, name)));
+        let mut written = BTreeSet::new();
+        for (image, name) in images {
+            let blobs = tokio::runtime::Handle::current().block_on(self.host.image_blobs(image));
+            for (digest, content) in
+                blobs.map_err(|error| io::Error::other(format!("image {name}: {error}")))?
+            {
+                if written.insert(digest.clone()) {
+                    write_section(body, digest.as_str(), content)?;
+                }
+            }
+        }
+        Ok(())
     }
 
     pub(super) async fn change_recovery_key(
@@ -93,23 +156,18 @@ impl Api {
     }
 }
 
+/// All but the stranded ones, whose data is outside the cluster.
+fn reachable_volumes(state: &ClusterState) -> impl Iterator<Item = &VolumeRecord> {
+    state.volumes.values().map(|record| &**record).filter(|record| state.nodes.contains_key(&record.node))
+}
+
+fn write_section(body: &mut dyn Write, name: &str, content: pipe::Chunks) -> io::Result<()> {
+    sections::write(body, name, |section| io::copy(&mut pipe::Reader::new(content), section).map(drop))
+}
+
 fn alone() -> Fault {
     Fault::Conflict(
         "this node runs alone (`nodectl dev`) and has no keys to back up: stop it and copy its data folder, or run a cluster with `nodectl init`"
             .into(),
     )
-}
-
-struct ToClient(mpsc::Sender<Result<v1::BackupPiece, Status>>);
-
-impl Write for ToClient {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let piece = v1::BackupPiece { data: Bytes::copy_from_slice(bytes) };
-        self.0.blocking_send(Ok(piece)).map_err(|_| io::Error::from(io::ErrorKind::BrokenPipe))?;
-        Ok(bytes.len())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
 }

@@ -6,6 +6,7 @@
 use crate::images;
 mod image_config;
 
+use crate::backup::pipe::Chunks;
 use crate::model::ids::{AppName, Digest, InstanceId, NodeId, ProcessName};
 use crate::model::manifest::ImageFacts;
 use crate::model::volume::VolumeRecord;
@@ -73,6 +74,21 @@ pub trait Host: Send + Sync + 'static {
 
     /// What a volume takes of its node's disk; `None`: nothing was ever mounted.
     async fn volume_usage(&self, volume: &VolumeRecord) -> Result<Option<VolumeUsage>, HostError>;
+
+    /// A volume's content as a tar archive; [`HostError::NotFound`] if it was never mounted.
+    async fn export_volume(&self, _volume: &VolumeRecord) -> Result<Chunks, HostError> {
+        Err(HostError::Unable("this host cannot export volumes".into()))
+    }
+
+    /// Stores `tar` durably on the volume's node; it takes effect when the record is committed.
+    async fn stage_volume(&self, _volume: &VolumeRecord, _tar: Chunks) -> Result<(), HostError> {
+        Err(HostError::Unable("this host cannot import volumes".into()))
+    }
+
+    /// Every blob of an image, for a backup.
+    async fn image_blobs(&self, _image: &Digest) -> Result<Vec<(Digest, Chunks)>, HostError> {
+        Err(HostError::Unable("this host cannot back up images".into()))
+    }
 
     /// What a node counts, in the OpenMetrics text format; `None` is this one.
     async fn metrics(&self, node: Option<NodeId>) -> Result<String, HostError>;

@@ -6,7 +6,9 @@ use super::host::{
     LogStream, TerminalSize, VolumeUsage,
 };
 use super::stream::Reply;
+use super::volume_data::{to_chunks, to_reply};
 use super::{Fault, MESSAGE_BYTES_MAX};
+use crate::backup::pipe::{self, Chunks};
 use crate::model::ids::{AppName, InstanceId, ProcessName};
 use crate::model::volume::VolumeRecord;
 use crate::proto::{EXIT_STATUS_KEY, v1};
@@ -29,6 +31,30 @@ pub struct Machine {
 impl v1::machine_server::Machine for Machine {
     type LogStream = Reply<v1::LogPiece>;
     type ExecStream = Reply<v1::ExecOutput>;
+    type ExportVolumeStream = Reply<v1::ArchiveChunk>;
+
+    async fn export_volume(
+        &self,
+        request: Request<v1::VolumeRecord>,
+    ) -> Result<Response<Self::ExportVolumeStream>, Status> {
+        let volume = VolumeRecord::try_from(request.into_inner())
+            .map_err(|error| Fault::Invalid(error.to_string()))?;
+        Ok(Response::new(to_reply(self.host.export_volume(&volume).await.map_err(Fault::from)?)))
+    }
+
+    async fn stage_volume(
+        &self,
+        request: Request<Streaming<v1::StageVolumeRequest>>,
+    ) -> Result<Response<v1::Nothing>, Status> {
+        let mut messages = request.into_inner();
+        let volume = messages.message().await?.and_then(|first| first.volume).unwrap_or_default();
+        let volume = VolumeRecord::try_from(volume).map_err(|error| Fault::Invalid(error.to_string()))?;
+        self.host
+            .stage_volume(&volume, to_chunks(messages, |message| message.data))
+            .await
+            .map_err(Fault::from)?;
+        Ok(Response::new(v1::Nothing {}))
+    }
 
     async fn probe_port(
         &self,
@@ -197,6 +223,25 @@ impl Remote {
         let asked = client.volume_usage(v1::VolumeUsageRequest { volume: Some(volume.into()) });
         let reply = self.within(asked).await?;
         Ok(reply.usage.map(|usage| VolumeUsage { bytes: usage.bytes, files: usage.files }))
+    }
+
+    pub(crate) async fn export_volume(&self, volume: &VolumeRecord) -> Result<Chunks, HostError> {
+        let mut client = self.client.clone();
+        let chunks = self.within(client.export_volume(v1::VolumeRecord::from(volume))).await?;
+        Ok(to_chunks(chunks, |chunk| chunk.data))
+    }
+
+    /// Takes as long as the volume is large; the connection's pings detect a dead node.
+    pub(crate) async fn stage_volume(&self, volume: &VolumeRecord, tar: Chunks) -> Result<(), HostError> {
+        let first = v1::StageVolumeRequest { volume: Some(volume.into()), ..Default::default() };
+        let (data, failure) = pipe::split_error(tar);
+        let messages = futures_util::stream::iter([first])
+            .chain(data.map(|data| v1::StageVolumeRequest { volume: None, data }));
+        let mut client = self.client.clone();
+        tokio::select! {
+            error = failure => Err(HostError::Unable(format!("could not read volume {}: {error}", volume.key))),
+            reply = client.stage_volume(messages) => reply.map(drop).map_err(|status| self.told(&status)),
+        }
     }
 
     /// # Errors

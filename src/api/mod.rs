@@ -39,6 +39,7 @@ mod plan;
 mod prefetch;
 mod projection;
 mod raft_store;
+mod rebalance;
 mod registry;
 mod releases;
 mod roll;
@@ -53,6 +54,7 @@ mod target;
 #[cfg(test)]
 mod tests;
 mod upload;
+mod volume_data;
 mod volumes;
 mod why;
 
@@ -227,6 +229,8 @@ pub fn routes(deps: Deps, stopping: CancellationToken) -> Result<Routes, ServeEr
         .add_service(
             bounded!(v1::agents_server::AgentsServer<Api>).max_encoding_message_size(PROJECTION_BYTES_MAX),
         )
+        .add_service(bounded!(v1::rebalancer_server::RebalancerServer<Api>))
+        .add_service(bounded!(v1::volume_data_server::VolumeDataServer<Api>))
         .add_service(bounded_machine)
         .add_service(health)
         .add_service(reflection().build_v1().expect("the descriptors are our own, checked by the build"))
@@ -268,6 +272,8 @@ const PUBLIC_SERVICES: &[&str] = &[
     "nodectl.v1.Events",
     "nodectl.v1.Tokens",
     "nodectl.v1.Volumes",
+    "nodectl.v1.VolumeData",
+    "nodectl.v1.Rebalancer",
     "nodectl.v1.Config",
     "nodectl.v1.Secrets",
     "nodectl.v1.Upgrades",

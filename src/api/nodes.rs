@@ -154,8 +154,11 @@ impl v1::cluster_server::Cluster for Api {
 
     type BackupStream = super::stream::Reply<v1::BackupPiece>;
 
-    async fn backup(&self, _: Request<v1::BackupRequest>) -> Result<Response<Self::BackupStream>, Status> {
-        Ok(Response::new(self.make_backup().await?))
+    async fn backup(
+        &self,
+        request: Request<v1::BackupRequest>,
+    ) -> Result<Response<Self::BackupStream>, Status> {
+        Ok(Response::new(self.make_backup(request.into_inner()).await?))
     }
 
     async fn set_recovery_key(

@@ -76,14 +76,14 @@ impl v1::volumes_server::Volumes for Api {
 }
 
 /// `shop/data`, `shop/data.2`.
-struct Wanted {
-    app: crate::model::ids::AppName,
-    name: String,
-    slot: Option<u32>,
+pub(super) struct Wanted {
+    pub app: crate::model::ids::AppName,
+    pub name: String,
+    pub slot: Option<u32>,
 }
 
 impl Wanted {
-    fn read(text: &str) -> Result<Self, Fault> {
+    pub fn read(text: &str) -> Result<Self, Fault> {
         let bad = || {
             Fault::Invalid(format!(
                 "{text:?} names no volume: write APP/NAME or APP/NAME.SLOT, as in shop/data.1"
@@ -101,7 +101,11 @@ impl Wanted {
     }
 }
 
-fn find(state: &ClusterState, tenant: &TenantName, wanted: &Wanted) -> Result<Vec<Arc<VolumeRecord>>, Fault> {
+pub(super) fn find(
+    state: &ClusterState,
+    tenant: &TenantName,
+    wanted: &Wanted,
+) -> Result<Vec<Arc<VolumeRecord>>, Fault> {
     let app = AppKey { tenant: tenant.clone(), app: wanted.app.clone() };
     let of_app: Vec<_> = state.volumes_of(&app).cloned().collect();
     let is_wanted = |record: &&Arc<VolumeRecord>| {

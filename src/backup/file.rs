@@ -191,7 +191,7 @@ fn unsealed(error: io::Error) -> Error {
 }
 
 /// A big-endian length; `None` at the end of what is read.
-fn length(from: &mut impl Read) -> io::Result<Option<usize>> {
+pub(super) fn length(from: &mut impl Read) -> io::Result<Option<usize>> {
     let mut bytes = [0; 4];
     let mut read = 0;
     while read < bytes.len() {

@@ -8,8 +8,11 @@
 //! The pieces are one HPKE stream (RFC 9180): none can be changed, left out, moved, or cut off
 //! at the end without its being noticed, and the header is bound to them.
 
+pub(crate) mod archive;
 mod file;
 mod key;
+pub(crate) mod pipe;
+pub(crate) mod sections;
 #[cfg(test)]
 mod tests;
 

@@ -204,6 +204,11 @@ pub enum Verb {
         nodectl simulate --lose node-3 --add 2x8GB"
     )]
     Simulate(SimulateArguments),
+    /// Even out stateless instances over zones and nodes
+    #[command(
+        after_help = "Examples:\n  nodectl rebalance --dry-run\n  nodectl rebalance\n  nodectl rebalance --auto off"
+    )]
+    Rebalance(super::rebalance::RebalanceArguments),
     /// What a node counts, as a page for Prometheus; docs/metrics.md says what is in it
     #[command(after_help = "Examples:\n  nodectl metrics\n  nodectl metrics node-2")]
     Metrics(MetricsArguments),

@@ -25,6 +25,12 @@ pub struct BackupArguments {
     /// Replace a file that is there
     #[arg(long)]
     pub force: bool,
+    /// Include named images and those of current releases
+    #[arg(long, conflicts_with = "new_key")]
+    pub with_images: bool,
+    /// Include the files of all volumes; stop an app first for a consistent copy of its data
+    #[arg(long, conflicts_with = "new_key")]
+    pub with_volumes: bool,
     /// Make no backup, but a new recovery key, which is shown: later backups are sealed to it
     #[arg(long, conflicts_with_all = ["file", "force"])]
     pub new_key: bool,
@@ -58,9 +64,10 @@ pub struct RecoverArguments {
 
 pub async fn run(args: BackupArguments, client: Client) -> anyhow::Result<()> {
     let out = Out::new(args.output);
+    let contents = v1::BackupRequest { with_images: args.with_images, with_volumes: args.with_volumes };
     match args.file {
         None => new_key(&out, client).await,
-        Some(file) => backup(&out, &file, args.force, client).await,
+        Some(file) => backup(&out, &file, args.force, contents, client).await,
     }
 }
 
@@ -84,7 +91,13 @@ async fn new_key(out: &Out, client: Client) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn backup(out: &Out, file: &Path, force: bool, client: Client) -> anyhow::Result<()> {
+async fn backup(
+    out: &Out,
+    file: &Path,
+    force: bool,
+    contents: v1::BackupRequest,
+    client: Client,
+) -> anyhow::Result<()> {
     let is_stdout = file == Path::new("-");
     if is_stdout && out.is_terminal {
         return Err(Failure::usage("a backup is no text: name a file, or redirect the output").into());
@@ -93,13 +106,8 @@ async fn backup(out: &Out, file: &Path, force: bool, client: Client) -> anyhow::
         let what = format!("{} is there already", file.display());
         return Err(Failure::new(what).hint("name another file, or replace it with --force").into());
     }
-    let mut pieces = client
-        .cluster()
-        .await?
-        .backup(request(v1::BackupRequest {}))
-        .await
-        .map_err(from_status)?
-        .into_inner();
+    let mut pieces =
+        client.cluster().await?.backup(request(contents)).await.map_err(from_status)?.into_inner();
     if is_stdout {
         let mut stdout = io::stdout().lock();
         while let Some(piece) = pieces.message().await.map_err(from_status)? {
@@ -125,6 +133,9 @@ async fn backup(out: &Out, file: &Path, force: bool, client: Client) -> anyhow::
         to.sync_all().with_context(doing)?;
         // What was written is what can be read again, as far as this can be told without the key.
         let header = Sealed::read(File::open(&temporary).with_context(doing)?)?.header;
+        let has_contents =
+            (header.with_images, header.with_volumes) == (contents.with_images, contents.with_volumes);
+        anyhow::ensure!(has_contents, "the server is too old to include images or volumes: upgrade it");
         fs::rename(&temporary, file).with_context(doing)?;
         anyhow::Ok(header)
     };
@@ -155,7 +166,12 @@ async fn backup(out: &Out, file: &Path, force: bool, client: Client) -> anyhow::
         counted(header.nodes, "node"),
         header.index
     ))?;
-    out.note("images and the data of volumes are not in it");
+    out.note(match (header.with_images, header.with_volumes) {
+        (false, false) => "images and the data of volumes are not in it",
+        (true, false) => "it includes images, but not the data of volumes",
+        (false, true) => "it includes the data of volumes, but not images",
+        (true, true) => "it includes images and the data of volumes",
+    });
     out.next(format!(
         "nodectl restore {} --recovery-key-file FILE on an empty machine, when it is needed",
         file.display()

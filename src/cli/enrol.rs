@@ -35,6 +35,9 @@ pub struct MemberOptions {
     pub leave_running: bool,
     /// Enrol and return: a service runs the node.
     pub no_run: bool,
+    /// Enrol, and have systemd run the node.
+    pub service: bool,
+    pub container_subnet: Option<String>,
     pub how: How,
 }
 
@@ -103,6 +106,8 @@ pub fn run(args: RunArguments) -> anyhow::Result<MemberOptions> {
         hop: SocketAddr::from(([0, 0, 0, 0], PORT + 1)),
         certificate_life: None,
         no_run: false,
+        service: false,
+        container_subnet: None,
     };
     let options = member(member_args, How::Run)?;
     Ok(MemberOptions { leave_running: args.leave_running, ..options })
@@ -120,8 +125,12 @@ pub(super) fn member(args: MemberArguments, how: How) -> anyhow::Result<MemberOp
     if certificate_life < SHORTEST_LIFE {
         return Err(Failure::usage("--certificate-life is at least 10 s").into());
     }
+    let data_dir = std::path::absolute(data_dir)?;
+    if args.service {
+        super::service::enable::check(&data_dir)?;
+    }
     Ok(MemberOptions {
-        data_dir: std::path::absolute(data_dir)?,
+        data_dir,
         name: args.name,
         zone: args.zone,
         pool: args.pool,
@@ -137,6 +146,8 @@ pub(super) fn member(args: MemberArguments, how: How) -> anyhow::Result<MemberOp
         certificate_life,
         leave_running: false,
         no_run: args.no_run,
+        service: args.service,
+        container_subnet: args.container_subnet,
         how,
     })
 }
@@ -147,9 +158,12 @@ pub fn read_token(text: String) -> anyhow::Result<Token> {
     Ok(text.parse::<Token>().map_err(|error| Failure::usage(error.to_string()))?)
 }
 
-/// `10.0.0.1`, `10.0.0.1:7400`, `[fd00::1]:7400`.
+/// `node1.example.com`, `10.0.0.1`, `10.0.0.1:7400`, `[fd00::1]:7400`.
 pub fn address(text: &str) -> anyhow::Result<SocketAddr> {
-    address_with(text, PORT)
+    match super::resolve::host_and_port(text, PORT) {
+        Some((host, port)) => super::resolve::server(host, port),
+        None => address_with(text, PORT),
+    }
 }
 
 pub(super) fn address_with(text: &str, port: u16) -> anyhow::Result<SocketAddr> {
@@ -192,26 +206,11 @@ pub async fn is_up(up: MemberUp) -> anyhow::Result<()> {
     }
     if up.is_new_cluster {
         let client = Client::new(Some(format!("unix://{}", up.socket.display())));
-        let mut tokens = client.tokens().await?;
-        let mut lines = Vec::new();
-        let kinds = [
-            ("more servers, up to five, then workers:", TokenKind::Server, "join"),
-            ("workers only:", TokenKind::Worker, "join"),
-            ("yourself, from any machine:", TokenKind::Operator, "login"),
-        ];
-        for (what, kind, verb) in kinds {
-            let message = v1::CreateTokenRequest { kind: kind.into(), lifetime_s: None, uses: None };
-            let made = tokens.create(request(message)).await.map_err(from_status)?.into_inner();
-            lines.push(format!("  {what}\n    nodectl {verb} {} --token {}", up.advertise, made.token));
-        }
-        let what = if up.is_restored { "the cluster goes on from the backup" } else { "a new cluster" };
-        println!("{what}. to it come\n{}", lines.join("\n"));
-        println!("  (these tokens are good for 24 hours; `nodectl token create` makes more)");
+        print_join_commands(&client, &up.advertise.to_string(), up.is_restored).await?;
     }
     if up.is_restored {
         println!(
-            "  (images and volumes are not in a backup: load or deploy again what `nodectl image ls` names, and see \
-             `nodectl status`)"
+            "  (without `backup --with-images --with-volumes`, load the images again and see `nodectl help volume adopt`)"
         );
         println!(
             "  (the nodes that it had before are not of it any more: stop any that still runs, or what must never run \
@@ -225,5 +224,29 @@ pub async fn is_up(up: MemberUp) -> anyhow::Result<()> {
         up.role,
         up.http.port()
     );
+    Ok(())
+}
+
+/// Creates tokens, and prints the commands that use them.
+pub(super) async fn print_join_commands(
+    client: &Client,
+    address: &str,
+    is_restored: bool,
+) -> anyhow::Result<()> {
+    let mut tokens = client.tokens().await?;
+    let mut lines = Vec::new();
+    let kinds = [
+        ("more servers, up to five, then workers:", TokenKind::Server, "join"),
+        ("workers only:", TokenKind::Worker, "join"),
+        ("yourself, from any machine:", TokenKind::Operator, "login"),
+    ];
+    for (what, kind, verb) in kinds {
+        let message = v1::CreateTokenRequest { kind: kind.into(), lifetime_s: None, uses: None };
+        let made = tokens.create(request(message)).await.map_err(from_status)?.into_inner();
+        lines.push(format!("  {what}\n    nodectl {verb} {address} --token {}", made.token));
+    }
+    let what = if is_restored { "the cluster goes on from the backup" } else { "a new cluster" };
+    println!("{what}. to it come\n{}", lines.join("\n"));
+    println!("  (these tokens are good for 24 hours; `nodectl token create` makes more)");
     Ok(())
 }

@@ -34,8 +34,10 @@ mod logs;
 mod node;
 mod output;
 mod plan;
+mod rebalance;
 mod registry;
 mod releases;
+mod resolve;
 mod roll;
 mod scale;
 mod secret;
@@ -53,6 +55,7 @@ mod upload;
 mod version;
 mod views;
 mod volume;
+mod volume_data;
 mod when;
 mod why;
 mod words;
@@ -64,6 +67,7 @@ use clap::{CommandFactory, Parser};
 pub use dev::is_up as dev_is_up;
 pub use doctor::{DoctorCheck, DoctorOptions};
 pub use enrol::{How, MemberOptions, MemberUp, Role, is_up as member_is_up};
+pub use service::enable::start as start_service;
 pub use stage::{StageOptions, StageUp, is_up as stage_is_up};
 
 use std::ffi::OsString;
@@ -258,6 +262,7 @@ async fn run(verb: Verb, client: client::Client) -> anyhow::Result<ExitCode> {
         Verb::App(AppVerb::Rm(args)) => return app::remove(args, client).await,
         Verb::Volume(VolumeVerb::Ls(args)) => volume::list(args, client).await?,
         Verb::Volume(VolumeVerb::Inspect(args)) => volume::inspect(args, client).await?,
+        Verb::Volume(VolumeVerb::Data(verb)) => volume_data::run(verb, client).await?,
         Verb::Volume(VolumeVerb::Rm(args)) => volume::remove(args, client).await?,
         Verb::Events(args) => events::run(args, client).await?,
         Verb::Node(NodeVerb::Ls(args)) => node::list(args, client).await?,
@@ -265,6 +270,7 @@ async fn run(verb: Verb, client: client::Client) -> anyhow::Result<ExitCode> {
         Verb::Node(NodeVerb::Uncordon(args)) => node::set(args, node::Mode::Uncordon, client).await?,
         Verb::Node(NodeVerb::Drain(args)) => node::drain(args, client).await?,
         Verb::Metrics(args) => cluster::metrics(args, client).await?,
+        Verb::Rebalance(args) => rebalance::run(args, client).await?,
         Verb::Simulate(args) => cluster::simulate(args, client).await?,
         Verb::Cluster(ClusterVerb::Status(args)) => cluster::status(args, client).await?,
         Verb::Image(ImageVerb::Load(args)) => image::load(args, client).await?,

@@ -1,6 +1,8 @@
 //! `nodectl service install`: the systemd unit that runs a node, and why its lines are as they
 //! are.
 
+pub mod enable;
+
 use super::args::ServiceInstallArguments;
 use super::failure::Failure;
 use super::output::Out;
@@ -31,7 +33,7 @@ pub fn install(args: ServiceInstallArguments) -> anyhow::Result<()> {
     check_machine()?;
     let written = write_if_changed(Path::new(UNIT_PATH), &unit)?;
     if written {
-        systemctl_reload()?;
+        systemctl("daemon-reload")?;
     }
     if out.is_json() {
         return out.json(&views::Unit { path: UNIT_PATH.to_owned(), written, unit });
@@ -174,13 +176,13 @@ fn write_if_changed(path: &Path, text: &str) -> Result<bool, Failure> {
     Ok(true)
 }
 
-fn systemctl_reload() -> Result<(), Failure> {
-    let hint = "the unit is written; run `systemctl daemon-reload` by hand";
-    match Command::new("systemctl").arg("daemon-reload").output() {
+fn systemctl(arguments: &str) -> Result<(), Failure> {
+    let hint = format!("the unit is written; run `systemctl {arguments}` by hand");
+    match Command::new("systemctl").args(arguments.split(' ')).output() {
         Ok(output) if output.status.success() => Ok(()),
         Ok(output) => {
             let message = String::from_utf8_lossy(&output.stderr).trim().to_owned();
-            Err(Failure::new(format!("systemctl daemon-reload failed: {message}")).hint(hint))
+            Err(Failure::new(format!("systemctl {arguments} failed: {message}")).hint(hint))
         }
         Err(error) => Err(Failure::new(format!("could not run systemctl: {error}")).hint(hint)),
     }

@@ -17,6 +17,7 @@ pub mod counts;
 pub mod detector;
 pub mod judge;
 pub mod membership;
+pub(crate) mod rebalance;
 pub mod replicas;
 pub mod step;
 #[cfg(test)]

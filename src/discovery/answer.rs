@@ -6,6 +6,7 @@
 //! be an answer themselves: two servers must not talk to each other forever.
 
 use super::names::{Found, Names, zone_of};
+use crate::model::routes::internal::DOMAIN;
 use domain::base::iana::{Class, Opcode, OptRcode, Rcode, Rtype};
 use domain::base::message_builder::{AnswerBuilder, AuthorityBuilder};
 use domain::base::name::ToLabelIter;
@@ -63,6 +64,10 @@ fn judge(names: Option<&Names>, message: &Message<&[u8]>, stream: bool) -> Resul
     // Zones are not handed out, and of other classes there are only a server's own secrets.
     if class != Class::IN || matches!(kind, Rtype::AXFR | Rtype::IXFR) {
         return Err(Rcode::REFUSED);
+    }
+    // Without a table, `web.shop.internal` cannot be told from a name in another zone.
+    if names.is_none() && labels.last().is_some_and(|last| last == DOMAIN.as_bytes()) {
+        return Err(Rcode::SERVFAIL);
     }
     let empty = Names::default();
     let Some(found) = names.unwrap_or(&empty).find(&labels) else { return Ok(Verdict::Forward) };

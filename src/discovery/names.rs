@@ -71,6 +71,13 @@ impl Names {
         else {
             return Some(Found::Nothing);
         };
+        // Clouds and companies have zones here too, such as `ec2.internal`. A name directly under
+        // `internal` stays ours: an upstream denial would be cached long after the app is deployed.
+        if let [_, .., zone] = rest[..]
+            && !self.apps.contains_key(zone)
+        {
+            return None;
+        }
         Some(self.inside(&rest).unwrap_or(Found::Nothing))
     }
 

@@ -118,7 +118,8 @@ fn what_is_not_ours_goes_on_and_nothing_of_ours_does() {
         ("xinternal.", true),
         (".", true),
         ("1.0.0.10.in-addr.arpa.", true),
-        ("any.thing.at.all.internal.", false),
+        ("any.thing.at.shop.internal.", false),
+        ("x.ec2.internal.", true),
         ("9.9.209.240.in-addr.arpa.", false),
     ] {
         let verdict = answer(Some(&names), &question(name, Rtype::A), false);

@@ -2,7 +2,7 @@
 //! network all of that may be different at once.
 
 use super::folder::Folder;
-use super::settings::Settings;
+use super::settings::{Settings, listen_address};
 use anyhow::{Context, bail};
 use std::net::SocketAddr;
 use std::path::Path;
@@ -57,7 +57,8 @@ fn change(settings: &mut Settings, new: &NewAddresses) -> anyhow::Result<()> {
         settings.advertise = advertise;
     }
     settings.http = new.http.unwrap_or(settings.http);
-    settings.hop = new.hop.unwrap_or(settings.hop);
+    settings.hop = listen_address(new.hop.unwrap_or(settings.hop), settings.advertise);
+    settings.listen = listen_address(settings.listen, settings.advertise);
     let Some(server) = new.server else { return Ok(()) };
     if server == settings.advertise {
         bail!("{server} is this node's own address: name another server's");

@@ -360,6 +360,8 @@ impl Cluster {
         let membership =
             async move { cluster.watch_membership(|| Some(store.view().state.incarnation)).await };
         tasks.spawn("membership", Policy::Essential, until(stop, membership));
+        let rebalancing = futures_util::FutureExt::map(crate::controller::rebalance::run(raft.clone()), Ok);
+        tasks.spawn("rebalancing", Policy::Essential, until(tasks.shutdown.clone(), rebalancing));
     }
 
     /// What a server needs to let others in.

@@ -3,7 +3,7 @@
 
 use super::folder::{self, Folder};
 use super::machine;
-use super::settings::Settings;
+use super::settings::{Settings, listen_address};
 use crate::backup::RecoveryKey;
 use crate::clock;
 use crate::mesh::dial_pinned;
@@ -41,6 +41,8 @@ pub struct Choice {
     pub wish: Wish,
     /// Evict a member of the same name that is down.
     pub replace: bool,
+    /// In CIDR notation; `None`: a free private network.
+    pub container_subnet: Option<String>,
     pub certificate_life: Duration,
 }
 
@@ -94,6 +96,9 @@ pub fn check_host(choice: &Choice) -> anyhow::Result<()> {
         return Err(runtime::Error::NotRoot.into());
     }
     runtime::cgroup::layout().map_err(runtime::Error::NoControlGroups)?;
+    if let Some(subnet) = &choice.container_subnet {
+        runtime::network::check_subnet(subnet)?;
+    }
     for (address, what, option) in [
         (choice.listen, "the other nodes", "--listen"),
         (choice.hop, "their proxies", "--hop"),
@@ -209,7 +214,8 @@ pub async fn join(choice: &Choice, address: SocketAddr, token: &Token) -> anyhow
         witness: choice.witness,
     };
     // Held during the request, so that the server can check that they are reachable.
-    let listeners = [choice.listen, choice.hop].map(std::net::TcpListener::bind);
+    let listeners = [choice.listen, choice.hop]
+        .map(|address| std::net::TcpListener::bind(listen_address(address, advertise)));
     let asked = v1::JoinRequest {
         is_listening: listeners.iter().all(Result::is_ok),
         token_id: token.id.clone(),
@@ -311,10 +317,11 @@ pub(super) fn settings(
         zone: choice.zone.clone(),
         pool: choice.pool.clone(),
         witness: choice.witness,
-        listen: choice.listen,
+        listen: listen_address(choice.listen, advertise),
+        container_subnet: choice.container_subnet.clone(),
         advertise,
         http: choice.http,
-        hop: choice.hop,
+        hop: listen_address(choice.hop, advertise),
         timing: if choice.wide { "wan" } else { "lan" }.into(),
         raft_id,
         founder,

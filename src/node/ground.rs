@@ -182,7 +182,10 @@ impl Ground {
     /// The images that must not be freed here, as far as this node knows.
     pub fn images_to_keep(&self, node: NodeId) -> BTreeSet<Digest> {
         match self {
-            Ground::Server(raft) => raft.view().state.images_to_keep_on(node),
+            Ground::Server(raft) => {
+                let state = raft.view().state;
+                &state.images_to_keep_on(node) | &crate::registry::catalog::recorded_content(&state)
+            }
             Ground::Worker(_) => self.images_needed(),
         }
     }

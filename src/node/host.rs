@@ -6,6 +6,7 @@ use crate::api::{
     ExecInput, ExecOutput, ExecRequest, ExecSession, Freed, Host, HostError, Image, Layer, Loaded, LogItem,
     LogLine, LogQuery, LogSource, LogStream, Progress, VolumeUsage,
 };
+use crate::backup::pipe::Chunks;
 use crate::build;
 use crate::images::{self, Limits};
 use crate::model::ids::{AppName, Digest, InstanceId, NodeId, ProcessName};
@@ -170,6 +171,14 @@ impl Host for ThisHost {
             send_log(&data_dir, instance, &query, &tell, is_gone).await;
         });
         Ok(Box::pin(tokio_stream::wrappers::ReceiverStream::new(told)))
+    }
+
+    async fn export_volume(&self, volume: &VolumeRecord) -> Result<Chunks, HostError> {
+        super::transfer::export_volume(self.containers.volumes(), volume)
+    }
+
+    async fn stage_volume(&self, volume: &VolumeRecord, tar: Chunks) -> Result<(), HostError> {
+        super::transfer::stage_volume(self.containers.volumes().clone(), volume.clone(), tar).await
     }
 
     async fn volume_usage(&self, volume: &VolumeRecord) -> Result<Option<VolumeUsage>, HostError> {

@@ -12,7 +12,6 @@ use crate::model::ClusterState;
 use crate::model::ids::{Digest, NodeId};
 use crate::model::node::{Node, NodeStatus};
 use crate::raft;
-use crate::registry::catalog::recorded_content;
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, Weak};
@@ -265,10 +264,7 @@ impl ImageKeeper for Images {
         let (store, ground, node) = (self.store.clone(), self.ground.clone(), self.node);
         // Read when nothing can be published any more: what was recorded since the caller looked
         // counts too.
-        let roots = move || {
-            let pushed = ground.store().map(|raft| recorded_content(&raft.view().state)).unwrap_or_default();
-            &(&keep | &ground.images_to_keep(node)) | &pushed
-        };
+        let roots = move || &keep | &ground.images_to_keep(node);
         let report = blocking(move || if dry_run { store.gc_plan(roots) } else { store.gc(roots) }).await?;
         Ok(Freed {
             blobs: report.blobs_removed as u64,

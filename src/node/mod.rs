@@ -30,6 +30,7 @@ mod settings;
 mod signals;
 mod store;
 mod tasks;
+mod transfer;
 mod upgrading;
 mod wiring;
 mod worker;
@@ -96,6 +97,14 @@ fn run_in_foreground(
             enrol::enrol(choice, enrolment).await?;
         }
         run::run(options, on_up).await
+    })
+}
+
+/// Enrols a node for a service to run.
+pub fn enrol_for_service(choice: &Choice, enrolment: Option<Enrolment>) -> ExitCode {
+    foreground(async {
+        enrol::check_host(choice)?;
+        enrol::enrol(choice, enrolment).await
     })
 }
 

@@ -4,9 +4,9 @@
 
 use super::enrol::{Choice, advertised, check_empty, fresh_folder, keyring_dir, settings, withdraw};
 use super::folder::Folder;
-use super::machine;
 use super::settings::Settings;
-use crate::backup::{RecoveryKey, Sealed};
+use super::{machine, transfer};
+use crate::backup::{RecoveryKey, Sealed, sections};
 use crate::clock;
 use crate::model::ClusterState;
 use crate::model::members::Timing;
@@ -34,10 +34,17 @@ pub fn restore(choice: &Choice, file: &Path, key: &RecoveryKey) -> anyhow::Resul
     check_empty(&choice.data_dir)?;
     let name = file.display();
     let from = File::open(file).with_context(|| format!("could not open {name}"))?;
-    // All of it is read and found whole before anything is made.
+
     let opened = Sealed::read(BufReader::new(from)).and_then(|sealed| sealed.open(key));
     let mut opened = opened.with_context(|| format!("could not restore {name}"))?;
-    let view = raft::read_view(&mut opened.body).with_context(|| format!("could not restore {name}"))?;
+    let has_sections = opened.header.with_images || opened.header.with_volumes;
+    let (view, rest) = if has_sections {
+        let mut body = sections::Reader::new(&mut opened.body);
+        (body.next_section().and_then(|_| raft::read_view(&mut body)), Some(body))
+    } else {
+        (raft::read_view(&mut opened.body), None)
+    };
+    let mut view = view.with_context(|| format!("could not restore {name}"))?;
     let advertise = advertised(choice, None)?;
     let chosen = choice.name.clone().unwrap_or_else(machine::host_name);
     settings(choice, chosen, advertise, None, false).check_new()?;
@@ -47,9 +54,17 @@ pub fn restore(choice: &Choice, file: &Path, key: &RecoveryKey) -> anyhow::Resul
         keys.cluster_key[..].try_into().ok().context("the backup holds no cluster key")?;
 
     let folder = fresh_folder(&choice.data_dir, None)?;
-    let made = found_again(choice, &folder, view, &authority, ClusterKey(cluster_key), advertise);
+    if opened.header.with_volumes {
+        transfer::reassign_volumes(&mut view.state, folder.node);
+    }
+    let made = rest
+        .map_or(Ok(()), |rest| transfer::restore_sections(rest, &view.state, &folder.path, folder.node))
+        .with_context(|| format!("could not restore {name}"))
+        .and_then(|()| found_again(choice, &folder, view, &authority, ClusterKey(cluster_key), advertise));
     if made.is_err() {
-        let _ = fs::remove_dir_all(folder.path.join("raft"));
+        for part in ["raft", "images", "volumes"] {
+            let _ = fs::remove_dir_all(folder.path.join(part));
+        }
         withdraw(folder);
     }
     made

@@ -7,6 +7,7 @@ use crate::api::{
     ExecRequest, ExecSession, Freed, Host, HostError, Image, Loaded, LogQuery, LogSource, LogStream,
     Progress, Remote, Secured, VolumeUsage,
 };
+use crate::backup::pipe::Chunks;
 use crate::images;
 use crate::mesh::Dialer;
 use crate::model::ids::{AppName, Digest, InstanceId, NodeId};
@@ -133,6 +134,25 @@ impl Host for EveryHost {
             Some(node) => self.remote(node).log(instance, query).await,
             None => self.here.log(instance, query).await,
         }
+    }
+
+    async fn export_volume(&self, volume: &VolumeRecord) -> Result<Chunks, HostError> {
+        match volume.node == self.node {
+            true => self.here.export_volume(volume).await,
+            false => self.remote(volume.node).export_volume(volume).await,
+        }
+    }
+
+    async fn stage_volume(&self, volume: &VolumeRecord, tar: Chunks) -> Result<(), HostError> {
+        match volume.node == self.node {
+            true => self.here.stage_volume(volume, tar).await,
+            false => self.remote(volume.node).stage_volume(volume, tar).await,
+        }
+    }
+
+    async fn image_blobs(&self, image: &Digest) -> Result<Vec<(Digest, Chunks)>, HostError> {
+        let fetched = self.images.bring(image, &[], Default::default()).await?;
+        Ok(super::transfer::export_image(&self.images.store, &fetched))
     }
 
     async fn volume_usage(&self, volume: &VolumeRecord) -> Result<Option<VolumeUsage>, HostError> {

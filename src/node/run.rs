@@ -251,7 +251,8 @@ impl Node {
 
         // The network first, since the proxy listens at its gateway; then the proxy, before anything
         // that would have to be taken back: a port in use is the commonest fault.
-        let network = match open_network(&tag, &run_dir, &data, http.port()).await {
+        let addressing = cluster.as_ref().map(|cluster| cluster.settings().addressing()).unwrap_or_default();
+        let network = match open_network(addressing, &tag, &run_dir, &data, http.port()).await {
             Ok(network) => Arc::new(network),
             Err(error) => {
                 run_dir::remove(&run_dir);

@@ -28,6 +28,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 pub(super) async fn open_network(
+    addressing: network::Addressing,
     tag: &str,
     run_dir: &Path,
     data: &Path,
@@ -38,6 +39,7 @@ pub(super) async fn open_network(
         run_dir: run_dir.join("network"),
         state_dir: data.to_owned(),
         allowed_gateway_ports: Vec::new(),
+        addressing,
         // The others may serve them at the usual ones, whatever this one does.
         people_ports: vec![80, 443, people_port],
         // Where the proxy listens unless somebody is in its way: those who are connected now, and

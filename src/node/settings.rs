@@ -6,6 +6,7 @@ use crate::model::ids::{NodeId, NodeName, RaftId, Zone};
 use crate::model::members::Timing;
 use crate::model::node::Node;
 use crate::model::placement::Attribute;
+use crate::runtime::network::Addressing;
 use anyhow::bail;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -35,6 +36,9 @@ pub struct Settings {
     pub http: SocketAddr,
     /// Where other nodes' proxies reach its proxy; told as the advertised address with this port.
     pub hop: SocketAddr,
+    /// The containers' IPv4 network in CIDR notation; absent: a free private one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub container_subnet: Option<String>,
     /// `lan` or `wan`, as the cluster.
     pub timing: String,
     /// Of a server: the incarnation of its store.
@@ -56,6 +60,15 @@ pub struct Settings {
     /// The other servers, by node id, as they were last seen.
     #[serde(default)]
     pub servers: BTreeMap<String, Vec<String>>,
+}
+
+/// `listen`, or the IPv6 wildcard if it is a wildcard and the node advertises an IPv6 address.
+pub(super) fn listen_address(listen: SocketAddr, advertise: SocketAddr) -> SocketAddr {
+    if listen.ip().is_unspecified() && advertise.is_ipv6() {
+        (std::net::Ipv6Addr::UNSPECIFIED, listen.port()).into()
+    } else {
+        listen
+    }
 }
 
 fn is_false(value: &bool) -> bool {
@@ -146,6 +159,15 @@ impl Settings {
     /// Where other proxies reach this node's.
     pub fn hop_advertised(&self) -> SocketAddr {
         SocketAddr::new(self.advertise.ip(), self.hop.port())
+    }
+
+    pub(super) fn addressing(&self) -> Addressing {
+        let servers =
+            self.servers.values().flatten().filter_map(|address| address.parse::<SocketAddr>().ok());
+        Addressing {
+            subnet: self.container_subnet.clone(),
+            avoid: servers.chain([self.advertise]).map(|address| address.ip()).collect(),
+        }
     }
 
     pub fn hints(&self) -> impl Iterator<Item = (NodeId, Vec<String>)> {

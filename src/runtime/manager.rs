@@ -364,6 +364,7 @@ impl Inner {
                 self.wiring.gateway(),
                 self.wiring.answers_names(),
                 &nameservers::of_host(),
+                &nameservers::search_of_host(),
             ),
             hosts: launch.hosts.clone(),
             seccomp: self.seccomp.clone(),

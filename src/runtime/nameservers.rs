@@ -24,19 +24,50 @@ fn servers(text: &str) -> Vec<IpAddr> {
     named.filter_map(|rest| rest.trim().parse().ok()).filter(|ip: &IpAddr| !ip.is_loopback()).collect()
 }
 
+/// The host's search domains, separated by spaces.
+pub(super) fn search_of_host() -> String {
+    search(&std::fs::read_to_string(FILES[0]).unwrap_or_default())
+}
+
+/// The last `search` or `domain` line counts (resolv.conf(5)); systemd writes `.` for none.
+fn search(text: &str) -> String {
+    let mut lines = text.lines().rev().map(str::split_whitespace);
+    let domains =
+        lines.find_map(|mut words| matches!(words.next(), Some("search" | "domain")).then_some(words));
+    let domains = domains.into_iter().flatten().take_while(|word| !word.starts_with(['#', ';']));
+    domains.filter(|domain| *domain != ".").collect::<Vec<_>>().join(" ")
+}
+
 /// The text of /etc/resolv.conf. A container without a network gets none.
-pub(super) fn resolv_conf(gateway: Option<IpAddr>, answers: bool, of_host: &[IpAddr]) -> String {
+pub(super) fn resolv_conf(
+    gateway: Option<IpAddr>,
+    answers: bool,
+    of_host: &[IpAddr],
+    search: &str,
+) -> String {
     let Some(gateway) = gateway else { return String::new() };
     let of_host = if answers { &[] } else { of_host };
     let all = std::iter::once(&gateway).chain(of_host).take(READ_BY_RESOLVERS);
     let lines: String = all.map(|server| format!("nameserver {server}\n")).collect();
     // `db` means `db.internal`, as service names do under Docker Compose.
-    lines + if answers { "search internal\n" } else { "options ndots:0\n" }
+    match format!("{} {search}", if answers { "internal" } else { "" }).trim() {
+        "" => lines + "options ndots:0\n",
+        domains => format!("{lines}search {domains}\n"),
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_last_search_line_counts() {
+        assert_eq!(
+            search("domain old\nsearch\tcorp.internal lan # office\n#search no\n"),
+            "corp.internal lan"
+        );
+        assert_eq!(search("search .\n"), "");
+    }
 
     #[test]
     fn a_stub_on_loopback_is_no_name_server_for_a_container() {
@@ -52,11 +83,11 @@ mod tests {
         let ip = |text: &str| text.parse::<IpAddr>().expect("ip");
         let host = [ip("10.0.0.1"), ip("10.0.0.2"), ip("10.0.0.3")];
         assert_eq!(
-            resolv_conf(Some(ip("10.209.0.1")), false, &host),
+            resolv_conf(Some(ip("10.209.0.1")), false, &host, ""),
             "nameserver 10.209.0.1\nnameserver 10.0.0.1\nnameserver 10.0.0.2\noptions ndots:0\n"
         );
         let alone = "nameserver 10.209.0.1\nsearch internal\n";
-        assert_eq!(resolv_conf(Some(ip("10.209.0.1")), true, &host), alone);
-        assert_eq!(resolv_conf(None, false, &host), "");
+        assert_eq!(resolv_conf(Some(ip("10.209.0.1")), true, &host, ""), alone);
+        assert_eq!(resolv_conf(None, false, &host, ""), "");
     }
 }

@@ -22,6 +22,7 @@ pub(crate) fn try_network() -> io::Result<()> {
             allowed_gateway_ports: Vec::new(),
             people_ports: Vec::new(),
             inside: None,
+            addressing: network::Addressing::default(),
         };
         let runtime = tokio::runtime::Builder::new_current_thread().build()?;
         runtime.block_on(Network::open(config)).map(drop).map_err(io::Error::other)

@@ -9,6 +9,8 @@
 //! Here: what lies there and how it comes and goes, each step safe to be cut off at. What is to
 //! come and go is decided by `agent::volumes`. All of it is blocking.
 
+mod staging;
+
 use crate::model::ids::{AppKey, AppName, NodeId, ProcessName, TenantName};
 use crate::model::time::Timestamp;
 use crate::model::volume::{VolumeKey, VolumeRecord};
@@ -110,6 +112,7 @@ impl Volumes {
         let folder = self.folder(&record.key);
         let claim = Claim::of(record, incarnation);
         if self.claim(&record.key)?.as_ref() == Some(&claim) {
+            self.install_staged(record)?;
             return Ok(folder);
         }
         // Only root comes in: inside, files may have any owner and any mode.
@@ -119,6 +122,7 @@ impl Volumes {
         for dir in [&folder, parent, parent.parent().expect("it has a tenant"), &self.root] {
             File::open(dir)?.sync_all()?;
         }
+        self.install_staged(record)?;
         Ok(folder)
     }
 

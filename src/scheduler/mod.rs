@@ -28,6 +28,7 @@ mod placer;
 mod plan;
 mod pool;
 mod process;
+pub(crate) mod rebalance;
 mod refusal;
 mod rollout;
 pub mod simulate;

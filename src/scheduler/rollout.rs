@@ -229,6 +229,7 @@ fn replaced<'a>(
             _ if process.stops_first => process.unavailable.max(1),
             // A move never costs a ready instance, whatever a deployment may cost.
             Why::Leaving(_) => 0,
+            Why::Restart if process.current.iter().any(|i| i.is_rebalancing(next.instance)) => 0,
             _ => process.unavailable,
         };
         if let (Why::Leaving(node), true) = (why, process.stops_first)

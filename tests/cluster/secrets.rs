@@ -319,7 +319,7 @@ impl Thief {
                 secrets.set(v1::SetSecretRequest { name: "x".into(), ..Default::default() }).await.map(drop),
                 config.list_sets(v1::ListConfigSetsRequest::default()).await.map(drop),
                 apps.list(v1::ListAppsRequest::default()).await.map(drop),
-                cluster.backup(v1::BackupRequest {}).await.map(drop),
+                cluster.backup(v1::BackupRequest::default()).await.map(drop),
             ]
         });
         for code in codes {

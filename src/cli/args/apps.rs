@@ -185,6 +185,8 @@ pub enum VolumeVerb {
         after_help = "Examples:\n  nodectl volume rm shop/data.3\n  nodectl volume rm shop/data     of every instance"
     )]
     Rm(VolumeArguments),
+    #[command(flatten)]
+    Data(crate::cli::volume_data::VolumeDataVerb),
 }
 
 #[derive(Args, Debug)]

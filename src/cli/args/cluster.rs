@@ -41,6 +41,12 @@ pub struct MemberArguments {
     /// Enrol and return: `nodectl service install` or `nodectl node run` runs the node
     #[arg(long)]
     pub no_run: bool,
+    /// Run the node as a systemd service, which survives logout and reboot
+    #[arg(long, conflicts_with = "no_run")]
+    pub service: bool,
+    /// IPv4 network for this node's containers, /16 to /28 [default: a free private one]
+    #[arg(long, value_name = "CIDR")]
+    pub container_subnet: Option<String>,
 }
 
 fn parse_label(text: &str) -> Result<(String, String), String> {
@@ -75,7 +81,7 @@ pub enum Timing {
 
 #[derive(Args, Debug)]
 pub struct JoinArguments {
-    /// A server of the cluster: IP, or IP:PORT
+    /// A server of the cluster: a host name or IP address, with :PORT unless it is 7400
     pub address: String,
     /// What `init` or `token create` printed; `-` reads it from standard input
     #[arg(long, env = "NODECTL_TOKEN", hide_env_values = true, value_name = "TOKEN")]
@@ -132,7 +138,7 @@ pub struct AddressArguments {
 
 #[derive(Args, Debug)]
 pub struct LoginArguments {
-    /// A server of the cluster: IP, or IP:PORT
+    /// A server of the cluster: a host name or IP address, with :PORT unless it is 7400
     pub address: String,
     /// What `init` or `token create --kind operator` printed; `-` reads it from standard input
     #[arg(long, env = "NODECTL_TOKEN", hide_env_values = true, value_name = "TOKEN")]

@@ -9,6 +9,15 @@ use crate::model::state::ClusterState;
 use crate::model::volume::VolumeRecord;
 use std::sync::Arc;
 
+impl Instance {
+    /// Whether this is the successor of a moved instance.
+    pub(crate) fn is_rebalancing(&self, old: &Instance) -> bool {
+        old.superseded && self.slot == old.slot && self.cause.reason.starts_with(REBALANCED)
+    }
+}
+
+const REBALANCED: &str = "rebalanced from";
+
 impl ClusterState {
     pub(super) fn move_instance(
         &mut self,
@@ -30,7 +39,7 @@ impl ClusterState {
             release: old.release,
             generation: old.generation,
             node: to,
-            reason: format!("rebalanced from {}", self.cloned_node(old.node)?.name),
+            reason: format!("{REBALANCED} {}", self.cloned_node(old.node)?.name),
         };
         // Superseding it frees its slot for the successor.
         self.put_instance(Instance { superseded: true, modified: fx.index, ..old.clone() });

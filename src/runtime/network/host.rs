@@ -80,7 +80,7 @@ impl Host {
     }
 
     fn make(config: &Config, records: &Records, socket: &mut Socket, bridge: &str) -> Result<Host, Error> {
-        let subnet = find_subnet(socket, bridge, records)?;
+        let subnet = find_subnet(socket, bridge, records, &config.addressing)?;
         let gateway = subnet.gateway();
         let failed = |what: &str| kernel(format!("{what} the bridge {bridge}"));
         if find(socket, bridge)?.is_none() {
@@ -276,8 +276,13 @@ fn remove(bridge: &str, table: &str) -> Result<(), Error> {
     Ok(())
 }
 
-/// The bridge's own subnet if it has one, else the remembered one, else the first free one.
-fn find_subnet(socket: &mut Socket, bridge: &str, records: &Records) -> Result<Subnet, Error> {
+/// The bridge's own subnet if it has one, else the configured or remembered one, else the first free one.
+fn find_subnet(
+    socket: &mut Socket,
+    bridge: &str,
+    records: &Records,
+    addressing: &super::Addressing,
+) -> Result<Subnet, Error> {
     let failed = || kernel("list the host's addresses and routes");
     let index = find(socket, bridge)?;
     if let Some(index) = index {
@@ -288,8 +293,17 @@ fn find_subnet(socket: &mut Socket, bridge: &str, records: &Records) -> Result<S
         }
     }
     let in_use = links::networks_in_use(socket).map_err(failed())?;
-    let others: Vec<Subnet> =
+    let mut others: Vec<Subnet> =
         in_use.into_iter().filter(|used| Some(used.1) != index).map(|used| used.0).collect();
+    if let Some(text) = &addressing.subnet {
+        return subnet::configured(text, &others);
+    }
+    for address in addressing.avoid.iter().chain(&crate::runtime::nameservers::of_host()) {
+        // Its neighbours are probably routed as well.
+        if let std::net::IpAddr::V4(address) = address {
+            others.push(Subnet::containing(*address, 16));
+        }
+    }
     subnet::choose(records.subnet(), &others).ok_or(Error::NoFreeSubnet)
 }
 

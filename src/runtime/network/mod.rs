@@ -62,8 +62,12 @@ pub enum Error {
     HostNamespace { pid: i32 },
     #[error("could not open the network namespace of process {pid}; is it still running?")]
     Namespace { pid: i32, source: io::Error },
-    #[error("no free private subnet: all of 10.209.0.0/16, 172.29.0.0/16 and 192.168.208.0/20 are in use")]
+    #[error(
+        "no free private subnet: all of 10.209.0.0/16, 172.29.0.0/16 and 192.168.208.0/20 are in use; name another with --container-subnet"
+    )]
     NoFreeSubnet,
+    #[error("cannot use the container subnet {subnet:?}: {problem}")]
+    BadSubnet { subnet: String, problem: String },
     #[error("all addresses of {subnet} are taken")]
     NoFreeAddress { subnet: String },
     #[error("could not {what}{}", hint(.source))]
@@ -119,6 +123,7 @@ pub struct Config {
     pub run_dir: PathBuf,
     /// On disk. The chosen subnet is remembered here.
     pub state_dir: PathBuf,
+    pub addressing: Addressing,
     /// What containers may reach on the gateway's address: DNS, the proxy.
     pub allowed_gateway_ports: Vec<(Proto, u16)>,
     /// At which the other nodes serve people: all that containers reach of them.
@@ -126,6 +131,26 @@ pub struct Config {
     /// Ports of the gateway's address to which containers are led; `None`: names and apps' addresses
     /// lead nowhere.
     pub inside: Option<Inside>,
+}
+
+/// The choice of the containers' subnet. An existing bridge keeps the one that it has.
+#[derive(Debug, Clone, Default)]
+pub struct Addressing {
+    /// In CIDR notation; `None`: a private network that the host has no route to.
+    pub subnet: Option<String>,
+    /// Addresses that an automatic choice must not cover, although only a default route leads there.
+    pub avoid: Vec<IpAddr>,
+}
+
+/// Checks that this host could give its containers the subnet.
+pub(crate) fn check_subnet(text: &str) -> Result<(), Error> {
+    let in_use = netlink::Socket::route().and_then(|mut socket| links::networks_in_use(&mut socket));
+    let in_use: Vec<_> = in_use
+        .map_err(kernel("list the host's addresses and routes"))?
+        .into_iter()
+        .map(|used| used.0)
+        .collect();
+    subnet::configured(text, &in_use).map(drop)
 }
 
 /// Ports of the gateway's address that containers don't see: they are led there.

@@ -94,6 +94,27 @@ pub fn choose(remembered: Option<Subnet>, in_use: &[Subnet]) -> Option<Subnet> {
     remembered.filter(is_free).or_else(|| candidates().find(is_free))
 }
 
+/// The subnet that the operator chose, if it is usable.
+pub fn configured(text: &str, in_use: &[Subnet]) -> Result<Subnet, super::Error> {
+    let refuse = |problem: String| super::Error::BadSubnet { subnet: text.to_owned(), problem };
+    let is_usable = |subnet: &Subnet| {
+        let base = subnet.base();
+        (16..=28).contains(&subnet.prefix_len)
+            && (1..224).contains(&base.octets()[0])
+            && !base.is_loopback()
+            && !base.is_link_local()
+    };
+    let subnet = text.parse().ok().filter(is_usable);
+    let subnet = subnet
+        .ok_or_else(|| refuse("give a unicast IPv4 network from /16 to /28, such as 172.20.0.0/20".into()))?;
+    match in_use.iter().find(|used| used.overlaps(subnet)) {
+        Some(used) => {
+            Err(refuse(format!("it overlaps {used}, which this host has an address in or a route to")))
+        }
+        None => Ok(subnet),
+    }
+}
+
 fn candidates() -> impl Iterator<Item = Subnet> {
     PREFIX_LENS.into_iter().flat_map(|prefix_len| {
         POOLS.into_iter().filter(move |pool| pool.1 <= prefix_len).flat_map(move |(base, pool_len)| {

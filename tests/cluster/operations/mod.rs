@@ -2,4 +2,6 @@
 
 mod accidents;
 mod lab;
+mod networks;
 mod status;
+mod upkeep;

@@ -118,6 +118,7 @@ impl Host {
             state_dir: self.dir.path().join(tag).join("state"),
             allowed_gateway_ports: vec![(Proto::Tcp, GATEWAY_TCP), (Proto::Udp, GATEWAY_UDP)],
             people_ports: vec![80],
+            addressing: Default::default(),
             inside: None,
         }
     }

@@ -1,0 +1,87 @@
+//! The body of a backup with images or volumes: named sections whose sizes are not known in advance.
+//!
+//! ```text
+//! section = frame(name) · frame(data)… · frame()        frame = 32-bit big-endian length · bytes
+//! ```
+//! The state comes first, then `sha256:…` for each image blob and `volume:…` for each volume.
+
+use std::io::{self, Read, Write};
+
+pub const STATE: &str = "state";
+const FRAME_BYTES: usize = 64 << 10;
+
+/// The section name of the volume `APP/NAME.SLOT`.
+pub fn volume_name(tenant: &str, volume: impl std::fmt::Display) -> String {
+    format!("volume:{tenant}:{volume}")
+}
+
+pub fn write(
+    out: &mut dyn Write,
+    name: &str,
+    content: impl FnOnce(&mut dyn Write) -> io::Result<()>,
+) -> io::Result<()> {
+    Framer(&mut *out).write_all(name.as_bytes())?;
+    let mut buffered = io::BufWriter::with_capacity(FRAME_BYTES, Framer(&mut *out));
+    content(&mut buffered)?;
+    buffered.into_inner()?;
+    out.write_all(&0u32.to_be_bytes())
+}
+
+struct Framer<W>(W);
+
+impl<W: Write> Write for Framer<W> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let frame = &bytes[..bytes.len().min(FRAME_BYTES)];
+        if !frame.is_empty() {
+            self.0.write_all(&(frame.len() as u32).to_be_bytes())?;
+            self.0.write_all(frame)?;
+        }
+        Ok(frame.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.0.flush()
+    }
+}
+
+/// Reads the content of the section that [`Reader::next_section`] last named.
+pub struct Reader<R> {
+    from: R,
+    frame: io::Cursor<Vec<u8>>,
+    is_in_section: bool,
+}
+
+impl<R: Read> Reader<R> {
+    pub fn new(from: R) -> Self {
+        Self { from, frame: io::Cursor::default(), is_in_section: false }
+    }
+
+    /// Skips to the next section and returns its name; `None` after the last.
+    pub fn next_section(&mut self) -> io::Result<Option<String>> {
+        io::copy(self, &mut io::sink())?;
+        let name = self.read_frame()?;
+        self.is_in_section = name.is_some();
+        Ok(name.map(|name| String::from_utf8_lossy(&name).into_owned()))
+    }
+
+    fn read_frame(&mut self) -> io::Result<Option<Vec<u8>>> {
+        let Some(length) = super::file::length(&mut self.from)? else { return Ok(None) };
+        if length > FRAME_BYTES {
+            return Err(io::Error::new(io::ErrorKind::InvalidData, "a frame of the backup is too long"));
+        }
+        let mut frame = vec![0; length];
+        self.from.read_exact(&mut frame)?;
+        Ok(Some(frame))
+    }
+}
+
+impl<R: Read> Read for Reader<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if self.is_in_section && self.frame.position() == self.frame.get_ref().len() as u64 {
+            let frame = self.read_frame()?.ok_or(io::ErrorKind::UnexpectedEof)?;
+            self.is_in_section = !frame.is_empty();
+            self.frame = io::Cursor::new(frame);
+        }
+        self.frame.read(buffer)
+    }
+}
