@@ -2,8 +2,12 @@
 
 /// Values of secrets are overwritten after use, which shared bytes can't be; and they are not printed:
 /// these have a Debug of their own, in src/proto/mod.rs.
-const SECRET: [&str; 3] =
-    [".nodectl.v1.RegistryLoginRequest", ".nodectl.v1.SetSecretRequest", ".nodectl.v1.NodeSecret"];
+const SECRET: [&str; 4] = [
+    ".nodectl.v1.AddCertificateRequest",
+    ".nodectl.v1.RegistryLoginRequest",
+    ".nodectl.v1.SetSecretRequest",
+    ".nodectl.v1.NodeSecret",
+];
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-changed=proto");

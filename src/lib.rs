@@ -3,6 +3,7 @@
 //! One crate, one binary. Each room below has one purpose; imports go one way, and
 //! `tests/tidy.rs` holds them to the table in ARCHITECTURE.md. In reading order:
 
+mod acme; // obtains and renews certificates
 pub mod agent; // makes this host match its assignments
 pub mod api; // the gRPC server
 pub mod backup; // state and keys in one sealed file

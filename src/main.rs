@@ -58,15 +58,19 @@ fn main() -> ExitCode {
         }
         Parsed::Dev(options) => {
             runtime::run_from_sealed_copy();
-            let cli::DevOptions { site, data_dir, http, leave_running } = options;
+            let cli::DevOptions { site, data_dir, http, https, leave_running } = options;
             node::main(
                 node::Options {
-                    data_dir,
+                    data_dir: data_dir.clone(),
                     part: node::Part::Alone { http },
                     leave_running,
                     people_port: None,
+                    dev_https: Some(node::DevHttps::Alone(https)),
                 },
-                |up| cli::dev_is_up(up.socket, up.http, site, up.warnings),
+                |up| {
+                    cli::dev_announce_https(up.https_port, &data_dir);
+                    cli::dev_is_up(up.socket, up.http, site, up.warnings)
+                },
             )
         }
     }

@@ -55,8 +55,12 @@ pub fn member(options: MemberOptions) -> ExitCode {
     let data_dir = options.data_dir.clone();
     let is_restored = matches!(options.how, How::Restore { .. });
     let people_port = std::env::var(stage::PEOPLE_PORT).ok().and_then(|port| port.parse().ok());
+    let dev_https = std::env::var_os(stage::LOCAL_CA_DIR).map(|dir| node::DevHttps::Forwarded {
+        ca_dir: dir.into(),
+        port: std::env::var(stage::PUBLIC_HTTPS_PORT).ok().and_then(|port| port.parse().ok()),
+    });
     let leave_running = options.leave_running;
-    let run = node::Options { data_dir, part: node::Part::Member, leave_running, people_port };
+    let run = node::Options { data_dir, part: node::Part::Member, leave_running, people_port, dev_https };
     node::main_of_member(run, &choice, enrolment, move |up| {
         let standing = up.standing.expect("a member has a standing");
         cli::member_is_up(MemberUp {
@@ -106,12 +110,16 @@ pub fn addresses(options: &cli::AddressOptions) -> ExitCode {
         listen: options.listen,
         advertise: options.advertise,
         http: options.http,
+        https: options.https,
         hop: options.hop,
         server: options.server,
     };
     cli::ended(node::addresses(&options.data_dir, &new).and_then(|now| {
-        let node::Addresses { name: node, listen, advertise, http, hop, servers } = now;
-        cli::addresses_held(options, &cli::AddressesHeld { node, listen, advertise, http, hop, servers })
+        let node::Addresses { name: node, listen, advertise, http, https, hop, servers } = now;
+        cli::addresses_held(
+            options,
+            &cli::AddressesHeld { node, listen, advertise, http, https, hop, servers },
+        )
     }))
 }
 
@@ -141,6 +149,7 @@ fn choice(options: &MemberOptions) -> node::Choice {
         listen: options.listen,
         advertise: options.advertise,
         http: options.http,
+        https: options.https,
         hop: options.hop,
         wide: options.wide,
         witness: options.witness,
@@ -157,9 +166,10 @@ fn choice(options: &MemberOptions) -> node::Choice {
 
 /// Runs several nodes on this machine.
 pub fn stage(options: StageOptions) -> ExitCode {
-    let StageOptions { site, data_dir, nodes, zones, http, subnet, wide, certificate_life } = options;
-    let options = stage::Options { data_dir, nodes, zones, http, subnet, wide, certificate_life };
+    let StageOptions { site, data_dir, nodes, zones, http, https, subnet, wide, certificate_life } = options;
+    let options = stage::Options { data_dir, nodes, zones, http, https, subnet, wide, certificate_life };
     stage::main(options, |up| {
+        cli::dev_announce_https(up.https_port, &up.data_dir);
         let nodes = up.nodes.into_iter().map(|node| (node.name, node.zone, node.address, node.log)).collect();
         let up = StageUp { http: up.http, socket: up.socket, nodes };
         cli::stage_is_up(up, site)

@@ -102,7 +102,7 @@ impl v1::apps_server::Apps for Api {
         request: Request<v1::ListAppsRequest>,
     ) -> Result<Response<v1::ListAppsReply>, Status> {
         let request = request.into_inner();
-        let query = Query { tenant: tenant(&request.tenant)?, only: None, http_port: self.host.http_port() };
+        let query = Query { tenant: tenant(&request.tenant)?, only: None, api: self.clone() };
         let view = self.view(request.stale).await?;
         let reply = query.answer(&view)?;
         Ok(Response::new(v1::ListAppsReply { apps: reply.apps, index: reply.index, nodes: reply.nodes }))
@@ -117,7 +117,7 @@ impl v1::apps_server::Apps for Api {
             "" => None,
             text => Some(target::parse(text)?),
         };
-        let query = Query { tenant: tenant(&request.tenant)?, only, http_port: self.host.http_port() };
+        let query = Query { tenant: tenant(&request.tenant)?, only, api: self.clone() };
         let view = self.view(request.stale).await?;
         let mut first = query.answer(&view)?;
         if !request.follow {
@@ -252,7 +252,7 @@ fn nodes_of(state: &ClusterState, instances: &[v1::Instance]) -> Vec<v1::Node> {
 struct Query {
     tenant: crate::model::ids::TenantName,
     only: Option<Target>,
-    http_port: Option<u16>,
+    api: Api,
 }
 
 impl Query {
@@ -271,12 +271,12 @@ impl Query {
 
     fn answer(&self, view: &View) -> Result<v1::StatusReply, Fault> {
         let state = &view.state;
+        let ingress = self.api.ingress_report(state);
         let mut reply = v1::StatusReply { index: state.index, ..v1::StatusReply::default() };
         match &self.only {
             None => {
                 let own = state.apps.values().filter(|app| app.key.tenant == self.tenant);
-                reply.apps =
-                    show::listing(own.map(|app| show::app_status(state, app, self.http_port, |_| true)));
+                reply.apps = show::listing(own.map(|app| show::app_status(state, app, &ingress, |_| true)));
                 reply.nodes = state.nodes.values().map(|node| v1::Node::from(&**node)).collect();
             }
             Some(only) => {
@@ -284,7 +284,7 @@ impl Query {
                 // An error for a process or a slot that is not there.
                 target::instances(state, &self.tenant, only)?;
                 let wanted = |instance: &crate::model::instance::Instance| target::matches(only, instance);
-                let mut status = show::app_status(state, app, self.http_port, wanted);
+                let mut status = show::app_status(state, app, &ingress, wanted);
                 if let Some(process) = &only.process {
                     status.processes.retain(|p| p.process == process.as_str());
                 }

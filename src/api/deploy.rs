@@ -109,7 +109,7 @@ impl Api {
         let scaled = state.app(&app).filter(|_| !request.reset_scale).map(|app| &**app);
         capacity::check(&state, &app, &configured.spec, scaled)?;
         let hash = content_hash(&record.digest, &configured.spec);
-        let urls = show::urls(app.app.as_str(), &configured.spec, self.host.http_port());
+        let urls = self.ingress_report(&state).urls(&app, &configured.spec);
         let spec = Arc::new(configured.spec);
         let action = Action::Deploy {
             app: app.clone(),

@@ -29,6 +29,11 @@ pub trait Host: Send + Sync + 'static {
     /// The port on which this node's proxy answers HTTP; `None` while it does not.
     fn http_port(&self) -> Option<u16>;
 
+    /// The state of this node's HTTPS and public TCP listeners.
+    fn ingress(&self) -> super::IngressStatus {
+        super::IngressStatus::default()
+    }
+
     /// Reads a stored image.
     async fn image(&self, digest: &Digest) -> Result<Image, HostError>;
 

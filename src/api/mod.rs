@@ -27,6 +27,7 @@ mod host;
 mod http;
 mod identity;
 mod images;
+mod ingress;
 mod instances;
 mod listen;
 mod logs;
@@ -69,6 +70,7 @@ pub use host::{
     LogLine, LogQuery, LogSource, LogStream, Progress, Secured, Step, TerminalSize, VolumeUsage,
 };
 pub(crate) use identity::SESSION_KEY;
+pub use ingress::IngressStatus;
 pub use machine::{Machine, Remote};
 pub use members::{Gatekeeper, is_member};
 pub use settings::write_settings;
@@ -224,6 +226,7 @@ pub fn routes(deps: Deps, stopping: CancellationToken) -> Result<Routes, ServeEr
         .add_service(bounded!(v1::tokens_server::TokensServer<Api>))
         .add_service(bounded!(v1::volumes_server::VolumesServer<Api>))
         .add_service(bounded!(v1::secrets_server::SecretsServer<Api>))
+        .add_service(bounded!(v1::ingress_server::IngressServer<Api>))
         .add_service(bounded!(v1::config_server::ConfigServer<Api>))
         .add_service(bounded!(v1::access_server::AccessServer<Api>))
         .add_service(
@@ -276,6 +279,7 @@ const PUBLIC_SERVICES: &[&str] = &[
     "nodectl.v1.Rebalancer",
     "nodectl.v1.Config",
     "nodectl.v1.Secrets",
+    "nodectl.v1.Ingress",
     "nodectl.v1.Upgrades",
     "grpc.health.v1.Health",
     "grpc.reflection.v1.ServerReflection",

@@ -112,6 +112,7 @@ impl Told {
         use v1::projection::Routes;
         let version = now.shared.version();
         let mut part = v1::Projection { version: Some(version.into()), ..Default::default() };
+        part.edge = self.edge(now.shared.state());
         let has_moved =
             |(before, _): &(Arc<Common>, _)| before.shared.version().incarnation != version.incarnation;
         // A delta is against the table that was last sent, not the last that was looked at.
@@ -143,8 +144,20 @@ impl Told {
         let is_news = part.assignments.is_some()
             || part.routes.is_some()
             || part.servers.is_some()
+            || part.edge.is_some()
             || part.secrets.is_some();
         is_news.then_some(part)
+    }
+
+    /// The node's sealed edge configuration, if it changed since the last view.
+    fn edge(&self, state: &ClusterState) -> Option<v1::SealedSecrets> {
+        let boxes = self.boxes.as_ref()?;
+        let previous = self.last.as_ref().map(|(before, _)| before.shared.state());
+        let config = boxes.vault.edge_update(previous, state, self.node)?;
+        let to = BoxTo { key: boxes.key, cluster: state.cluster_id, node: self.node };
+        to.seal_edge(&config)
+            .inspect_err(|error| tracing::warn!(%error, "could not seal certificates for a worker"))
+            .ok()
     }
 
     /// The box for what the node runs now, if that is another than it has: what a secret is in a version

@@ -62,7 +62,7 @@ impl Api {
                 deployment: deployment.0,
                 reused,
                 notes,
-                urls: show::urls(app.key.app.as_str(), &release.spec, self.host.http_port()),
+                urls: self.ingress_report(&state).urls(&app.key, &release.spec),
                 inside: show::tcp_names(app, &release.spec),
             }),
             Reply::Done | Reply::Unchanged | Reply::Forgotten | Reply::Joined { .. } => {

@@ -135,7 +135,7 @@ impl Api {
                     return Ok(What::Started(v1::RollStarted {
                         release: release.0,
                         deployment: deployment.0,
-                        urls: show::urls(key.app.as_str(), spec, self.host.http_port()),
+                        urls: self.ingress_report(&state).urls(key, spec),
                         inside,
                         reused,
                     }));

@@ -1,6 +1,7 @@
 //! State → what a person sees of an app: numbers, URLs, and what is wrong in sentences with
 //! what to try. Pure.
 
+use super::ingress::report::IngressReport;
 use super::{Fault, target};
 use crate::model::ClusterState;
 use crate::model::app::{App, AppSpec, Deployment, DeploymentStatus, ProcessSpec, Release};
@@ -8,7 +9,7 @@ use crate::model::ids::ProcessName;
 use crate::model::instance::{Desired, Exit, Instance, Phase};
 use crate::model::internal::tcp_services;
 use crate::model::node::NodeStatus;
-use crate::model::project::{main_process, public_process};
+use crate::model::project::main_process;
 use crate::model::routes::internal;
 use crate::proto::v1;
 use crate::scheduler::{explain, wanted};
@@ -18,21 +19,25 @@ use std::sync::Arc;
 pub(super) fn app_status(
     state: &ClusterState,
     app: &App,
-    http_port: Option<u16>,
+    ingress: &IngressReport<'_>,
     wanted: impl Fn(&Instance) -> bool,
 ) -> v1::AppStatus {
     let release = target::release_of(state, app);
     let deployment = deployment_of(state, app);
     let instances: Vec<&Arc<Instance>> = state.instances_of(&app.key).filter(|i| wanted(i)).collect();
+    let mut problems = problems(state, app, release, deployment, &instances);
+    if let Some(release) = release.filter(|_| !app.removing) {
+        problems.extend(ingress.problems(&app.key, &release.spec));
+    }
     v1::AppStatus {
         app: Some(v1::App::from(app)),
         release: release.map(|release| v1::Release::from(&**release)),
         deployment: deployment.map(|deployment| v1::Deployment::from(&**deployment)),
         internal: release.and_then(|release| internal(app, &release.spec)),
-        urls: release.map(|release| urls(app.key.app.as_str(), &release.spec, http_port)).unwrap_or_default(),
+        urls: release.map(|release| ingress.urls(&app.key, &release.spec)).unwrap_or_default(),
         processes: release.map(|release| processes(state, app, release)).unwrap_or_default(),
         warnings: Vec::new(),
-        problems: problems(state, app, release, deployment, &instances),
+        problems,
         instances: instances.into_iter().map(|instance| v1::Instance::from(&**instance)).collect(),
     }
 }
@@ -92,25 +97,6 @@ pub(super) fn fit<M: prost::Message>(
 fn deployment_of<'a>(state: &'a ClusterState, app: &'a App) -> Option<&'a Arc<Deployment>> {
     let running = app.deployment.and_then(|id| state.deployments.get(&(app.key.clone(), id)));
     running.or_else(|| state.deployments_of(&app.key).last())
-}
-
-/// Where the app answers: its own host first, then its routes. Empty without a process that serves.
-pub(super) fn urls(app: &str, spec: &AppSpec, http_port: Option<u16>) -> Vec<String> {
-    let Some(port) = http_port else { return Vec::new() };
-    let port = if port == 80 { String::new() } else { format!(":{port}") };
-    let own = format!("{app}.localhost");
-    let mut urls = Vec::new();
-    if public_process(spec).is_some() {
-        urls.push(format!("http://{own}{port}/"));
-    }
-    for route in &spec.routes {
-        let host = route.host.as_deref().unwrap_or(&own);
-        let url = format!("http://{host}{port}{}", route.path);
-        if !urls.contains(&url) {
-            urls.push(url);
-        }
-    }
-    urls
 }
 
 /// Where containers reach the app's TCP services.

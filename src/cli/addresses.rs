@@ -3,6 +3,7 @@
 use super::args::{AddressArguments, OutputArguments};
 use super::enrol::{PORT, address_with};
 use super::output::Out;
+use crate::model::edge::HttpsListen;
 use serde::Serialize;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -15,6 +16,7 @@ pub struct AddressOptions {
     /// Port 0: the one on which it listens.
     pub advertise: Option<SocketAddr>,
     pub http: Option<SocketAddr>,
+    pub https: Option<HttpsListen>,
     pub hop: Option<SocketAddr>,
     pub server: Option<SocketAddr>,
     output: OutputArguments,
@@ -31,6 +33,7 @@ pub fn options(args: AddressArguments) -> anyhow::Result<AddressOptions> {
         listen: args.listen,
         advertise: read(args.advertise, 0)?,
         http: args.http,
+        https: args.https,
         hop: args.hop,
         server: read(args.server, PORT)?,
         output: args.output,
@@ -44,6 +47,7 @@ pub struct AddressesHeld {
     pub listen: SocketAddr,
     pub advertise: SocketAddr,
     pub http: SocketAddr,
+    pub https: HttpsListen,
     pub hop: SocketAddr,
     pub servers: Vec<String>,
 }
@@ -59,6 +63,9 @@ pub fn held(options: &AddressOptions, held: &AddressesHeld) -> anyhow::Result<()
     out.line(format!("  the others reach it at  {}", held.advertise))?;
     out.line(format!("  it listens on           {}, for proxies on {}", held.listen, held.hop))?;
     out.line(format!("  its proxy serves on     {}", held.http))?;
+    if let Some(https) = held.https.address(held.http, HttpsListen::PORT) {
+        out.line(format!("  and HTTPS on            {https}"))?;
+    }
     match held.servers.as_slice() {
         [] => out.line("  it knows no other server"),
         servers => out.line(format!("  it looks for servers at {}", servers.join(", "))),

@@ -184,6 +184,12 @@ pub enum Verb {
     /// Values that nobody is shown: passwords, keys
     #[command(subcommand)]
     Secret(super::secret::SecretVerb),
+    /// Manage HTTPS certificates
+    #[command(subcommand)]
+    Cert(super::cert::CertVerb),
+    /// Configure the cluster domain, trusted proxies and ACME
+    #[command(subcommand)]
+    Ingress(super::ingress::IngressVerb),
     /// The data of instances: what lies where, and its end
     #[command(subcommand)]
     Volume(VolumeVerb),

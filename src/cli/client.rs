@@ -9,6 +9,7 @@ use crate::proto::v1::cluster_client::ClusterClient;
 use crate::proto::v1::config_client::ConfigClient;
 use crate::proto::v1::events_client::EventsClient;
 use crate::proto::v1::images_client::ImagesClient;
+use crate::proto::v1::ingress_client::IngressClient;
 use crate::proto::v1::instances_client::InstancesClient;
 use crate::proto::v1::nodes_client::NodesClient;
 use crate::proto::v1::registry_client::RegistryClient;
@@ -75,6 +76,9 @@ impl Client {
     }
     pub async fn secrets(&self) -> anyhow::Result<SecretsClient<Channel>> {
         Ok(SecretsClient::new(self.channel().await?))
+    }
+    pub async fn ingress(&self) -> anyhow::Result<IngressClient<Channel>> {
+        Ok(IngressClient::new(self.channel().await?))
     }
     pub async fn events(&self) -> anyhow::Result<EventsClient<Channel>> {
         Ok(EventsClient::new(self.channel().await?))

@@ -35,3 +35,11 @@ pub async fn is_up(
     }
     Ok(())
 }
+
+/// Prints the HTTPS port, unless HTTPS is off, and the certificate that clients need to trust.
+pub fn announce_https(port: Option<u16>, data_dir: &std::path::Path) {
+    if let Some(port) = port {
+        let root = crate::pki::LocalCa::certificate_path(data_dir);
+        println!("HTTPS is on port {port}, with certificates from the local CA {}", root.display());
+    }
+}

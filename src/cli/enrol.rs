@@ -5,6 +5,7 @@ use super::args::{InitArguments, JoinArguments, MemberArguments, RunArguments};
 use super::client::{Client, request};
 use super::failure::{Failure, from_status};
 use crate::backup::RecoveryKey;
+use crate::model::edge::HttpsListen;
 use crate::pki::Token;
 use crate::proto::v1;
 use crate::proto::v1::TokenKind;
@@ -25,6 +26,7 @@ pub struct MemberOptions {
     pub listen: SocketAddr,
     pub advertise: Option<SocketAddr>,
     pub http: SocketAddr,
+    pub https: HttpsListen,
     pub hop: SocketAddr,
     pub wide: bool,
     pub witness: bool,
@@ -103,6 +105,7 @@ pub fn run(args: RunArguments) -> anyhow::Result<MemberOptions> {
         listen: SocketAddr::from(([0, 0, 0, 0], PORT)),
         advertise: None,
         http: SocketAddr::from(([0, 0, 0, 0], 80)),
+        https: HttpsListen::Default,
         hop: SocketAddr::from(([0, 0, 0, 0], PORT + 1)),
         certificate_life: None,
         no_run: false,
@@ -138,6 +141,7 @@ pub(super) fn member(args: MemberArguments, how: How) -> anyhow::Result<MemberOp
         listen: args.listen,
         advertise: args.advertise.map(|text| address_with(&text, args.listen.port())).transpose()?,
         http: args.http,
+        https: args.https.unwrap_or_default(),
         hop: args.hop,
         wide: false,
         witness: false,

@@ -9,6 +9,7 @@ mod addresses;
 mod app;
 mod args;
 mod backup;
+mod cert;
 mod client;
 mod cluster;
 mod completions;
@@ -28,6 +29,7 @@ mod failure;
 mod follow;
 mod image;
 mod image_transfer;
+mod ingress;
 mod lifecycle;
 mod login;
 mod logs;
@@ -60,11 +62,12 @@ mod when;
 mod why;
 mod words;
 
+use crate::model::edge::HttpsListen;
 pub use addresses::{AddressOptions, AddressesHeld, held as addresses_held};
 use args::{AppVerb, Arguments, ClusterVerb, ImageVerb, NodeVerb, ServiceVerb, TokenVerb, Verb, VolumeVerb};
 pub use backup::{Held, RecoverOptions, held};
 use clap::{CommandFactory, Parser};
-pub use dev::is_up as dev_is_up;
+pub use dev::{announce_https as dev_announce_https, is_up as dev_is_up};
 pub use doctor::{DoctorCheck, DoctorOptions};
 pub use enrol::{How, MemberOptions, MemberUp, Role, is_up as member_is_up};
 pub use service::enable::start as start_service;
@@ -82,6 +85,7 @@ pub struct DevOptions {
     pub site: Option<PathBuf>,
     pub data_dir: PathBuf,
     pub http: SocketAddr,
+    pub https: HttpsListen,
     /// SIGTERM ends the node and not what it runs.
     pub leave_running: bool,
 }
@@ -185,6 +189,7 @@ fn dev_options(args: args::DevArguments) -> anyhow::Result<DevOptions> {
         site: args.dir.map(std::path::absolute).transpose()?,
         data_dir: std::path::absolute(data_dir)?,
         http: args.http,
+        https: args.https.unwrap_or_default(),
         leave_running: args.leave_running,
     })
 }
@@ -246,6 +251,8 @@ async fn run(verb: Verb, client: client::Client) -> anyhow::Result<ExitCode> {
         Verb::Rollback(args) => return releases::rollback(args, client).await,
         Verb::Config(verb) => return config::run(verb, client).await,
         Verb::Secret(verb) => return secret::run(verb, client).await,
+        Verb::Cert(verb) => cert::run(verb, client).await?,
+        Verb::Ingress(verb) => ingress::run(verb, client).await?,
         Verb::Exec(args) => return exec::run(args, client).await,
         Verb::Abort(args) => lifecycle::abort(args, client).await?,
         Verb::Promote(args) => lifecycle::promote(args, client).await?,

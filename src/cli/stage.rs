@@ -5,6 +5,7 @@ use super::client::{Client, request};
 use super::failure::{Failure, from_status};
 use super::output::{Out, Table};
 use super::{address, deploy, when};
+use crate::model::edge::HttpsListen;
 use crate::proto::v1;
 use crate::proto::v1::chaos_request::What;
 use serde::Serialize;
@@ -21,6 +22,7 @@ pub struct StageOptions {
     pub nodes: u8,
     pub zones: u8,
     pub http: SocketAddr,
+    pub https: HttpsListen,
     pub subnet: Ipv4Addr,
     pub wide: bool,
     pub certificate_life: Option<Duration>,
@@ -54,6 +56,7 @@ pub fn options(args: DevArguments, nodes: u8) -> anyhow::Result<StageOptions> {
         nodes,
         zones,
         http: args.http,
+        https: args.https.unwrap_or_default(),
         subnet: args.subnet.unwrap_or(SUBNET),
         wide: args.timing == super::args::Timing::Wan,
         certificate_life: life.map_err(Failure::usage)?,

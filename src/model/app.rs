@@ -262,6 +262,8 @@ pub struct TcpSpec {
     pub process: ProcessName,
     /// `None`: the cluster gives one, which the process keeps (`App::tcp_ports`).
     pub port: Option<u16>,
+    /// Also served at this port of every node, to anyone.
+    pub public_port: Option<u16>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

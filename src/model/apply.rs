@@ -147,7 +147,9 @@ impl ClusterState {
             Action::SetSecret { id, version, sealed } => self.set_secret(fx, id, *version, sealed),
             Action::RemoveSecret { id } => self.remove_secret(fx, id),
             Action::Reseal { items } => self.reseal(fx, items),
-            Action::ChangeSettings(changes) => self.change_settings(changes),
+            Action::ChangeSettings(changes) => {
+                self.change_settings(changes).inspect(|_| self.touch_domain_users(fx, changes))
+            }
             Action::SetImage { tenant, name, image } => {
                 fx.event(
                     EventKind::ImageChanged,

@@ -37,6 +37,9 @@ impl Changed {
     /// passes over what they share. So it costs what changed, and nobody has to have kept account.
     pub fn between(old: &ClusterState, new: &ClusterState) -> Self {
         let mut changed = Changed::default();
+        if super::ingress::domain_differs(old, new) {
+            changed.apps.extend(new.apps.keys().cloned());
+        }
         changed.apps.extend(differing(&old.apps, &new.apps).map(|(key, _)| key.clone()));
         changed.nodes.extend(differing(&old.nodes, &new.nodes).map(|(id, _)| *id));
         // Who leaves a node is waited for only while that is up.

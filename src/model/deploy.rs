@@ -254,6 +254,7 @@ impl ClusterState {
 
     /// A host and path belong to one app.
     pub(super) fn check_routes(&self, key: &AppKey, spec: &AppSpec) -> Result<(), Rejection> {
+        self.check_ingress(key, spec)?;
         let own = format!("{key}.localhost");
         for route in &spec.routes {
             if !spec.processes.contains_key(&route.process) {

@@ -86,6 +86,9 @@ pub fn describe(spec: &AppSpec) -> Lines {
     for service in &spec.tcp {
         let port = service.port.map_or("allotted".to_owned(), |port| port.to_string());
         lines.insert(format!("tcp.{}", service.process), port.into());
+        if let Some(port) = service.public_port {
+            lines.insert(format!("tcp.{}.public_port", service.process), port.to_string().into());
+        }
     }
     for (name, process) in &spec.processes {
         // Made of the main process, which is told.

@@ -116,7 +116,10 @@ mod tests {
         let process = |port| ProcessSpec { port: Some(port), ..ProcessSpec::default() };
         AppSpec {
             processes: ports.iter().map(|(text, port)| (name(text), process(*port))).collect(),
-            tcp: tcp.iter().map(|(text, port)| TcpSpec { process: name(text), port: *port }).collect(),
+            tcp: tcp
+                .iter()
+                .map(|(text, port)| TcpSpec { process: name(text), port: *port, public_port: None })
+                .collect(),
             ..AppSpec::default()
         }
     }

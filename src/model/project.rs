@@ -220,7 +220,9 @@ pub(super) fn app_part(state: &ClusterState, key: &AppKey) -> Option<AppPart> {
     }
     let internal =
         Internal { number: app.number, main: main_process(spec).cloned(), tcp: tcp_services(app, spec) };
-    Some(AppPart { rules: rules(key, spec), internal, services })
+    let mut rules = rules(key, spec);
+    rules.extend(state.domain_rules(key, spec));
+    Some(AppPart { rules, internal, services })
 }
 
 /// What part of the requests each release gets; empty where whatever is ready gets as much as the next.
@@ -337,7 +339,10 @@ mod tests {
             let all = plain.split_whitespace().chain(tcp.split_whitespace());
             let spec = AppSpec {
                 processes: all.map(|text| (name(text), serving.clone())).collect(),
-                tcp: tcp.split_whitespace().map(|text| TcpSpec { process: name(text), port: None }).collect(),
+                tcp: tcp
+                    .split_whitespace()
+                    .map(|text| TcpSpec { process: name(text), port: None, public_port: None })
+                    .collect(),
                 ..AppSpec::default()
             };
             let rules = rules(&key("shop"), &spec);

@@ -3,6 +3,7 @@
 
 use super::folder::Folder;
 use super::settings::{Settings, listen_address};
+use crate::model::edge::HttpsListen;
 use anyhow::{Context, bail};
 use std::net::SocketAddr;
 use std::path::Path;
@@ -14,6 +15,7 @@ pub struct NewAddresses {
     /// Port 0: the one on which it listens.
     pub advertise: Option<SocketAddr>,
     pub http: Option<SocketAddr>,
+    pub https: Option<HttpsListen>,
     pub hop: Option<SocketAddr>,
     /// Where a server is now; which one it is shows when it answers. One that answers knows the rest.
     pub server: Option<SocketAddr>,
@@ -25,6 +27,7 @@ pub struct Addresses {
     pub listen: SocketAddr,
     pub advertise: SocketAddr,
     pub http: SocketAddr,
+    pub https: HttpsListen,
     pub hop: SocketAddr,
     /// Where it looks for servers, the likeliest first.
     pub servers: Vec<String>,
@@ -57,6 +60,7 @@ fn change(settings: &mut Settings, new: &NewAddresses) -> anyhow::Result<()> {
         settings.advertise = advertise;
     }
     settings.http = new.http.unwrap_or(settings.http);
+    settings.https = new.https.unwrap_or(settings.https);
     settings.hop = listen_address(new.hop.unwrap_or(settings.hop), settings.advertise);
     settings.listen = listen_address(settings.listen, settings.advertise);
     let Some(server) = new.server else { return Ok(()) };
@@ -86,6 +90,7 @@ fn told(settings: &Settings) -> Addresses {
         listen: settings.listen,
         advertise: settings.advertise,
         http: settings.http,
+        https: settings.https,
         hop: settings.hop,
         servers,
     }

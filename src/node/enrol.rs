@@ -7,6 +7,7 @@ use super::settings::{Settings, listen_address};
 use crate::backup::RecoveryKey;
 use crate::clock;
 use crate::mesh::dial_pinned;
+use crate::model::edge::HttpsListen;
 use crate::model::ids::NodeId;
 use crate::model::members::Wish;
 use crate::pki::{Authority, ClusterKey, Identity, Keyring, Kind, Pinned, Request, Role, Token};
@@ -35,6 +36,7 @@ pub struct Choice {
     /// `None`: the address by which this machine reaches the others.
     pub advertise: Option<SocketAddr>,
     pub http: SocketAddr,
+    pub https: HttpsListen,
     pub hop: SocketAddr,
     pub wide: bool,
     pub witness: bool,
@@ -99,11 +101,16 @@ pub fn check_host(choice: &Choice) -> anyhow::Result<()> {
     if let Some(subnet) = &choice.container_subnet {
         runtime::network::check_subnet(subnet)?;
     }
-    for (address, what, option) in [
+    // The default HTTPS port is optional, so only a chosen one is checked.
+    let https = choice.https.address(choice.http, HttpsListen::PORT).filter(|_| !choice.https.is_default());
+    let required = [
         (choice.listen, "the other nodes", "--listen"),
         (choice.hop, "their proxies", "--hop"),
         (choice.http, "people", "--http"),
-    ] {
+    ];
+    for (address, what, option) in
+        required.into_iter().chain(https.map(|address| (address, "HTTPS", "--https")))
+    {
         std::net::TcpListener::bind(address).with_context(|| {
             format!("could not listen on {address} for {what}: choose another with {option}, or stop what holds it")
         })?;
@@ -321,6 +328,7 @@ pub(super) fn settings(
         container_subnet: choice.container_subnet.clone(),
         advertise,
         http: choice.http,
+        https: choice.https,
         hop: listen_address(choice.hop, advertise),
         timing: if choice.wide { "wan" } else { "lan" }.into(),
         raft_id,

@@ -37,6 +37,7 @@ pub struct ThisHost {
     pub fresh: Fresh,
     pub data_dir: PathBuf,
     pub http_port: u16,
+    pub ingress: tokio::sync::watch::Receiver<crate::api::IngressStatus>,
     /// nodectl itself: what serves static sites.
     pub program: PathBuf,
 }
@@ -91,6 +92,10 @@ impl Host for ThisHost {
 
     fn http_port(&self) -> Option<u16> {
         Some(self.http_port)
+    }
+
+    fn ingress(&self) -> crate::api::IngressStatus {
+        self.ingress.borrow().clone()
     }
 
     async fn metrics(&self, _: Option<NodeId>) -> Result<String, HostError> {

@@ -13,6 +13,7 @@ mod health;
 mod host;
 mod identity;
 mod images;
+mod ingress;
 mod leading;
 mod leases;
 mod machine;
@@ -38,6 +39,7 @@ mod worker;
 pub use addresses::{Addresses, NewAddresses, addresses};
 pub use enrol::{Choice, Enrolment};
 pub use health::doctor;
+pub use ingress::DevHttps;
 pub use recovery::{Holdings, Voter, holdings, recover};
 pub use run::{Options, Part, Standing, Up};
 

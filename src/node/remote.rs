@@ -60,6 +60,10 @@ impl Host for EveryHost {
         self.here.http_port()
     }
 
+    fn ingress(&self) -> crate::api::IngressStatus {
+        self.here.ingress()
+    }
+
     async fn metrics(&self, node: Option<NodeId>) -> Result<String, HostError> {
         match node.filter(|node| *node != self.node) {
             None => self.here.metrics(None).await,

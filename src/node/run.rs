@@ -9,6 +9,7 @@ use super::gate::ProxyGate;
 use super::ground::{Ground, Reports};
 use super::host::ThisHost;
 use super::images::Images;
+use super::ingress::{DevHttps, Ingress};
 use super::run_dir;
 use super::secrets::Opener;
 use super::serving::{
@@ -52,6 +53,8 @@ pub struct Options {
     /// Where people reach the proxy, if something carries them there from another port: for what they
     /// are told.
     pub people_port: Option<u16>,
+    /// `None` outside `nodectl dev`.
+    pub dev_https: Option<DevHttps>,
 }
 
 /// Which part a node plays.
@@ -71,6 +74,8 @@ pub enum Part {
 pub struct Up {
     pub socket: PathBuf,
     pub http: SocketAddr,
+    /// `None` if HTTPS is off.
+    pub https_port: Option<u16>,
     /// Of a member.
     pub standing: Option<Standing>,
     /// What the operator should know, in sentences.
@@ -103,7 +108,7 @@ where
     // Not broken off by a first Ctrl-C: what it had half made would be left.
     let node = Node::start(&options).await?;
     let (socket, http, warnings) = (node.socket.clone(), node.http, node.warnings.clone());
-    let Node { parts, mut tasks, mut failures, .. } = node;
+    let Node { parts, mut tasks, mut failures, https_port, .. } = node;
     if upgrade::is_test_run() {
         let healthy = upgrading::healthy(&parts.ground, parts.node, &parts.supervisor);
         let tested = tokio::select! {
@@ -140,7 +145,7 @@ where
         said = async {
             let standing = parts.standing().await;
             parts.settled().await;
-            on_up(Up { socket, http, standing, warnings }).await
+            on_up(Up { socket, http, https_port, standing, warnings }).await
         } => if let Err(error) = said { ended = Err(error) },
     }
     if ended.is_ok() && failed.is_none() && !is_removed && stop.came().is_none() {
@@ -202,6 +207,7 @@ struct Node {
     failures: tokio::sync::mpsc::Receiver<String>,
     socket: PathBuf,
     http: SocketAddr,
+    https_port: Option<u16>,
     warnings: Vec<String>,
 }
 
@@ -261,8 +267,19 @@ impl Node {
             }
         };
         let gateway = network.gateway();
-        let supervisor = match start_proxy(http, hop, gateway, limits, &run_dir, &program).await {
-            Ok(supervisor) => Arc::new(supervisor),
+        let https = cluster.as_ref().map(|cluster| cluster.settings().https).unwrap_or_default();
+        let listening = async {
+            let supervisor = Arc::new(start_proxy(http, hop, gateway, limits, &run_dir, &program).await?);
+            let http = supervisor.addresses().first().copied().unwrap_or(http);
+            let ingress = Ingress::open(supervisor.clone(), http, https, options).await;
+            if ingress.is_err() && supervisor.served().borrow().is_none() {
+                supervisor.shutdown().await;
+                let _ = std::fs::remove_dir_all(run_dir.join("proxy"));
+            }
+            anyhow::Ok((supervisor, http, ingress?))
+        };
+        let (supervisor, http, ingress) = match listening.await {
+            Ok(listening) => listening,
             Err(error) => {
                 // Unless it is that of containers that live.
                 if network.keys().is_empty()
@@ -280,7 +297,6 @@ impl Node {
                 return Err(error);
             }
         };
-        let http = supervisor.addresses().first().copied().unwrap_or(http);
         let mesh = cluster.zip(listener);
         let started = Node::start_behind(
             mesh,
@@ -292,6 +308,7 @@ impl Node {
             program,
             supervisor.clone(),
             http,
+            ingress,
             options.people_port.unwrap_or(http.port()),
         )
         .await;
@@ -314,6 +331,7 @@ impl Node {
         program: SealedExe,
         supervisor: Arc<Supervisor>,
         http: SocketAddr,
+        mut ingress: Ingress,
         people_port: u16,
     ) -> anyhow::Result<Node> {
         let node = folder.node;
@@ -376,6 +394,10 @@ impl Node {
             .await?;
 
         let (mut tasks, failures) = Tasks::new();
+        warnings.append(&mut ingress.warnings);
+        let ingress_status = ingress.status.subscribe();
+        let https_port = ingress_status.borrow().https_port;
+        ingress.spawn(&mut tasks, &ground, vault.clone(), node);
         let assignments = ground.assignments(node, agent::acted(&data.join("acted")), &mut tasks);
         spawn_volumes(&mut tasks, containers.clone(), assignments.clone());
         super::leases::spawn(
@@ -417,6 +439,7 @@ impl Node {
             fresh: shared.as_ref().map(|shared| shared.fresh.clone()).unwrap_or_default(),
             data_dir: data.clone(),
             http_port: people_port,
+            ingress: ingress_status,
             program: program.path().to_path_buf(),
         };
         let (cluster, listener) = mesh.unzip();
@@ -463,7 +486,7 @@ impl Node {
             node,
             _folder: folder,
         };
-        Ok(Node { parts, tasks, failures, socket, http, warnings })
+        Ok(Node { parts, tasks, failures, socket, http, https_port, warnings })
     }
 }
 

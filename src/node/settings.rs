@@ -2,6 +2,7 @@
 //! where the servers were last seen. Plain text, so that it can be read and, where the node is
 //! stopped, changed.
 
+use crate::model::edge::HttpsListen;
 use crate::model::ids::{NodeId, NodeName, RaftId, Zone};
 use crate::model::members::Timing;
 use crate::model::node::Node;
@@ -34,6 +35,8 @@ pub struct Settings {
     pub advertise: SocketAddr,
     /// Where the proxy serves people.
     pub http: SocketAddr,
+    #[serde(default, skip_serializing_if = "HttpsListen::is_default")]
+    pub https: HttpsListen,
     /// Where other nodes' proxies reach its proxy; told as the advertised address with this port.
     pub hop: SocketAddr,
     /// The containers' IPv4 network in CIDR notation; absent: a free private one.

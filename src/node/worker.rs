@@ -8,6 +8,7 @@ use super::tasks::{Policy, Tasks};
 use crate::clock;
 use crate::model::cluster::condition::Findings;
 use crate::model::command::Report;
+use crate::model::edge::EdgeConfig;
 use crate::model::ids::{Digest, InstanceId, NodeId, ViewVersion};
 use crate::model::project::Assignments;
 use crate::model::routes::RoutingTable;
@@ -37,6 +38,8 @@ pub struct Held {
     pub table: RoutingTable,
     /// Sealed to this node's key.
     pub secrets: v1::SealedSecrets,
+    /// The edge configuration, sealed likewise.
+    pub edge: v1::SealedSecrets,
 }
 
 pub struct Link {
@@ -103,6 +106,14 @@ impl Link {
             true => Ok(Opened::new()),
             false => self.key.open(self.cluster.cluster_id(), self.cluster.node, &sealed),
         }
+    }
+
+    /// Decrypts [`Held::edge`], which a 0.1 server leaves empty.
+    pub fn open_edge(&self, sealed: &v1::SealedSecrets) -> Result<EdgeConfig, vault::Error> {
+        if sealed.ciphertext.is_empty() {
+            return Ok(EdgeConfig::default());
+        }
+        self.key.open_edge(self.cluster.cluster_id(), self.cluster.node, sealed)
     }
 
     pub fn held(&self) -> watch::Receiver<Held> {
@@ -285,6 +296,9 @@ impl Link {
         if let Some(secrets) = part.secrets {
             held.secrets = secrets;
         }
+        if let Some(edge) = part.edge {
+            held.edge = edge;
+        }
         match part.routes {
             None => {}
             Some(Routes::Table(table)) => {
@@ -438,6 +452,7 @@ fn write(file: &Path, held: &Held) -> anyhow::Result<()> {
         routes: Some(v1::projection::Routes::Table((&held.table).into())),
         servers: None,
         secrets: Some(held.secrets.clone()),
+        edge: Some(held.edge.clone()),
     };
     let body = message.encode_to_vec();
     let temporary = file.with_extension("new");
@@ -464,7 +479,12 @@ fn read(file: &Path) -> anyhow::Result<Held> {
         Some(v1::projection::Routes::Table(table)) => table.try_into()?,
         _ => RoutingTable::default(),
     };
-    Ok(Held { assignments, table, secrets: message.secrets.unwrap_or_default() })
+    Ok(Held {
+        assignments,
+        table,
+        secrets: message.secrets.unwrap_or_default(),
+        edge: message.edge.unwrap_or_default(),
+    })
 }
 
 #[cfg(test)]

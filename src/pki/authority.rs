@@ -179,17 +179,17 @@ impl Request {
     }
 }
 
-fn name(common: String) -> DistinguishedName {
+pub(super) fn name(common: String) -> DistinguishedName {
     let mut name = DistinguishedName::new();
     name.push(DnType::CommonName, common);
     name
 }
 
-fn back(now: Timestamp) -> Timestamp {
+pub(super) fn back(now: Timestamp) -> Timestamp {
     Timestamp::from_unix_ms(now.unix_ms.saturating_sub(BACKDATED.as_millis() as u64))
 }
 
-fn at(time: Timestamp) -> OffsetDateTime {
+pub(super) fn at(time: Timestamp) -> OffsetDateTime {
     let seconds = i64::try_from(time.unix_ms / 1000).unwrap_or(i64::MAX);
     // Past the year 9999 there is no such time; nobody asks for it.
     OffsetDateTime::from_unix_timestamp(seconds).unwrap_or(OffsetDateTime::UNIX_EPOCH)

@@ -186,7 +186,7 @@ impl Keyring {
 }
 
 /// PEM (RFC 7468).
-fn armour(label: &str, der: &[u8]) -> String {
+pub(super) fn armour(label: &str, der: &[u8]) -> String {
     let encoded = data_encoding::BASE64.encode(der);
     let lines: Vec<&str> =
         encoded.as_bytes().chunks(64).map(|line| std::str::from_utf8(line).expect("base64")).collect();

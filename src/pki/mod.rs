@@ -11,6 +11,8 @@
 mod authority;
 mod identity;
 mod keyring;
+mod local_ca;
+pub(crate) mod public;
 #[cfg(test)]
 mod tests;
 mod tls;
@@ -20,6 +22,7 @@ mod web;
 pub use authority::{Authority, Request, SERVERS, SHORT_LIVED};
 pub use identity::{Credentials, Identity, Role, identity_of, validity_of};
 pub use keyring::{ClusterKey, Keyring};
+pub(crate) use local_ca::LocalCa;
 pub use tls::{
     Expect, Peer, Pinned, Rotating, client_config, joining_config, peer_of, reason, server_config,
 };

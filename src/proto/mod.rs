@@ -21,6 +21,12 @@ impl std::fmt::Debug for v1::RegistryLoginRequest {
     }
 }
 
+impl std::fmt::Debug for v1::AddCertificateRequest {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "AddCertificateRequest({})", self.name)
+    }
+}
+
 impl std::fmt::Debug for v1::NodeSecret {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "NodeSecret({}, version {}, {} bytes)", self.name, self.version, self.value.len())

@@ -2,6 +2,8 @@
 //! it, and passes tables, gates and questions on to the workers. The newest connection is
 //! the node; an older one is closed. Without any, everything goes on as it is.
 
+use super::edge::Edge;
+use super::edge::listeners::{Listener, ListenerSet};
 use super::hop::{Pinger, Tls};
 use super::sockets::{self, Sockets};
 use super::stats::Stats;
@@ -10,9 +12,10 @@ use super::{AccessPage, AccessQuery, Limits, convert, descriptors, wire};
 use crate::model::ids::InstanceId;
 use crate::model::routes::{DeltaRefused, RoutingTable};
 use std::io;
+use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::io::{AsyncWriteExt, Interest};
+use tokio::io::AsyncWriteExt;
 use tokio::net::UnixStream;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -33,6 +36,11 @@ pub struct Control {
     pub limits: Limits,
     /// Who this proxy is among proxies; handed on to the pinger.
     pub tls: watch::Sender<Option<Arc<Tls>>>,
+    pub edge: Arc<Edge>,
+    /// Added after the start; see `edge/listeners.rs`.
+    pub listeners: ListenerSet,
+    /// The digest of this binary, as the node computed it.
+    pub program: String,
 }
 
 /// What a proxy must know from its first request on.
@@ -40,6 +48,7 @@ pub struct First {
     pub table: Option<RoutingTable>,
     pub closed_gates: Vec<wire::CloseGate>,
     pub identity: Option<wire::Identity>,
+    pub edge: Option<wire::Edge>,
 }
 
 /// The connection to the node.
@@ -76,6 +85,9 @@ pub async fn run(
     let (mut pinger, mut verdicts) = Pinger::new(&control.limits, control.tls.subscribe());
     if let Some(identity) = first.identity {
         control.take_identity(identity);
+    }
+    if let Some(edge) = first.edge {
+        control.take_edge(&edge);
     }
     for gate in &first.closed_gates {
         control.tell_all(|| ToWorker::CloseGate {
@@ -116,10 +128,11 @@ pub async fn run(
                     Err(error) => tracing::debug!(%error, "could not greet the node"),
                 }
             }
-            Some((number, frame)) = incoming.recv() => {
+            Some((number, frame, sockets)) = incoming.recv() => {
                 let Some(current) = link.as_ref().filter(|link| link.number == number) else { continue };
                 match frame {
                     Some(wire::Body::Shutdown(drain)) => break Duration::from_millis(drain.value),
+                    Some(wire::Body::Listen(frame)) => control.add_listener(&frame, sockets),
                     Some(body) => {
                         let before = control.table.as_ref().map(|table| table.version);
                         control.handle(body, &current.out).await;
@@ -167,7 +180,7 @@ impl Control {
         &self,
         stream: UnixStream,
         number: u64,
-        frames: mpsc::Sender<(u64, Option<wire::Body>)>,
+        frames: mpsc::Sender<(u64, Option<wire::Body>, Vec<OwnedFd>)>,
     ) -> io::Result<Link> {
         let hello = wire::Hello {
             protocol: wire::PROTOCOL,
@@ -179,13 +192,14 @@ impl Control {
             names_udp: sockets::names_of_udp(&self.sockets.names_udp),
             names_tcp: sockets::names(&self.sockets.names_tcp),
             release: env!("CARGO_PKG_VERSION").to_owned(),
+            program: self.program.clone(),
+            added_listeners: self.listeners.len() as u32,
         };
-        let passed = self.sockets.descriptors();
-        let bytes = wire::encode(wire::Body::Hello(hello));
-        let sent =
-            stream.async_io(Interest::WRITABLE, || descriptors::send_first(&stream, &bytes, &passed)).await?;
         let (mut reader, mut writer) = stream.into_split();
-        writer.write_all(&bytes[sent..]).await?;
+        descriptors::write_frame(&mut writer, wire::Body::Hello(hello), &self.sockets.descriptors()).await?;
+        for (body, sockets) in self.listeners.values().map(|listener| listener.to_frame()) {
+            descriptors::write_frame(&mut writer, body, &sockets).await?;
+        }
         let (out, mut outgoing) = mpsc::channel::<wire::Body>(1024);
         let writes = tokio::spawn(async move {
             while let Some(body) = outgoing.recv().await {
@@ -196,13 +210,13 @@ impl Control {
         });
         let reads = tokio::spawn(async move {
             loop {
-                let body = match wire::read(&mut reader).await {
-                    Ok(None) => continue,
-                    Ok(Some(body)) => Some(body),
-                    Err(_) => None,
+                let (body, sockets) = match descriptors::read_frame(&mut reader).await {
+                    Ok((None, _)) => continue,
+                    Ok(frame) => frame,
+                    Err(_) => (None, Vec::new()),
                 };
                 let ended = body.is_none();
-                if frames.send((number, body)).await.is_err() || ended {
+                if frames.send((number, body, sockets)).await.is_err() || ended {
                     return;
                 }
             }
@@ -231,12 +245,45 @@ impl Control {
                 self.take_identity(identity);
                 None
             }
+            wire::Body::Edge(edge) => {
+                self.take_edge(&edge);
+                None
+            }
+            wire::Body::KeepListeners(keep) => {
+                self.listeners.retain(|address, _| keep.addresses.contains(&address.to_string()));
+                self.share_listeners();
+                None
+            }
             // What only a proxy says, or a later version.
             _ => None,
         };
         if let Some(answer) = answer {
             // The writer is gone only when the link is.
             let _ = out.send(answer).await;
+        }
+    }
+
+    fn take_edge(&mut self, edge: &wire::Edge) {
+        match self.edge.updated(&edge.json) {
+            Ok(edge) => self.edge = Arc::new(edge),
+            Err(error) => return tracing::error!(%error, "refused an edge configuration"),
+        }
+        self.tell_all(|| ToWorker::Edge(Arc::clone(&self.edge)));
+        self.share_listeners();
+    }
+
+    fn add_listener(&mut self, frame: &wire::Listen, sockets: Vec<OwnedFd>) {
+        let Some(listener) = Listener::from_frame(frame, sockets) else {
+            return tracing::error!("refused a listener without sockets or of an unknown protocol");
+        };
+        self.listeners.insert(listener.address, Arc::new(listener));
+        self.share_listeners();
+    }
+
+    /// Until the certificates and TCP targets have arrived, clients wait in the listeners' queues.
+    fn share_listeners(&self) {
+        for (worker_index, worker) in self.workers.iter().enumerate().filter(|_| self.edge.is_loaded()) {
+            worker.tell(ToWorker::Listeners { worker_index, listeners: self.listeners.clone() });
         }
     }
 
@@ -359,6 +406,8 @@ impl Control {
         self.sockets.http.clear();
         self.sockets.hop.clear();
         self.sockets.inside.clear();
+        self.listeners.clear();
+        self.share_listeners();
         let mut ends = Vec::new();
         self.tell_all(|| {
             let (drained, wait) = oneshot::channel();

@@ -1,4 +1,4 @@
-//! Passing open descriptors over a Unix socket (SCM_RIGHTS, unix(7)), on blocking sockets.
+//! Passing open descriptors over a Unix socket (SCM_RIGHTS, unix(7)).
 //! A frame's descriptors travel beside its first bytes.
 
 use super::wire;
@@ -10,6 +10,8 @@ use std::io::{self, IoSlice, IoSliceMut, Write};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
+use tokio::io::{AsyncWriteExt, Interest};
+use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 
 /// The kernel's own bound on one message (SCM_MAX_FD).
 pub const MAX_DESCRIPTORS: usize = 253;
@@ -54,7 +56,28 @@ pub fn receive_frame(socket: &UnixStream) -> io::Result<(Option<wire::Body>, Vec
     Ok((wire::decode(&bytes)?, descriptors))
 }
 
-fn receive_exact(socket: &UnixStream, mut into: &mut [u8], descriptors: &mut Vec<OwnedFd>) -> io::Result<()> {
+/// [`send_frame`] for an async socket.
+pub async fn write_frame(
+    socket: &mut OwnedWriteHalf,
+    body: wire::Body,
+    descriptors: &[BorrowedFd<'_>],
+) -> io::Result<()> {
+    let bytes = wire::encode(body);
+    let stream: &tokio::net::UnixStream = socket.as_ref();
+    let sent = stream.async_io(Interest::WRITABLE, || send_first(stream, &bytes, descriptors)).await?;
+    socket.write_all(&bytes[sent..]).await
+}
+
+/// [`receive_frame`] for an async socket. Not cancel safe.
+pub async fn read_frame(socket: &mut OwnedReadHalf) -> io::Result<(Option<wire::Body>, Vec<OwnedFd>)> {
+    let (mut first, mut descriptors) = ([0], Vec::new());
+    let stream: &tokio::net::UnixStream = socket.as_ref();
+    stream.async_io(Interest::READABLE, || receive_exact(stream, &mut first, &mut descriptors)).await?;
+    let body = wire::read(&mut tokio::io::AsyncReadExt::chain(&first[..], socket)).await?;
+    Ok((body, descriptors))
+}
+
+fn receive_exact(socket: &impl AsFd, mut into: &mut [u8], descriptors: &mut Vec<OwnedFd>) -> io::Result<()> {
     while !into.is_empty() {
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_DESCRIPTORS))];
         let mut control = RecvAncillaryBuffer::new(&mut space);

@@ -78,7 +78,10 @@ fn take(worker: &Rc<Worker>, stream: TcpStream, peer: SocketAddr) {
         });
     } else {
         // A drain does not ask it to end: it has its time as a request has.
-        worker.spawn_connection(|place, watched, _| stream::serve(place, stream, entered, port, watched));
+        worker.spawn_connection(|place, watched, _| async move {
+            stream::serve(place, stream, number, port, watched).await;
+            drop(entered);
+        });
     }
 }
 

@@ -1,11 +1,12 @@
 //! One connection from the node to its proxy: frames out, frames in, and the table that was
 //! sent last, so that only differences travel.
 
-use super::{ANSWER_TIMEOUT, convert, wire};
+use super::edge::listeners::ListenerSet;
+use super::{ANSWER_TIMEOUT, convert, descriptors, wire};
 use crate::model::routes::RoutingTable;
 use std::io;
+use std::os::fd::BorrowedFd;
 use std::sync::Arc;
-use tokio::io::AsyncWriteExt;
 use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::mpsc;
@@ -18,6 +19,7 @@ pub struct Link {
     reader: AbortHandle,
     /// What the proxy was sent last on this connection; deltas are made against it.
     sent: Option<Arc<RoutingTable>>,
+    sent_listeners: ListenerSet,
 }
 
 impl Drop for Link {
@@ -38,12 +40,30 @@ impl Link {
         // The proxy may not run ahead of the node by more than this many events.
         let (send, frames) = mpsc::channel(64);
         let reader = tokio::spawn(async move { pump(&mut reader, send).await }).abort_handle();
-        Ok(Link { writer, frames, reader, sent: None })
+        Ok(Link { writer, frames, reader, sent: None, sent_listeners: ListenerSet::new() })
     }
 
     pub async fn send(&mut self, body: wire::Body) -> io::Result<()> {
-        let bytes = wire::encode(body);
-        match tokio::time::timeout(ANSWER_TIMEOUT, self.writer.write_all(&bytes)).await {
+        self.send_with(body, &[]).await
+    }
+
+    /// Makes the proxy's added listeners equal to `listeners`.
+    pub async fn send_listeners(&mut self, listeners: ListenerSet) -> io::Result<()> {
+        for (address, listener) in &listeners {
+            if !self.sent_listeners.get(address).is_some_and(|sent| Arc::ptr_eq(sent, listener)) {
+                let (body, sockets) = listener.to_frame();
+                self.send_with(body, &sockets).await?;
+            }
+        }
+        let addresses = listeners.keys().map(ToString::to_string).collect();
+        self.sent_listeners = listeners;
+        self.send(wire::Body::KeepListeners(wire::KeepListeners { addresses })).await
+    }
+
+    async fn send_with(&mut self, body: wire::Body, sockets: &[BorrowedFd<'_>]) -> io::Result<()> {
+        match tokio::time::timeout(ANSWER_TIMEOUT, descriptors::write_frame(&mut self.writer, body, sockets))
+            .await
+        {
             Ok(result) => result,
             Err(_) => Err(io::ErrorKind::TimedOut.into()),
         }

@@ -1,5 +1,5 @@
 //! The process that faces the internet: the same binary, started as `nodectl proxy`, without
-//! privileges, and with no key but the one that opens hops. It serves its last routing table whether or not a node
+//! privileges, and with no keys but those for hops and HTTPS. It serves its last routing table whether or not a node
 //! process is there (HOUSE.md ideas 6 and 8).
 //!
 //! ```text
@@ -13,8 +13,8 @@
 //! ```
 //! Read `supervisor.rs` for the node's side, `process.rs` for the proxy's, then `worker.rs`,
 //! `forward.rs` and `exchange.rs` for a request's way, `hop/` for the way to another node. What a
-//! rule matches is in `model::routes`; where tables come from is not known here. TLS towards
-//! clients is not here yet.
+//! rule matches is in `model::routes`; where tables come from is not known here. `edge/` and `tls/`
+//! handle a public connection before its first request.
 
 mod backend;
 mod balance;
@@ -25,10 +25,12 @@ mod connection;
 mod control;
 mod convert;
 mod descriptors;
+mod edge;
 mod exchange;
 mod forward;
 mod framing;
 mod guard;
+mod handover;
 mod headers;
 mod heads;
 mod health;
@@ -49,12 +51,16 @@ mod stream;
 mod supervisor;
 mod table;
 mod tick;
+mod tls;
 mod tunnel;
 mod upstream;
 mod wire;
 mod worker;
 
 pub use by_release::ReleaseStats;
+pub(crate) use edge::listeners::Protocol as ListenerProtocol;
+#[doc(hidden)]
+pub use edge::proxy_protocol::ProxyHeader;
 pub use process::main;
 pub use routing::access_log::{AccessEntry, AccessPage, AccessQuery};
 pub use sockets::{INSIDE_PORT, Inside, NAMES_PORT};

@@ -94,8 +94,12 @@ fn run() -> Result<(), Error> {
         node_uid,
         limits,
         tls: tokio::sync::watch::Sender::new(None),
+        edge: Arc::default(),
+        listeners: Default::default(),
+        program: boot.program,
     };
-    let first = control::First { table, closed_gates: boot.closed_gates, identity: boot.identity };
+    let first =
+        control::First { table, closed_gates: boot.closed_gates, identity: boot.identity, edge: boot.edge };
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()

@@ -5,8 +5,9 @@
 //! become, and the sockets beside it. Nothing is inherited by accident, and the pid file is
 //! written before that frame is sent, so no proxy serves that the file does not name.
 
+use super::edge::listeners::{Listener, ListenerSet};
 use super::sockets::{self, Counts, Sockets};
-use super::{ANSWER_TIMEOUT, Config, Error, READY_WITHIN, convert, descriptors, listen, wire};
+use super::{ANSWER_TIMEOUT, Config, Error, READY_WITHIN, convert, descriptors, handover, listen, wire};
 use crate::model::routes::RoutingTable;
 use crate::pki::Credentials;
 use std::fs;
@@ -18,6 +19,7 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
 
@@ -26,10 +28,14 @@ const PID_FILE: &str = "proxy.pid";
 const LOG: &str = "proxy.log";
 
 /// What a proxy that is started must know from its first request on.
+#[derive(Default)]
 pub struct First<'a> {
     pub table: Option<&'a RoutingTable>,
     pub closed_gates: Vec<wire::CloseGate>,
     pub credentials: Option<Credentials>,
+    pub edge: Option<wire::Edge>,
+    /// See [`handover::program_digest`].
+    pub program: String,
 }
 
 /// What a former node process has left.
@@ -48,6 +54,8 @@ pub struct Living {
     pub pidfd: OwnedFd,
     pub link: UnixStream,
     pub hello: wire::Hello,
+    /// The listeners that an earlier node process added to it.
+    pub listeners: ListenerSet,
     /// To be reaped; an adopted proxy is not ours to reap.
     pub child: Option<Child>,
 }
@@ -63,6 +71,15 @@ pub fn prepare_folder(run_dir: &Path) -> Result<(), Error> {
 pub fn bind(config: &Config) -> Result<Sockets, Error> {
     let http = listen::bind_all(&config.http, worker_count(config))?;
     let hop = listen::bind_all(&config.hop, worker_count(config))?;
+    let control = bind_control(config)?;
+    let mut sockets =
+        Sockets { control, http, hop, inside: Vec::new(), names_udp: Vec::new(), names_tcp: Vec::new() };
+    sockets.bind_inside(config.inside, worker_count(config));
+    Ok(sockets)
+}
+
+/// Binds a new control socket in place of any other.
+pub fn bind_control(config: &Config) -> Result<UnixListener, Error> {
     let folder = open_folder(&config.run_dir)?;
     let path = short_path(&folder, SOCKET);
     let failed =
@@ -71,11 +88,7 @@ pub fn bind(config: &Config) -> Result<Sockets, Error> {
         Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(failed(e)),
         _ => {}
     }
-    let control = UnixListener::bind(&path).map_err(failed)?;
-    let mut sockets =
-        Sockets { control, http, hop, inside: Vec::new(), names_udp: Vec::new(), names_tcp: Vec::new() };
-    sockets.bind_inside(config.inside, worker_count(config));
-    Ok(sockets)
+    UnixListener::bind(&path).map_err(failed)
 }
 
 fn worker_count(config: &Config) -> usize {
@@ -103,7 +116,9 @@ pub fn adopt(config: &Config) -> Result<Left, Error> {
     let Some(mut sockets) = Sockets::unpack(passed, Counts::of_hello(&hello)) else {
         return Err(stranger("it did not hand over its sockets"));
     };
-    let living = Living { pid, pidfd, link, hello, child: None };
+    handover::resume(&sockets);
+    let listeners = receive_listeners(&link, &hello)?;
+    let living = Living { pid, pidfd, link, hello, listeners, child: None };
     if !serves(&sockets.addresses(), &config.http) {
         tracing::info!(pid, "the proxy that runs listens elsewhere: it is replaced");
         drop(sockets);
@@ -149,6 +164,7 @@ pub fn reconnect(config: &Config, pid: u32) -> Result<(UnixStream, wire::Hello),
         return Err(Error::Stranger { pid: answering, run_dir: config.run_dir.clone(), why });
     }
     let (hello, _) = receive_hello(&link)?;
+    receive_listeners(&link, &hello)?;
     Ok((link, hello))
 }
 
@@ -172,7 +188,14 @@ pub fn spawn(config: &Config, sockets: &Sockets, first: First<'_>) -> Result<Liv
         .spawn()
         .map_err(start)?;
     match boot(config, sockets, first, &ours, child.id()) {
-        Ok((pidfd, link, hello)) => Ok(Living { pid: child.id(), pidfd, link, hello, child: Some(child) }),
+        Ok((pidfd, link, hello)) => Ok(Living {
+            pid: child.id(),
+            pidfd,
+            link,
+            hello,
+            listeners: ListenerSet::new(),
+            child: Some(child),
+        }),
         Err(error) => {
             let ended_by_itself = ends_by_itself(&mut child);
             // Both fail only when there is nothing left to end or to reap.
@@ -221,6 +244,8 @@ fn boot(
         names_tcp: sockets::names(&sockets.names_tcp),
         table: first.table.map(convert::table_to_wire),
         closed_gates: first.closed_gates,
+        edge: first.edge,
+        program: first.program,
         identity: first.credentials.as_ref().map(convert::identity_to_wire),
         limits: convert::limits_to_wire(&config.limits),
     };
@@ -308,6 +333,18 @@ fn receive_hello(link: &UnixStream) -> Result<(wire::Hello, Vec<OwnedFd>), Error
         (Some(wire::Body::Hello(hello)), passed) => Ok((hello, passed)),
         _ => Err(Error::Link(io::Error::new(io::ErrorKind::InvalidData, "no greeting from the proxy"))),
     }
+}
+
+fn receive_listeners(link: &UnixStream, hello: &wire::Hello) -> Result<ListenerSet, Error> {
+    let mut listeners = ListenerSet::new();
+    for _ in 0..hello.added_listeners {
+        if let (Some(wire::Body::Listen(frame)), sockets) =
+            descriptors::receive_frame(link).map_err(Error::Link)?
+        {
+            listeners.extend(Listener::from_frame(&frame, sockets).map(|one| (one.address, Arc::new(one))));
+        }
+    }
+    Ok(listeners)
 }
 
 fn open_process(pid: u32) -> Result<OwnedFd, Error> {

@@ -13,7 +13,6 @@
 use super::backend::{Backend, StreamLease, Way};
 use super::guard::Watched;
 use super::hop;
-use super::inside::Entered;
 use super::stats::{ServiceCounters, count};
 use super::table::Service;
 use super::worker::{Place, Worker};
@@ -43,12 +42,12 @@ enum Reached {
 }
 
 /// Serves one client's connection until it ends.
-pub async fn serve(place: Place, mut client: TcpStream, entered: Entered, port: u16, watched: Arc<Watched>) {
+pub async fn serve(place: Place, mut client: TcpStream, app_number: u16, port: u16, watched: Arc<Watched>) {
     watched.becomes_raw();
     resets_when_dropped(&client);
     let worker = Rc::clone(&place.worker);
     let reached = tokio::select! {
-        reached = reach(&worker, entered.number, port) => reached,
+        reached = reach(&worker, app_number, port) => reached,
         // The client has gone.
         _ = client.ready(Interest::ERROR) => None,
     };

@@ -5,11 +5,13 @@
 //! Dropping the handle leaves the proxy running: that is what a node's end means. Only
 //! `shutdown` ends it.
 
+use super::edge::handle::EdgeHandle;
+use super::edge::listeners::ListenerSet;
 use super::link::Link;
 use super::sockets::{Inside, Sockets};
 use super::spawn::{self, First, Living};
 use super::stats::Stats;
-use super::{ANSWER_TIMEOUT, AccessPage, AccessQuery, Config, Error, convert, wire};
+use super::{ANSWER_TIMEOUT, AccessPage, AccessQuery, Config, Error, convert, handover, wire};
 use crate::model::ids::{InstanceId, ProcessKey, ViewVersion};
 use crate::model::routes::RoutingTable;
 use crate::model::routes::counted::Sums;
@@ -65,6 +67,7 @@ pub struct Supervisor {
     asks: mpsc::Sender<Ask>,
     table: watch::Sender<Option<Arc<RoutingTable>>>,
     credentials: watch::Sender<Option<Credentials>>,
+    edge: EdgeHandle,
     pid: watch::Receiver<Option<u32>>,
     served: watch::Receiver<Option<ViewVersion>>,
     events: broadcast::Sender<Event>,
@@ -82,8 +85,13 @@ impl Supervisor {
     /// # Errors
     /// The port is taken, the folder can't be used, or the process would not start.
     pub async fn start_or_adopt(config: Config) -> Result<Supervisor, Error> {
-        let (config, living, sockets) =
-            blocking(move || start_or_adopt(&config).map(|(l, s)| (config, l, s))).await?;
+        let (config, program, mut living, sockets) = blocking(move || {
+            let program = handover::program_digest(&config.program);
+            start_or_adopt(&config, &program).map(|(living, sockets)| (config, program, living, sockets))
+        })
+        .await?;
+        let workers = sockets.http.len() / config.http.len().max(1);
+        let edge = EdgeHandle::new(std::mem::take(&mut living.listeners), workers);
         let (asks, asked) = mpsc::channel(ASKS);
         let table = watch::Sender::new(None);
         let credentials = watch::Sender::new(None);
@@ -100,6 +108,9 @@ impl Supervisor {
             asked,
             table: table.subscribe(),
             credentials: credentials.subscribe(),
+            edge: edge.config.subscribe(),
+            listeners: edge.listeners.subscribe(),
+            program,
             pid: pid_set,
             served: served_set,
             events: events.clone(),
@@ -114,6 +125,7 @@ impl Supervisor {
             asks,
             table,
             credentials,
+            edge,
             pid,
             served,
             events,
@@ -128,6 +140,16 @@ impl Supervisor {
     /// newer than what the proxy serves is ignored by it.
     pub fn publish(&self, table: RoutingTable) {
         self.table.send_replace(Some(Arc::new(table)));
+    }
+
+    /// Certificates, trusted proxies and additional listeners.
+    pub(crate) fn edge(&self) -> &EdgeHandle {
+        &self.edge
+    }
+
+    /// The tables that are published, as they change.
+    pub(crate) fn tables(&self) -> watch::Receiver<Option<Arc<RoutingTable>>> {
+        self.table.subscribe()
     }
 
     /// Says who the proxy is among the proxies of its cluster: credentials of the role proxy, with
@@ -230,6 +252,7 @@ impl Supervisor {
     /// Lets the proxy finish what it has (bounded by `Limits::shutdown_drain`) and end, and
     /// closes its sockets.
     pub async fn shutdown(&self) {
+        self.edge.listeners.send_replace(ListenerSet::new());
         let (reply, answer) = oneshot::channel();
         if self.asks.send(Ask::Shutdown { reply }).await.is_ok() {
             // An error means that the task is gone, and with it what should be shut down. What was sent while
@@ -258,14 +281,14 @@ async fn question<T>(
     }
 }
 
-fn start_or_adopt(config: &Config) -> Result<(Living, Sockets), Error> {
+fn start_or_adopt(config: &Config, program: &str) -> Result<(Living, Sockets), Error> {
     spawn::prepare_folder(&config.run_dir)?;
     let sockets = match spawn::adopt(config)? {
         spawn::Left::Proxy(living, sockets) => return Ok((living, sockets)),
         spawn::Left::Sockets(sockets) => sockets,
         spawn::Left::Nothing => spawn::bind(config)?,
     };
-    let first = First { table: None, closed_gates: Vec::new(), credentials: None };
+    let first = First { program: program.to_owned(), ..First::default() };
     let living = spawn::spawn(config, &sockets, first)?;
     Ok((living, sockets))
 }
@@ -283,6 +306,10 @@ struct Task {
     asked: mpsc::Receiver<Ask>,
     table: watch::Receiver<Option<Arc<RoutingTable>>>,
     credentials: watch::Receiver<Option<Credentials>>,
+    edge: watch::Receiver<Option<wire::Edge>>,
+    listeners: watch::Receiver<ListenerSet>,
+    /// The digest of the binary that the proxy should run.
+    program: String,
     pid: watch::Sender<Option<u32>>,
     served: watch::Sender<Option<ViewVersion>>,
     events: broadcast::Sender<Event>,
@@ -298,6 +325,8 @@ struct Task {
 enum End {
     /// The process is gone.
     Exited,
+    /// It runs another build, and was told to drain.
+    Retired,
     /// It lives, but the connection broke.
     LinkLost(io::Error),
     /// The handle was dropped: leave the proxy running.
@@ -309,7 +338,7 @@ impl Task {
     async fn run(mut self, mut living: Living) {
         loop {
             let born = Instant::now();
-            match self.keep(&mut living).await {
+            let next = match self.keep(&mut living).await {
                 End::HandleGone => return,
                 End::Shutdown(reply) => {
                     self.shut_down(living).await;
@@ -317,12 +346,11 @@ impl Task {
                     let _ = reply.send(());
                     return;
                 }
-                End::LinkLost(_) | End::Exited => {}
-            }
-            living = match self.replace(living, born.elapsed()).await {
-                Some(living) => living,
-                None => return,
+                End::Retired => self.succeed(living).await,
+                End::LinkLost(_) | End::Exited => self.replace(living, born.elapsed()).await,
             };
+            let Some(next) = next else { return };
+            living = next;
         }
     }
 
@@ -331,7 +359,7 @@ impl Task {
         let Ok(mut exited) = spawn::watch_end(&living.pidfd) else { return End::Exited };
         loop {
             let end = match self.open_link(living).await {
-                Ok(link) => self.talk(link, &mut exited).await,
+                Ok(link) => self.talk(link, &living.hello, &mut exited).await,
                 Err(e) => End::LinkLost(e),
             };
             let End::LinkLost(error) = end else { return end };
@@ -364,6 +392,8 @@ impl Task {
         }
         // Before the table: what it leads to elsewhere needs it.
         self.send_identity(&mut link).await?;
+        self.send_edge(&mut link).await?;
+        self.listeners.mark_changed();
         self.table.mark_changed();
         Ok(link)
     }
@@ -376,11 +406,28 @@ impl Task {
         }
     }
 
-    async fn talk(&mut self, mut link: Link, exited: &mut oneshot::Receiver<()>) -> End {
+    async fn send_edge(&mut self, link: &mut Link) -> io::Result<()> {
+        let Some(edge) = self.edge.borrow_and_update().clone() else { return Ok(()) };
+        link.send(wire::Body::Edge(edge)).await
+    }
+
+    /// An outdated proxy keeps serving until its successor can be given everything it needs.
+    fn should_retire(&self, hello: &wire::Hello) -> bool {
+        hello.program != self.program
+            && self.table.borrow().is_some()
+            && (self.config.hop.is_empty() || self.credentials.borrow().is_some())
+    }
+
+    async fn talk(&mut self, mut link: Link, hello: &wire::Hello, exited: &mut oneshot::Receiver<()>) -> End {
         let mut ping = tokio::time::interval(PING_EVERY);
         ping.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut unanswered = 0;
         loop {
+            if let Some(sockets) = self.sockets.clone().filter(|_| self.should_retire(hello)) {
+                return handover::retire(&mut link, hello, &sockets)
+                    .await
+                    .map_or_else(End::LinkLost, |()| End::Retired);
+            }
             let sent = tokio::select! {
                 _ = &mut *exited => return End::Exited,
                 frame = link.frames.recv() => match frame {
@@ -400,6 +447,11 @@ impl Task {
                     Some(ask) => link.send(self.frame_for(ask)).await,
                 },
                 Ok(()) = self.credentials.changed() => self.send_identity(&mut link).await,
+                Ok(()) = self.edge.changed() => self.send_edge(&mut link).await,
+                Ok(()) = self.listeners.changed() => {
+                    let listeners = self.listeners.borrow_and_update().clone();
+                    link.send_listeners(listeners).await
+                }
                 changed = self.table.changed() => {
                     if changed.is_err() {
                         return End::HandleGone;
@@ -508,8 +560,26 @@ impl Task {
             return None;
         }
         // At once after a good life; slower and slower when it crashes as it starts.
-        let mut delay =
-            if lived > Duration::from_secs(5) { Duration::ZERO } else { Duration::from_millis(20) };
+        let delay = if lived > Duration::from_secs(5) { Duration::ZERO } else { Duration::from_millis(20) };
+        self.start_next(delay).await
+    }
+
+    /// Starts the successor of a proxy that is draining.
+    async fn succeed(&mut self, retired: Living) -> Option<Living> {
+        tracing::info!(pid = retired.pid, "replacing the proxy of another build");
+        // The old process may still accept on its control socket for a moment.
+        if let Some(sockets) = self.sockets.as_mut().and_then(Arc::get_mut) {
+            match spawn::bind_control(&self.config) {
+                Ok(control) => sockets.control = control,
+                Err(error) => tracing::warn!(%error, "reusing the old control socket"),
+            }
+        }
+        self.waiting_stats.clear();
+        self.start_next(Duration::ZERO).await
+    }
+
+    /// Starts a process on the kept sockets after `delay`, retrying until it serves or is no longer wanted.
+    async fn start_next(&mut self, mut delay: Duration) -> Option<Living> {
         loop {
             tokio::time::sleep(delay).await;
             if self.asked.is_closed() {
@@ -519,8 +589,10 @@ impl Task {
             let table = self.table.borrow().clone();
             let gates: Vec<_> = self.gates.iter().cloned().collect();
             let credentials = self.credentials.borrow().clone();
+            let (edge, program) = (self.edge.borrow().clone(), self.program.clone());
             let started = blocking(move || {
-                let first = First { table: table.as_deref(), closed_gates: gates, credentials };
+                let first =
+                    First { table: table.as_deref(), closed_gates: gates, credentials, edge, program };
                 spawn::spawn(&config, &sockets, first)
             })
             .await;

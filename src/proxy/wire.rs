@@ -210,6 +210,35 @@ impl std::fmt::Debug for Identity {
     }
 }
 
+/// `model::edge::EdgeConfig`, including private keys.
+#[derive(Clone, PartialEq, Message)]
+#[prost(skip_debug)]
+pub struct Edge {
+    #[prost(bytes = "vec", tag = "1")]
+    pub json: Vec<u8>,
+}
+
+impl std::fmt::Debug for Edge {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "Edge({} bytes)", self.json.len())
+    }
+}
+
+/// Adds a listener, whose sockets travel with the frame.
+#[derive(Clone, PartialEq, Message)]
+pub struct Listen {
+    /// `edge::listeners::Protocol`.
+    #[prost(int32, tag = "1")]
+    pub protocol: i32,
+}
+
+/// Closes every added listener but these.
+#[derive(Clone, PartialEq, Message)]
+pub struct KeepListeners {
+    #[prost(string, repeated, tag = "1")]
+    pub addresses: Vec<String>,
+}
+
 #[derive(Clone, PartialEq, Message)]
 pub struct CloseGate {
     #[prost(uint64, tag = "1")]
@@ -265,6 +294,12 @@ pub struct Hello {
     pub names_udp: Vec<String>,
     #[prost(string, repeated, tag = "52")]
     pub names_tcp: Vec<String>,
+    /// The digest from [`Boot`]; empty from a 0.1 proxy.
+    #[prost(string, tag = "60")]
+    pub program: String,
+    /// The number of [`Listen`] frames that follow this one.
+    #[prost(uint32, tag = "61")]
+    pub added_listeners: u32,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -407,11 +442,16 @@ pub struct Boot {
     pub names_udp: Vec<String>,
     #[prost(string, repeated, tag = "52")]
     pub names_tcp: Vec<String>,
+    /// The digest of the binary, by which a later node recognizes an outdated proxy.
+    #[prost(string, tag = "60")]
+    pub program: String,
+    #[prost(message, optional, tag = "61")]
+    pub edge: Option<Edge>,
 }
 
 #[derive(Clone, PartialEq, Message)]
 pub struct Frame {
-    #[prost(oneof = "Body", tags = "1, 2, 3, 4, 5, 6, 7, 8, 12, 16, 17, 18, 19, 20, 21, 22, 28")]
+    #[prost(oneof = "Body", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 16, 17, 18, 19, 20, 21, 22, 28")]
     pub body: Option<Body>,
 }
 
@@ -435,6 +475,13 @@ pub enum Body {
     Boot(Boot),
     #[prost(message, tag = "8")]
     Identity(Identity),
+    #[prost(message, tag = "9")]
+    Edge(Edge),
+    /// Also from the proxy, after its [`Hello`].
+    #[prost(message, tag = "10")]
+    Listen(Listen),
+    #[prost(message, tag = "11")]
+    KeepListeners(KeepListeners),
     #[prost(message, tag = "12")]
     AccessQuery(super::AccessQuery),
     // From the proxy.

@@ -2,17 +2,19 @@
 //! shares nothing with the others; the control thread tells it what changes.
 
 use super::backend::{Backend, Key, Way};
+use super::edge::Edge;
+use super::edge::accept::{AcceptLoops, dispatch};
+use super::edge::listeners::{ListenerSet, Protocol};
 use super::guard::{Phase, Watched};
-use super::headers::Peer;
 use super::hop::{self, Hops, Tls};
 use super::parking::{Lot, Queue};
 use super::stats::{InstanceStats, ServiceCounters, Stats};
 use super::table::{Lasting, Table};
-use super::{AccessEntry, AccessQuery, Limits, connection, inside, tick, wire};
+use super::{AccessEntry, AccessQuery, Limits, handover, inside, tick, wire};
 use crate::model::ids::{InstanceId, NodeId, ProcessKey};
 use crate::model::routes::{Place as Listed, RoutingTable};
 use http::HeaderValue;
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, Ref, RefCell};
 use std::collections::{HashMap, VecDeque};
 use std::io;
 use std::net::TcpListener;
@@ -54,6 +56,12 @@ pub enum ToWorker {
     },
     /// For handshakes from now on.
     Identity(Arc<Tls>),
+    Edge(Arc<Edge>),
+    /// All listeners that were added after the start.
+    Listeners {
+        worker_index: usize,
+        listeners: ListenerSet,
+    },
     /// Whether a peer is taken not to be there.
     Suspect {
         node: NodeId,
@@ -86,6 +94,9 @@ pub fn handle() -> (Handle, mpsc::UnboundedReceiver<ToWorker>) {
 pub struct Worker {
     limits: Limits,
     table: RefCell<Option<Rc<Table>>>,
+    edge: RefCell<Arc<Edge>>,
+    /// Each connection to a public TCP port holds a clone, which counts them.
+    pub public_streams: Rc<()>,
     /// Of the table.
     backends: RefCell<HashMap<Key, Rc<Backend>>>,
     /// Left the table with requests in flight.
@@ -173,6 +184,7 @@ async fn obey(
     mut inside: Vec<tokio::net::TcpListener>,
     mut asks: mpsc::UnboundedReceiver<ToWorker>,
 ) {
+    let mut added = AcceptLoops::default();
     while let Some(ask) = asks.recv().await {
         // Whoever asked may have gone: all replies are let go.
         match ask {
@@ -190,9 +202,12 @@ async fn obey(
             }
             ToWorker::Stats { reply } => drop(reply.send(worker.stats())),
             ToWorker::AccessLog { query, reply } => drop(reply.send(worker.access_log(&query))),
+            ToWorker::Edge(edge) => drop(worker.edge.replace(edge)),
+            ToWorker::Listeners { worker_index, listeners } => added.update(&worker, worker_index, listeners),
             ToWorker::Accept => {
+                added.open();
                 for listener in std::mem::take(&mut http) {
-                    tokio::task::spawn_local(accept(Rc::clone(&worker), listener));
+                    tokio::task::spawn_local(accept(Rc::clone(&worker), listener, Protocol::Http));
                 }
                 for listener in std::mem::take(&mut hop) {
                     tokio::task::spawn_local(hop::accept(Rc::clone(&worker), listener));
@@ -214,7 +229,8 @@ async fn obey(
     }
 }
 
-async fn accept(worker: Rc<Worker>, listener: tokio::net::TcpListener) {
+/// Accepts public connections until the worker drains.
+pub async fn accept(worker: Rc<Worker>, listener: tokio::net::TcpListener, protocol: Protocol) {
     loop {
         while worker.is_full() {
             tokio::select! {
@@ -228,9 +244,7 @@ async fn accept(worker: Rc<Worker>, listener: tokio::net::TcpListener) {
             accepted = listener.accept() => accepted,
         };
         match accepted {
-            Ok((stream, peer)) => worker.spawn_connection(|place, watched, finish| {
-                connection::serve(place, stream, Peer::new(peer.ip()), None, watched, finish)
-            }),
+            Ok((stream, peer)) => dispatch(&worker, protocol, stream, peer.ip()),
             // The client had gone before it was its turn.
             Err(e)
                 if matches!(e.kind(), io::ErrorKind::ConnectionAborted | io::ErrorKind::ConnectionReset) => {}
@@ -258,6 +272,8 @@ impl Worker {
         Self {
             limits,
             table: RefCell::default(),
+            edge: RefCell::default(),
+            public_streams: Rc::default(),
             backends: RefCell::default(),
             leaving: RefCell::default(),
             closed: RefCell::default(),
@@ -283,6 +299,12 @@ impl Worker {
 
     pub fn limits(&self) -> &Limits {
         &self.limits
+    }
+
+    /// Borrowed rather than cloned, because all workers share the reference count. Do not hold it
+    /// across an `.await`.
+    pub fn edge(&self) -> Ref<'_, Arc<Edge>> {
+        self.edge.borrow()
     }
 
     pub fn table(&self) -> Option<Rc<Table>> {
@@ -534,6 +556,9 @@ impl Worker {
     async fn drain(&self) {
         self.draining.set(true);
         self.drain_begins.notify_waiters();
+        if !self.connections.borrow().is_empty() {
+            tokio::time::sleep(handover::FIRST_REQUEST_GRACE).await;
+        }
         loop {
             let ended = self.ended.notified();
             self.connections.borrow().values().for_each(|connection| connection.finish.notify_one());

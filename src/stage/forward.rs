@@ -20,14 +20,14 @@ const SLOWLY_WITHIN: Duration = Duration::from_secs(8);
 /// Descriptors may be short for a moment.
 const RETRY: Duration = Duration::from_millis(50);
 
-/// Carries connections for as long as it is polled.
-pub async fn run(listener: TcpListener, machines: Vec<Machine>) {
+/// Carries connections to `port` of the machines for as long as it is polled.
+pub async fn run(listener: TcpListener, machines: Vec<Machine>, port: u16) {
     let (machines, next) = (Arc::new(machines), Arc::new(AtomicUsize::new(0)));
     loop {
         match listener.accept().await {
             Ok((stream, _)) => {
                 let (machines, first) = (machines.clone(), next.fetch_add(1, Ordering::Relaxed));
-                tokio::spawn(async move { carry(stream, &machines, first).await });
+                tokio::spawn(async move { carry(stream, &machines, first, port).await });
             }
             Err(error) => {
                 tracing::warn!(%error, "could not accept a connection");
@@ -37,17 +37,17 @@ pub async fn run(listener: TcpListener, machines: Vec<Machine>) {
     }
 }
 
-async fn carry(mut person: TcpStream, machines: &[Machine], first: usize) {
-    let Some(mut proxy) = connect(machines, first).await else { return };
+async fn carry(mut person: TcpStream, machines: &[Machine], first: usize, port: u16) {
+    let Some(mut proxy) = connect(machines, first, port).await else { return };
     let _ = (person.set_nodelay(true), proxy.set_nodelay(true));
     let _ = copy_bidirectional(&mut person, &mut proxy).await;
 }
 
 /// In turn, beginning with `first`.
-async fn connect(machines: &[Machine], first: usize) -> Option<TcpStream> {
+async fn connect(machines: &[Machine], first: usize, port: u16) -> Option<TcpStream> {
     let order = (0..machines.len()).map(|step| &machines[(first + step) % machines.len()]);
     for machine in order.filter(|machine| machine.answers()) {
-        let address = SocketAddr::from((machine.address, HTTP_PORT));
+        let address = SocketAddr::from((machine.address, port));
         let within = if machine.lag() == Lag::default() { CONNECT_WITHIN } else { SLOWLY_WITHIN };
         if let Ok(Ok(stream)) = tokio::time::timeout(within, TcpStream::connect(address)).await {
             return Some(stream);

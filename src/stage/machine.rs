@@ -7,6 +7,7 @@ use anyhow::Context;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -48,8 +49,8 @@ pub struct Machine {
     pub address: Ipv4Addr,
     pub data_dir: PathBuf,
     pub log: PathBuf,
-    /// Where people are taken in, on the host.
-    pub people_port: u16,
+    /// Variables that tell the node how clients on the host reach it.
+    environment: Vec<(&'static str, OsString)>,
     now: Arc<Mutex<Now>>,
 }
 
@@ -83,11 +84,11 @@ impl Machine {
         address: Ipv4Addr,
         data_dir: PathBuf,
         log: PathBuf,
-        people_port: u16,
+        environment: Vec<(&'static str, OsString)>,
     ) -> Self {
         let now =
             Now { state: State::Dead, power: None, cuts: BTreeMap::new(), lag: Lag::default(), cables: 0 };
-        Self { name, zone, address, data_dir, log, people_port, now: Arc::new(Mutex::new(now)) }
+        Self { name, zone, address, data_dir, log, environment, now: Arc::new(Mutex::new(now)) }
     }
 
     fn now(&self) -> MutexGuard<'_, Now> {
@@ -132,7 +133,7 @@ impl Machine {
         sweep_cgroups(&self.data_dir)?;
         let mut keeper = Command::new("/proc/self/exe")
             .arg(super::OUTSIDE)
-            .env(super::PEOPLE_PORT, self.people_port.to_string())
+            .envs(self.environment.clone())
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             // Ctrl-C is for the parent, which tells the nodes.

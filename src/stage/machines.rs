@@ -3,6 +3,7 @@
 use super::machine::{Machine, State};
 use super::run::Options;
 use super::{ask, chaos, forward};
+use crate::model::edge::HttpsListen;
 use crate::proto::v1;
 use crate::proto::v1::chaos_request::What;
 use crate::runtime::network::wires::{Cut, Lag};
@@ -52,6 +53,13 @@ impl Machines {
                 options.nodes
             );
         }
+        let mut environment = vec![
+            (super::PEOPLE_PORT, options.http.port().to_string().into()),
+            (super::LOCAL_CA_DIR, options.data_dir.clone().into_os_string()),
+        ];
+        if let HttpsListen::At(address) = options.https {
+            environment.push((super::PUBLIC_HTTPS_PORT, address.port().to_string().into()));
+        }
         for at in 0..options.nodes {
             let name = format!("node-{}", at + 1);
             let zone = format!("zone-{}", char::from(b'a' + at % options.zones));
@@ -59,7 +67,7 @@ impl Machines {
             let address = Ipv4Addr::new(a, b, c, FIRST + at);
             let data_dir = super::node_dir(&options.data_dir, &name);
             let log = logs.join(format!("{name}.log"));
-            all.push(Machine::new(name, zone, address, data_dir, log, options.http.port()));
+            all.push(Machine::new(name, zone, address, data_dir, log, environment.clone()));
         }
         Ok(Self { all: Arc::new(all), options: Arc::new(options) })
     }

@@ -36,6 +36,10 @@ pub const SOCKET: &str = "chaos.sock";
 
 /// Tells a node where the stage takes people in for it: its own proxy's port is the machine's.
 pub const PEOPLE_PORT: &str = "NODECTL_PEOPLE_PORT";
+/// The same for HTTPS; unset if HTTPS is off.
+pub const PUBLIC_HTTPS_PORT: &str = "NODECTL_DEV_HTTPS_PORT";
+/// Tells a node the directory of the local CA that all nodes of a stage share.
+pub const LOCAL_CA_DIR: &str = "NODECTL_DEV_CA_DIR";
 
 /// The API's socket of a node in the data folder of a stage.
 pub fn node_dir(data_dir: &std::path::Path, name: &str) -> std::path::PathBuf {

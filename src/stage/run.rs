@@ -3,8 +3,10 @@
 use super::machine::{PREFIX_LEN, SWITCH};
 use super::machines::Machines;
 use super::{api_socket, control, forward};
+use crate::model::edge::HttpsListen;
 use crate::runtime::network::wires;
 use anyhow::{Context, bail};
+use futures_util::future::OptionFuture;
 use std::fs::{DirBuilder, File, OpenOptions};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
@@ -24,6 +26,7 @@ pub struct Options {
     pub zones: u8,
     /// Where people reach any node's proxy.
     pub http: SocketAddr,
+    pub https: HttpsListen,
     /// Of the machines' network, which is theirs alone: its /24.
     pub subnet: Ipv4Addr,
     pub wide: bool,
@@ -34,6 +37,7 @@ pub struct Options {
 #[derive(Clone, Debug)]
 pub struct Up {
     pub http: SocketAddr,
+    pub https_port: Option<u16>,
     /// Reaches the API of any live server.
     pub socket: PathBuf,
     pub data_dir: PathBuf,
@@ -60,8 +64,8 @@ where
 {
     crate::telemetry::start();
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
-    match prepare(&options).and_then(|(lock, listener, runtime)| {
-        let ended = runtime.block_on(run(options, listener, on_up));
+    match prepare(&options).and_then(|(lock, listeners, runtime)| {
+        let ended = runtime.block_on(run(options, listeners, on_up));
         drop(lock);
         ended
     }) {
@@ -75,7 +79,7 @@ where
 
 /// What is made before there is a second thread: the listener where people are, then a network
 /// of our own.
-fn prepare(options: &Options) -> anyhow::Result<(File, std::net::TcpListener, tokio::runtime::Runtime)> {
+fn prepare(options: &Options) -> anyhow::Result<(File, Listeners, tokio::runtime::Runtime)> {
     if !rustix::process::geteuid().is_root() {
         bail!("nodes need root for their containers and namespaces: try again with sudo");
     }
@@ -84,13 +88,34 @@ fn prepare(options: &Options) -> anyhow::Result<(File, std::net::TcpListener, to
         format!("could not listen on {}: choose another address with --http", options.http)
     })?;
     listener.set_nonblocking(true)?;
+    let listeners = Listeners { http: listener, https: bind_https(options)? };
     nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET)
         .context("could not make a network namespace")?;
     let [a, b, c, _] = options.subnet.octets();
     wires::make_switch(SWITCH, Ipv4Addr::new(a, b, c, 1), PREFIX_LEN).context("could not make a network")?;
     // One thread: it is the one with which the machines end.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    Ok((lock, listener, runtime))
+    Ok((lock, listeners, runtime))
+}
+
+/// On the host's network.
+struct Listeners {
+    http: std::net::TcpListener,
+    https: Option<std::net::TcpListener>,
+}
+
+fn bind_https(options: &Options) -> anyhow::Result<Option<std::net::TcpListener>> {
+    let Some(address) = options.https.address(options.http, HttpsListen::DEV_PORT) else { return Ok(None) };
+    match std::net::TcpListener::bind(address) {
+        Ok(listener) => Ok(listener.set_nonblocking(true).map(|()| Some(listener))?),
+        Err(error) => {
+            let problem =
+                format!("could not listen on {address} ({error}): choose another address with --https");
+            anyhow::ensure!(options.https.is_default(), problem);
+            eprintln!("warning: HTTPS is off: {problem}");
+            Ok(None)
+        }
+    }
 }
 
 /// One stage at a time in a folder, which is not a node's own.
@@ -113,17 +138,20 @@ fn lock(data_dir: &Path) -> anyhow::Result<File> {
 
 async fn run<F>(
     options: Options,
-    listener: std::net::TcpListener,
+    listeners: Listeners,
     on_up: impl FnOnce(Up) -> F,
 ) -> anyhow::Result<ExitCode>
 where
     F: Future<Output = anyhow::Result<()>>,
 {
     let data_dir = options.data_dir.clone();
-    let listener = TcpListener::from_std(listener)?;
+    let listener = TcpListener::from_std(listeners.http)?;
+    let tls_listener = listeners.https.map(TcpListener::from_std).transpose()?;
+    let https = tls_listener.as_ref().map(TcpListener::local_addr).transpose()?;
     let http = listener.local_addr()?;
     // A port that was left to the kernel is known now.
-    let machines = Machines::new(Options { http, ..options })?;
+    let machines =
+        Machines::new(Options { http, https: https.map_or(HttpsListen::Off, HttpsListen::At), ..options })?;
     let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
     let mut stop = async || {
         tokio::select! {
@@ -135,13 +163,17 @@ where
     let socket = control::bind(&data_dir, super::SOCKET).context("could not make the socket of chaos")?;
     let up = Up {
         http,
+        https_port: https.map(|address| address.port()),
         socket: data_dir.join(api_socket::NAME),
         data_dir: data_dir.clone(),
         nodes: nodes(&machines),
     };
+    let forward_tls =
+        tls_listener.map(|listener| forward::run(listener, machines.all.to_vec(), HttpsListen::PORT));
     let ended = tokio::select! {
         // People may come before all nodes are there.
-        () = forward::run(listener, machines.all.to_vec()) => Ok(()),
+        () = forward::run(listener, machines.all.to_vec(), forward::HTTP_PORT) => Ok(()),
+        Some(()) = OptionFuture::from(forward_tls) => Ok(()),
         () = api_socket::run(api, machines.all.to_vec()) => Ok(()),
         served = control::serve(socket, machines.clone()) => served,
         failed = async {

@@ -6,6 +6,7 @@
 //! ```
 //! Who may have what is not known here: the state says it, and the API's table.
 
+mod edge;
 mod node;
 mod settings;
 #[cfg(test)]

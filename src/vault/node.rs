@@ -2,6 +2,7 @@
 //! ChaCha20-Poly1305), all that it is to have in one box.
 
 use super::Error;
+use crate::model::edge::EdgeConfig;
 use crate::model::ids::{NodeId, SecretName, TenantName};
 use crate::model::secret::{SecretId, SecretValue};
 use crate::proto::v1;
@@ -11,7 +12,7 @@ use hpke::kem::X25519HkdfSha256;
 use hpke::{Deserializable, Kem, OpModeR, OpModeS, Serializable};
 use prost::Message;
 use std::collections::BTreeMap;
-use zeroize::Zeroize;
+use zeroize::{Zeroize, Zeroizing};
 
 /// What a node is to have, in the clear.
 pub type Opened = BTreeMap<(SecretId, u64), SecretValue>;
@@ -46,19 +47,7 @@ impl NodeKey {
     /// # Errors
     /// It was sealed to another key, or for another node, or was changed.
     pub fn open(&self, cluster: u128, node: NodeId, sealed: &v1::SealedSecrets) -> Result<Opened, Error> {
-        let start = <X25519HkdfSha256 as Kem>::EncappedKey::from_bytes(&sealed.encapsulated_key);
-        let start = start.map_err(|_| Error::OtherNode)?;
-        let opened = hpke::single_shot_open::<ChaCha20Poly1305, HkdfSha256, X25519HkdfSha256>(
-            &OpModeR::Base,
-            &self.0,
-            &start,
-            &bound(cluster, node),
-            &sealed.ciphertext,
-            b"",
-        );
-        let mut plain = opened.map_err(|_| Error::OtherNode)?;
-        let secrets = v1::NodeSecrets::decode(&plain[..]);
-        plain.zeroize();
+        let secrets = v1::NodeSecrets::decode(&self.decrypt(&bound("secrets", cluster, node), sealed)?[..]);
         let mut values = Opened::new();
         for secret in secrets.map_err(|_| Error::OtherNode)?.secrets {
             let tenant = TenantName::new(&secret.tenant).map_err(|_| Error::OtherNode)?;
@@ -67,14 +56,37 @@ impl NodeKey {
         }
         Ok(values)
     }
+
+    /// Opens a box from [`BoxTo::seal_edge`].
+    pub(crate) fn open_edge(
+        &self,
+        cluster: u128,
+        node: NodeId,
+        sealed: &v1::SealedSecrets,
+    ) -> Result<EdgeConfig, Error> {
+        serde_json::from_slice(&self.decrypt(&bound("edge", cluster, node), sealed)?)
+            .map_err(|_| Error::OtherNode)
+    }
+
+    fn decrypt(&self, info: &[u8], sealed: &v1::SealedSecrets) -> Result<Zeroizing<Vec<u8>>, Error> {
+        let start = <X25519HkdfSha256 as Kem>::EncappedKey::from_bytes(&sealed.encapsulated_key);
+        let start = start.map_err(|_| Error::OtherNode)?;
+        let opened = hpke::single_shot_open::<ChaCha20Poly1305, HkdfSha256, X25519HkdfSha256>(
+            &OpModeR::Base,
+            &self.0,
+            &start,
+            info,
+            &sealed.ciphertext,
+            b"",
+        );
+        opened.map(Zeroizing::new).map_err(|_| Error::OtherNode)
+    }
 }
 
 impl BoxTo {
     /// # Errors
     /// The key is none.
     pub fn seal(&self, values: &Opened) -> Result<v1::SealedSecrets, Error> {
-        let key =
-            <X25519HkdfSha256 as Kem>::PublicKey::from_bytes(&self.key).map_err(|_| Error::OtherNode)?;
         let secret = |((id, version), value): (&(SecretId, u64), &SecretValue)| v1::NodeSecret {
             tenant: id.tenant.to_string(),
             name: id.name.to_string(),
@@ -82,16 +94,25 @@ impl BoxTo {
             value: value.expose().to_vec(),
         };
         let mut message = v1::NodeSecrets { secrets: values.iter().map(secret).collect() };
-        let mut plain = message.encode_to_vec();
+        let plain = Zeroizing::new(message.encode_to_vec());
         message.secrets.iter_mut().for_each(|secret| secret.value.zeroize());
+        self.encrypt("secrets", &plain)
+    }
+
+    pub(crate) fn seal_edge(&self, config: &EdgeConfig) -> Result<v1::SealedSecrets, Error> {
+        self.encrypt("edge", &config.to_json())
+    }
+
+    fn encrypt(&self, purpose: &str, plain: &[u8]) -> Result<v1::SealedSecrets, Error> {
+        let key =
+            <X25519HkdfSha256 as Kem>::PublicKey::from_bytes(&self.key).map_err(|_| Error::OtherNode)?;
         let sealed = hpke::single_shot_seal::<ChaCha20Poly1305, HkdfSha256, X25519HkdfSha256>(
             &OpModeS::Base,
             &key,
-            &bound(self.cluster, self.node),
-            &plain,
+            &bound(purpose, self.cluster, self.node),
+            plain,
             b"",
         );
-        plain.zeroize();
         let (start, ciphertext) = sealed.map_err(|_| Error::OtherNode)?;
         Ok(v1::SealedSecrets {
             encapsulated_key: start.to_bytes().to_vec().into(),
@@ -100,6 +121,6 @@ impl BoxTo {
     }
 }
 
-fn bound(cluster: u128, node: NodeId) -> Vec<u8> {
-    format!("nodectl node secrets\0{cluster:032x}\0{node}").into_bytes()
+fn bound(purpose: &str, cluster: u128, node: NodeId) -> Vec<u8> {
+    format!("nodectl node {purpose}\0{cluster:032x}\0{node}").into_bytes()
 }

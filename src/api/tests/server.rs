@@ -56,6 +56,7 @@ async fn reflection_lists_the_public_services_and_their_files_in_both_versions()
                     "nodectl.v1.Rebalancer",
                     "nodectl.v1.Registry",
                     "nodectl.v1.Secrets",
+                    "nodectl.v1.Ingress",
                     "nodectl.v1.Tokens",
                     "nodectl.v1.VolumeData",
                     "nodectl.v1.Volumes",

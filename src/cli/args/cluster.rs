@@ -1,6 +1,7 @@
 //! Nodes and who may become one: `init`, `join`, `login`, `token`, `node`, `cluster`, `service`.
 
 use super::{OutputArguments, OutputOnly, ReadArguments};
+use crate::model::edge::HttpsListen;
 use clap::{Args, Subcommand, ValueHint};
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -32,6 +33,9 @@ pub struct MemberArguments {
     /// Where its proxy serves people
     #[arg(long, value_name = "ADDR", default_value = "0.0.0.0:80")]
     pub http: SocketAddr,
+    /// HTTPS listen address, or off [default: port 443 of the --http address]
+    #[arg(long, value_name = "ADDR")]
+    pub https: Option<HttpsListen>,
     /// Where the other nodes' proxies reach its proxy
     #[arg(long, value_name = "ADDR", default_value = "0.0.0.0:7401")]
     pub hop: SocketAddr,
@@ -126,6 +130,9 @@ pub struct AddressArguments {
     /// Where its proxy serves people
     #[arg(long, value_name = "ADDR")]
     pub http: Option<SocketAddr>,
+    /// HTTPS listen address, or off
+    #[arg(long, value_name = "ADDR")]
+    pub https: Option<HttpsListen>,
     /// Where the other nodes' proxies reach its proxy
     #[arg(long, value_name = "ADDR")]
     pub hop: Option<SocketAddr>,

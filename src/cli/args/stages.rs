@@ -1,6 +1,7 @@
 //! `dev`, and what `chaos` does to its nodes.
 
 use super::{OutputArguments, Timing};
+use crate::model::edge::HttpsListen;
 use clap::{Args, Subcommand, ValueHint};
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -17,6 +18,9 @@ pub struct DevArguments {
     /// Where the proxy listens
     #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:8080")]
     pub http: SocketAddr,
+    /// HTTPS listen address, or off [default: port 8443 of the --http address]
+    #[arg(long, value_name = "ADDR")]
+    pub https: Option<HttpsListen>,
     /// SIGTERM ends the node and not what it runs: for the service
     #[arg(long, hide = true)]
     pub leave_running: bool,

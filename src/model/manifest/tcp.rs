@@ -1,6 +1,6 @@
-//! `[[tcp]]`: a port of the app's address inside that leads to a process.
+//! `[[tcp]]`: a port of the app's address inside, and optionally of every node, that leads to a process.
 
-use super::reader::{Keys, Section};
+use super::reader::{Field, Keys, Section};
 use crate::model::app::TcpSpec;
 use crate::model::ids::ProcessName;
 use crate::model::near::nearest;
@@ -8,8 +8,8 @@ use crate::model::routes::internal::HTTP_PORT;
 use std::collections::BTreeMap;
 
 pub(super) const TCP_KEYS: Keys = Keys {
-    known: &["process", "port"],
-    later: &["host", "hosts", "tls", "sni", "public", "listen", "proxy_protocol", "idle_timeout"],
+    known: &["process", "port", "public_port"],
+    later: &["host", "hosts", "tls", "sni", "proxy_protocol", "idle_timeout"],
     elsewhere: &[(&["path"], "[[route]]")],
 };
 
@@ -30,6 +30,10 @@ pub(super) fn read(
         } else if let Some(other) = services.iter().find(|o| o.port.is_some() && o.port == service.port) {
             let port = service.port.unwrap_or_default();
             section.fail(format!("port {port} leads to process {} already: choose another", other.process));
+        } else if let Some(port) =
+            service.public_port.filter(|port| services.iter().any(|o| o.public_port == Some(*port)))
+        {
+            section.fail(format!("public_port {port} is used by another [[tcp]]: choose another"));
         } else {
             services.push(service);
         }
@@ -71,7 +75,24 @@ fn read_one(
         Some(port) => port,
         None => None,
     };
-    Some(TcpSpec { process, port })
+    let public_port = match section.get("public_port") {
+        Some(field) => Some(read_public_port(&field)?),
+        None => None,
+    };
+    Some(TcpSpec { process, port, public_port })
+}
+
+fn read_public_port(field: &Field<'_>) -> Option<u16> {
+    let port = u16::try_from(field.integer(1..=65_535, 5432)?).ok()?;
+    // An app that held one of these after a reboot could lock operators or nodes out.
+    let reserved_for = match port {
+        22 => "the host's SSH server",
+        80 | 443 => "HTTP routes",
+        7400..=7403 => "nodectl itself",
+        _ => return Some(port),
+    };
+    field.fail(format_args!("is {port}, which is reserved for {reserved_for}: choose another"));
+    None
 }
 
 fn check(section: &Section<'_>, name: &ProcessName, processes: &BTreeMap<ProcessName, bool>) -> Option<()> {

@@ -73,7 +73,11 @@ fn tcp_ports(wire: BTreeMap<String, u32>) -> Result<BTreeMap<ProcessName, u16>, 
 
 impl From<&TcpSpec> for v1::TcpSpec {
     fn from(tcp: &TcpSpec) -> Self {
-        v1::TcpSpec { process: tcp.process.to_string(), port: tcp.port.map(u32::from) }
+        v1::TcpSpec {
+            process: tcp.process.to_string(),
+            port: tcp.port.map(u32::from),
+            public_port: tcp.public_port.map(u32::from),
+        }
     }
 }
 
@@ -81,7 +85,8 @@ impl TryFrom<v1::TcpSpec> for TcpSpec {
     type Error = Error;
     fn try_from(tcp: v1::TcpSpec) -> Result<Self, Error> {
         let port = tcp.port.map(|port| narrow(port, "port")).transpose()?;
-        Ok(TcpSpec { process: name(ProcessName::new(&tcp.process), "process")?, port })
+        let public_port = tcp.public_port.map(|port| narrow(port, "public_port")).transpose()?;
+        Ok(TcpSpec { process: name(ProcessName::new(&tcp.process), "process")?, port, public_port })
     }
 }
 

@@ -409,8 +409,11 @@ fn spec() -> impl Strategy<Value = AppSpec> {
             DeployPolicy { strategy, max_surge, max_unavailable, deadline, auto_revert, auto_promote, canary }
         },
     );
-    let tcp =
-        (label(ProcessName::new), of(any::<u16>())).prop_map(|(process, port)| TcpSpec { process, port });
+    let tcp = (label(ProcessName::new), of(any::<u16>())).prop_map(|(process, port)| TcpSpec {
+        process,
+        port,
+        public_port: port.map(u16::swap_bytes),
+    });
     (
         btree_map(label(ProcessName::new), process(), 0..3),
         vec(route, 0..3),

@@ -264,7 +264,8 @@ fn the_manifest_of_the_product_page_without_later_keys_is_read_whole() {
 #[test]
 fn tcp_services_are_read_with_the_process_that_is_meant() {
     let spec = |text: &str| read(&format!("app = \"db\"\n{text}")).spec;
-    let tcp = |process: &str, port| crate::model::app::TcpSpec { process: name(process), port };
+    let tcp =
+        |process: &str, port| crate::model::app::TcpSpec { process: name(process), port, public_port: None };
     let one = spec("[process.pg]\nport = 5432\n[process.job]\n[[tcp]]");
     assert_eq!(one.tcp, [tcp("pg", None)], "the only one that has a port");
     let web = spec("[process.web]\n[[tcp]]\nport = 9000");

@@ -1,0 +1,91 @@
+//! The HTTP client for `instant-acme`. Unlike the library's own, it has deadlines, accepts a private
+//! root from the state, and remembers the `Retry-After` of a refusal.
+
+use bytes::Bytes;
+use http_body_util::{BodyExt, Limited};
+use instant_acme::{BodyWrapper, BytesResponse, Error, HttpClient};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, SystemTime};
+
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// The largest response, a certificate chain, has a few kilobytes.
+const RESPONSE_BYTES_MAX: usize = 1 << 20;
+
+/// The longest pause that the CA asked for in an error response.
+#[derive(Clone, Default)]
+pub(super) struct RetryAfter(Arc<AtomicU64>);
+
+impl RetryAfter {
+    pub fn get(&self) -> Duration {
+        Duration::from_secs(self.0.load(Ordering::Relaxed))
+    }
+
+    /// The header holds seconds or a date (RFC 9110 §10.2.3).
+    fn record(&self, header: &str, now: SystemTime) {
+        let until_date = || Some(httpdate::parse_http_date(header).ok()?.duration_since(now).ok()?.as_secs());
+        self.0.fetch_max(header.parse().ok().or_else(until_date).unwrap_or(0), Ordering::Relaxed);
+    }
+}
+
+#[derive(Clone)]
+pub(super) struct Client {
+    inner: reqwest::Client,
+    retry_after: RetryAfter,
+}
+
+impl Client {
+    /// Trusts the system's roots and those in `extra_roots` (PEM).
+    pub fn new(extra_roots: Option<&str>, retry_after: RetryAfter) -> Result<Self, Error> {
+        // Fails only if a provider is installed already.
+        let _ = rustls::crypto::ring::default_provider().install_default();
+        let roots = reqwest::Certificate::from_pem_bundle(extra_roots.unwrap_or_default().as_bytes())
+            .map_err(other)?;
+        let builder =
+            reqwest::Client::builder().https_only(true).timeout(REQUEST_TIMEOUT).tls_certs_merge(roots);
+        Ok(Self { inner: builder.build().map_err(other)?, retry_after })
+    }
+
+    async fn send(self, request: http::Request<BodyWrapper<Bytes>>) -> Result<BytesResponse, Error> {
+        let (head, body) = request.into_parts();
+        let Ok(body) = body.collect().await;
+        let request = http::Request::from_parts(head, body.to_bytes()).try_into().map_err(other)?;
+        let response = self.inner.execute(request).await.map_err(other)?;
+        if !response.status().is_success()
+            && let Some(header) = response.headers().get(http::header::RETRY_AFTER)
+        {
+            self.retry_after.record(header.to_str().unwrap_or_default(), SystemTime::now());
+        }
+        Ok(http::Response::<reqwest::Body>::from(response)
+            .map(|body| Limited::new(body, RESPONSE_BYTES_MAX))
+            .into())
+    }
+}
+
+impl HttpClient for Client {
+    fn request(
+        &self,
+        request: http::Request<BodyWrapper<Bytes>>,
+    ) -> Pin<Box<dyn Future<Output = Result<BytesResponse, Error>> + Send>> {
+        Box::pin(self.clone().send(request))
+    }
+}
+
+fn other(error: reqwest::Error) -> Error {
+    Error::Other(Box::new(error))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn retry_after_is_read_as_seconds_or_a_date() {
+        for (header, seconds) in [("120", 120), ("Thu, 01 Jan 1970 01:00:00 GMT", 3600), ("soon", 0)] {
+            let retry_after = RetryAfter::default();
+            retry_after.record(header, SystemTime::UNIX_EPOCH);
+            assert_eq!(retry_after.get().as_secs(), seconds);
+        }
+    }
+}

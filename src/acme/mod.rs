@@ -1,0 +1,129 @@
+//! Obtains and renews certificates through ACME (RFC 8555) for routes with `tls = "auto"`.
+//!
+//! ```text
+//! state ─► plan ─► order (one task per host) ─► state ─► every node's proxy
+//!                    │  ▲                                      ▲
+//!                    ▼  │                                      │ validation
+//!                     CA ──────────────────────────────────────┘
+//! ```
+//! Only the leader talks to the CA. The order's URL, its key, the challenge and the backoff are all
+//! in the replicated state, so a new leader resumes an order instead of placing another.
+
+mod account;
+mod http;
+mod order;
+mod plan;
+
+use crate::api::{StoreError, write_settings};
+use crate::model::ClusterState;
+use crate::model::features::LEVEL_2;
+use crate::model::ingress::acme_directory;
+use crate::model::settings::SettingWrite;
+use crate::raft::Handle;
+use crate::vault::Vault;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio_util::task::AbortOnDropHandle;
+
+/// Keeps the request rate far below the limits of public CAs.
+const CONCURRENT_ORDERS: usize = 4;
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// With an unchanged state, only the passing of time can make an order due.
+const IDLE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The dependencies that all orders share.
+struct Issuer {
+    raft: Handle,
+    vault: Vault,
+    /// Held while the account is loaded, so that concurrent orders register only one.
+    account_lock: tokio::sync::Mutex<()>,
+}
+
+impl Issuer {
+    async fn write(&self, writes: Vec<SettingWrite>) -> Result<(), StoreError> {
+        write_settings(&self.raft, &self.vault, "acme", writes).await
+    }
+}
+
+/// Issues certificates whenever this server leads. Never returns; dropping it cancels all orders.
+pub(crate) async fn run(raft: Handle, vault: Vault, has_local_ca: bool) {
+    let issuer = Arc::new(Issuer { raft, vault, account_lock: tokio::sync::Mutex::default() });
+    let mut running: BTreeMap<String, AbortOnDropHandle<()>> = BTreeMap::new();
+    let mut planned: Option<(ClusterState, Instant)> = None;
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        // Before reading the state, so that it includes the last write of every finished order.
+        running.retain(|_, task| !task.is_finished());
+        let state = issuer.raft.view().state;
+        let is_active = issuer.raft.leadership().borrow().is_leader && state.feature_level >= LEVEL_2;
+        let Some(directory) = acme_directory(&state, has_local_ca).filter(|_| is_active) else {
+            running.clear();
+            planned = None;
+            continue;
+        };
+        let is_current = |(seen, at): &(ClusterState, Instant)| {
+            seen.settings.ptr_eq(&state.settings)
+                && seen.apps.ptr_eq(&state.apps)
+                && at.elapsed() < IDLE_INTERVAL
+        };
+        if planned.as_ref().is_some_and(is_current) {
+            continue;
+        }
+        let plan = plan::plan(&state, &state.acme_hosts(), directory, issuer.raft.now().unix_ms);
+        for host in plan.order {
+            if running.len() < CONCURRENT_ORDERS && !running.contains_key(&host) {
+                let attempt =
+                    order::attempt(Arc::clone(&issuer), state.clone(), directory.to_owned(), host.clone());
+                running.insert(host, AbortOnDropHandle::new(tokio::spawn(attempt)));
+            }
+        }
+        if !plan.cleanup.is_empty()
+            && let Err(error) = issuer.write(plan.cleanup).await
+        {
+            tracing::debug!(%error, "could not remove obsolete ACME records");
+        }
+        planned = Some((state, Instant::now()));
+    }
+}
+
+/// The reason that an attempt ended without a certificate.
+#[derive(Debug, thiserror::Error)]
+enum Error {
+    /// The CA refused the order or its validation. This counts against its rate limits.
+    #[error("{0}")]
+    Rejected(String),
+    /// There was no verdict, so the same order can be resumed.
+    #[error("{0}")]
+    Interrupted(String),
+    #[error(transparent)]
+    Store(#[from] StoreError),
+}
+
+impl From<instant_acme::Error> for Error {
+    fn from(error: instant_acme::Error) -> Self {
+        let instant_acme::Error::Api(problem) = error else {
+            let causes =
+                std::iter::successors(Some(&error as &dyn std::error::Error), |error| error.source());
+            let causes: Vec<String> = causes.map(ToString::to_string).collect();
+            return Self::Interrupted(format!("the request to the CA failed: {}", causes.join(": ")));
+        };
+        let text = describe(&problem);
+        let is_bad_nonce = problem.r#type.is_some_and(|kind| kind.ends_with(":badNonce"));
+        if is_bad_nonce || problem.status.is_some_and(|status| status >= 500) {
+            Self::Interrupted(format!("the CA is unavailable: {text}"))
+        } else {
+            Self::Rejected(format!("the CA refused: {text}"))
+        }
+    }
+}
+
+impl From<rcgen::Error> for Error {
+    fn from(error: rcgen::Error) -> Self {
+        Self::Rejected(format!("could not create the certificate request: {error}"))
+    }
+}
+
+fn describe(problem: &instant_acme::Problem) -> String {
+    problem.detail.as_deref().or(problem.r#type.as_deref()).unwrap_or("no reason given").to_owned()
+}

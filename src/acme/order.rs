@@ -1,0 +1,196 @@
+//! One attempt to get a certificate for one host. Each step follows from the order's status at the
+//! CA, so starting and resuming are the same code.
+
+use super::http::RetryAfter;
+use super::{Error, Issuer, describe, plan};
+use crate::api::StoreError;
+use crate::model::ClusterState;
+use crate::model::edge::Challenge;
+use crate::model::ingress::certificates::{OrderRecord, acme_key, challenge_key, order_key};
+use crate::model::ingress::options::IngressOption;
+use crate::model::secret::SecretValue;
+use crate::model::settings::SettingWrite;
+use crate::{clock, pki};
+use instant_acme::{
+    AuthorizationStatus, ChallengeStatus, ChallengeType, Identifier, NewOrder, Order, OrderStatus,
+    RetryPolicy,
+};
+use rcgen::{CertificateParams, DistinguishedName, KeyPair};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Time for a committed challenge to reach the proxy of every connected node, with a wide margin.
+const PROPAGATION_DELAY: Duration = Duration::from_secs(2);
+const POLLING: RetryPolicy = RetryPolicy::new().backoff(1.5).timeout(Duration::from_secs(120));
+
+/// Stores either the certificate or the reason for the failure with its backoff. `state` is the
+/// snapshot in which the host was due.
+pub(super) async fn attempt(issuer: Arc<Issuer>, state: ClusterState, directory: String, host: String) {
+    let record = state.acme_order(&host).unwrap_or_default();
+    let mut attempt = Attempt {
+        challenge_types: challenge_types(IngressOption::AcmeChallenge.get(&state), record.rejections),
+        version: state.setting_version(&order_key(&host)),
+        key: issuer.vault.open_setting(&state, &order_key(&host)).ok(),
+        issuer,
+        directory,
+        host: host.clone(),
+        record,
+    };
+    let retry_after = RetryAfter::default();
+    let Err(error) = attempt.run(&state, retry_after.clone()).await else {
+        return tracing::info!(host, "certificate issued");
+    };
+    tracing::warn!(host, %error, "could not get a certificate");
+    let now_ms = attempt.issuer.raft.now().unix_ms;
+    plan::back_off(&mut attempt.record, &error, retry_after.get(), now_ms, clock::random_u64());
+    // An order that is still open may be validated at any moment, so its challenge stays.
+    let withdraw = attempt.record.url.is_none().then(|| SettingWrite::remove(challenge_key(&host)));
+    if let Err(error) = attempt.save(withdraw).await {
+        tracing::debug!(host, %error, "could not record the failed attempt");
+    }
+}
+
+struct Attempt {
+    issuer: Arc<Issuer>,
+    directory: String,
+    host: String,
+    /// In order of preference.
+    challenge_types: Vec<ChallengeType>,
+    record: OrderRecord,
+    /// The stored record's version. Writes are conditional on it, which fences off a deposed leader.
+    version: u64,
+    /// The certificate's private key in PEM, created with the order.
+    key: Option<SecretValue>,
+}
+
+impl Attempt {
+    async fn run(&mut self, planned: &ClusterState, retry_after: RetryAfter) -> Result<(), Error> {
+        // Claims the order before the CA hears of it, and shows it in `status`.
+        self.save(None).await?;
+        let key = acme_key(&self.host);
+        if self.issuer.raft.view().state.setting_version(&key) != planned.setting_version(&key) {
+            // The plan came from a view that lacked the previous leader's last write.
+            return Ok(());
+        }
+        let (mut order, key) = self.open_order(retry_after).await?;
+        if order.state().status == OrderStatus::Pending {
+            self.answer_challenge(&mut order).await?;
+            let polled = order.poll_ready(&POLLING).await;
+            if order.state().status != OrderStatus::Invalid {
+                polled?;
+            }
+        }
+        match order.state().status {
+            OrderStatus::Invalid => return Err(rejection(&mut order).await),
+            OrderStatus::Ready => order.finalize_csr(&signing_request(&self.host, &key)?).await?,
+            _ => {}
+        }
+        let chain = order.poll_certificate(&POLLING).await?;
+        self.store_certificate(&chain, &key).await
+    }
+
+    async fn open_order(&mut self, retry_after: RetryAfter) -> Result<(Order, SecretValue), Error> {
+        let account = self.issuer.account(&self.directory, retry_after).await?;
+        if let Some((url, key)) = self.record.url.clone().zip(self.key.clone()) {
+            tracing::info!(host = self.host, url, "resuming an ACME order");
+            return Ok((account.order(url).await?, key));
+        }
+        let placed = account.new_order(&NewOrder::new(&[Identifier::Dns(self.host.clone())])).await;
+        let order = self.issuer.check_account(&self.directory, placed).await?;
+        let key = SecretValue::new(KeyPair::generate()?.serialize_pem().into_bytes());
+        (self.record.url, self.key) = (Some(order.url().to_owned()), Some(key.clone()));
+        self.save(None).await?;
+        Ok((order, key))
+    }
+
+    /// Publishes the challenge to all nodes, then asks the CA to validate it.
+    async fn answer_challenge(&mut self, order: &mut Order) -> Result<(), Error> {
+        let mut authorizations = order.authorizations();
+        let Some(mut authorization) = authorizations.next().await.transpose()? else { return Ok(()) };
+        if authorization.status != AuthorizationStatus::Pending {
+            return Ok(());
+        }
+        let is_offered =
+            |kind: &&ChallengeType| authorization.challenges.iter().any(|one| one.r#type == **kind);
+        let kind = self.challenge_types.iter().find(is_offered).cloned();
+        let unsupported = || Error::Rejected("the CA offers none of the enabled challenge types".into());
+        let mut challenge = authorization.challenge(kind.ok_or_else(unsupported)?).ok_or_else(unsupported)?;
+        let published = Challenge {
+            host: self.host.clone(),
+            token: challenge.token.clone(),
+            key_authorization: challenge.key_authorization().as_str().to_owned(),
+        };
+        self.save(Some(SettingWrite::json(challenge_key(&self.host), &published))).await?;
+        if challenge.status == ChallengeStatus::Pending {
+            tokio::time::sleep(PROPAGATION_DELAY).await;
+            challenge.set_ready().await?;
+        }
+        Ok(())
+    }
+
+    async fn store_certificate(&self, chain: &str, key: &SecretValue) -> Result<(), Error> {
+        let now = self.issuer.raft.now();
+        let unusable =
+            |cause: String| Error::Rejected(format!("the issued certificate is unusable: {cause}"));
+        let (mut certificate, key) = pki::public::validate(chain.as_bytes(), key.expose(), now)
+            .map_err(|error| unusable(error.to_string()))?;
+        certificate.directory = Some(self.directory.clone());
+        // Either would make the host due again at once, and order certificates in a loop.
+        if !certificate.hosts.contains(&self.host) {
+            return Err(unusable(format!("it does not name {}", self.host)));
+        }
+        if certificate.renew_at_ms() <= now.unix_ms {
+            return Err(unusable("it is already due for renewal; check the servers' clocks".into()));
+        }
+        let writes = vec![
+            SettingWrite::json(acme_key(&self.host), &certificate).with_secret(key),
+            SettingWrite::remove(order_key(&self.host)).if_version(self.version),
+            SettingWrite::remove(challenge_key(&self.host)),
+        ];
+        Ok(self.issuer.write(writes).await?)
+    }
+
+    /// Stores the record, atomically with `also`.
+    async fn save(&mut self, also: Option<SettingWrite>) -> Result<(), StoreError> {
+        let key = order_key(&self.host);
+        let mut write = SettingWrite::json(&key, &self.record).if_version(self.version);
+        if let Some(secret) = &self.key {
+            write = write.with_secret(secret.clone());
+        }
+        self.issuer.write(also.into_iter().chain([write]).collect()).await?;
+        self.version = self.issuer.raft.view().state.setting_version(&key);
+        Ok(())
+    }
+}
+
+/// Alternates after each rejection, because a firewall may block just one of ports 80 and 443.
+fn challenge_types(configured: Option<&str>, rejections: u32) -> Vec<ChallengeType> {
+    use ChallengeType::{Http01, TlsAlpn01};
+    match configured {
+        Some("http-01") => vec![Http01],
+        Some("tls-alpn-01") => vec![TlsAlpn01],
+        _ if rejections.is_multiple_of(2) => vec![Http01, TlsAlpn01],
+        _ => vec![TlsAlpn01, Http01],
+    }
+}
+
+fn signing_request(host: &str, key: &SecretValue) -> Result<Vec<u8>, rcgen::Error> {
+    let mut params = CertificateParams::new([host.to_owned()])?;
+    params.distinguished_name = DistinguishedName::new();
+    let key = KeyPair::from_pem(key.as_variable().unwrap_or_default())?;
+    Ok(params.serialize_request(&key)?.der().to_vec())
+}
+
+/// Explains an invalid order. The useful cause is on the failed challenge, not on the order.
+async fn rejection(order: &mut Order) -> Error {
+    if let Some(Ok(authorization)) = order.authorizations().next().await {
+        for challenge in &authorization.challenges {
+            let Some(problem) = &challenge.error else { continue };
+            let kind = if challenge.r#type == ChallengeType::Http01 { "http-01" } else { "tls-alpn-01" };
+            return Error::Rejected(format!("{kind} validation failed: {}", describe(problem)));
+        }
+    }
+    Error::Rejected(
+        order.state().error.as_ref().map_or_else(|| "the CA invalidated the order".into(), describe),
+    )
+}

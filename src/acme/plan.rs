@@ -1,0 +1,145 @@
+//! Pure decisions: which hosts to order for, which records to drop, and how long to back off.
+
+use super::Error;
+use crate::model::ClusterState;
+use crate::model::ingress::certificates::{
+    CHALLENGES, CertificateIndex, ORDERS, OrderRecord, acme_key, challenge_key, order_key,
+};
+use crate::model::settings::SettingWrite;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+/// Seconds to wait after each rejection. Let's Encrypt allows five failed validations per host and
+/// hour; this makes four in the first hour. The first retry is quick as it uses the other challenge type.
+const AFTER_REJECTION_S: &[u64] = &[5, 5 * 60, 15 * 60, 45 * 60, 2 * 3600, 6 * 3600];
+/// Seconds to wait after each attempt without a verdict.
+const AFTER_INTERRUPTION_S: &[u64] = &[2, 10, 30, 60, 5 * 60, 15 * 60];
+/// Bounds a nonsensical `Retry-After`.
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(7 * 86_400);
+const ERROR_CHARS_MAX: usize = 600;
+/// Keeps one command well below the size limit of a log entry.
+const CLEANUP_BATCH: usize = 500;
+
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Plan {
+    pub order: Vec<String>,
+    pub cleanup: Vec<SettingWrite>,
+}
+
+/// `hosts` are those that want automatic certificates.
+pub(super) fn plan(state: &ClusterState, hosts: &BTreeSet<String>, directory: &str, now_ms: u64) -> Plan {
+    let certificates = CertificateIndex::of(state);
+    let record = |host: &str| state.acme_order(host).unwrap_or_default();
+    let is_due = |host: &str| {
+        hosts.contains(host) && (record(host).is_forced || certificates.is_due(host, directory, now_ms))
+    };
+    let is_waiting = |host: &str| record(host).retry_at_ms > now_ms;
+    let names = |prefix| state.settings_under(prefix).map(|(host, _)| host);
+
+    // Backoffs and valid certificates outlive their routes, so that removing an app and deploying it
+    // again does not use up the CA's limits.
+    let orders = names(ORDERS).filter(|host| !is_due(host) && !is_waiting(host)).map(order_key);
+    let challenges = names(CHALLENGES).filter(|host| !is_due(host)).map(challenge_key);
+    let expired = certificates.all.iter().filter(|(host, certificate)| {
+        certificate.directory.is_some() && certificate.not_after_ms <= now_ms && !hosts.contains(host)
+    });
+    let obsolete = orders.chain(challenges).chain(expired.map(|(host, _)| acme_key(host)));
+    let remove = |key: String| SettingWrite::remove(&key).if_version(state.setting_version(&key));
+    Plan {
+        order: hosts.iter().filter(|host| is_due(host) && !is_waiting(host)).cloned().collect(),
+        cleanup: obsolete.take(CLEANUP_BATCH).map(remove).collect(),
+    }
+}
+
+/// Records a failed attempt. `retry_after` is the CA's own request; `random` adds up to 10 % of jitter.
+pub(super) fn back_off(
+    record: &mut OrderRecord,
+    error: &Error,
+    retry_after: Duration,
+    now_ms: u64,
+    random: u64,
+) {
+    let (count, schedule) = match error {
+        Error::Rejected(_) => {
+            (record.url, record.interruptions) = (None, 0);
+            (&mut record.rejections, AFTER_REJECTION_S)
+        }
+        Error::Interrupted(_) | Error::Store(_) => (&mut record.interruptions, AFTER_INTERRUPTION_S),
+    };
+    let scheduled_s = schedule[(*count as usize).min(schedule.len() - 1)];
+    *count = count.saturating_add(1);
+    let delay_ms = scheduled_s.max(retry_after.min(RETRY_AFTER_MAX).as_secs()) * 1000;
+    record.retry_at_ms = now_ms + delay_ms + random % (delay_ms / 10);
+    let printable = |c: char| if c.is_control() { ' ' } else { c };
+    record.last_error = Some(error.to_string().chars().map(printable).take(ERROR_CHARS_MAX).collect());
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::command::{Action, Command};
+    use crate::model::ingress::certificates::{Certificate, manual_key};
+    use crate::model::settings::SettingChange;
+
+    const DAY_MS: u64 = 86_400_000;
+    const HOST: &str = "shop.example.com";
+
+    fn state_with(key: String, value: &impl serde::Serialize) -> ClusterState {
+        let mut state = ClusterState::default();
+        let action = Action::ChangeSettings(vec![SettingChange::json(key, value)]);
+        state.apply(1, &Command::new(state.now, "test", action));
+        state
+    }
+
+    fn ninety_days(host: &str, directory: Option<&str>) -> Certificate {
+        let directory = directory.map(str::to_owned);
+        Certificate {
+            hosts: vec![host.into()],
+            not_after_ms: 90 * DAY_MS,
+            directory,
+            ..Certificate::default()
+        }
+    }
+
+    fn first_order_day(state: &ClusterState) -> Option<u64> {
+        (0..100).find(|day| plan(state, &[HOST.to_owned()].into(), "ca", day * DAY_MS).order == [HOST])
+    }
+
+    #[test]
+    fn an_order_waits_for_the_renewal_time_and_the_backoff() {
+        let backoff = OrderRecord { retry_at_ms: 2 * DAY_MS, ..OrderRecord::default() };
+        for (state, day) in [
+            (ClusterState::default(), 0),
+            (state_with(acme_key(HOST), &ninety_days(HOST, Some("ca"))), 60),
+            (state_with(acme_key(HOST), &ninety_days(HOST, Some("staging"))), 0),
+            (state_with(manual_key("all"), &ninety_days("*.example.com", None)), 83),
+            (state_with(order_key(HOST), &backoff), 2),
+        ] {
+            assert_eq!(first_order_day(&state), Some(day));
+        }
+    }
+
+    #[test]
+    fn an_unused_certificate_is_kept_until_it_expires() {
+        let state = state_with(acme_key(HOST), &ninety_days(HOST, Some("ca")));
+        assert_eq!(plan(&state, &BTreeSet::new(), "ca", 89 * DAY_MS), Plan::default());
+        assert_eq!(plan(&state, &BTreeSet::new(), "ca", 90 * DAY_MS).cleanup[0].key, acme_key(HOST));
+    }
+
+    #[test]
+    fn a_failing_host_is_validated_four_times_in_the_first_hour() {
+        let mut record = OrderRecord::default();
+        while record.retry_at_ms < 3_600_000 {
+            let now_ms = record.retry_at_ms;
+            back_off(&mut record, &Error::Rejected("no".into()), Duration::ZERO, now_ms, 0);
+        }
+        assert_eq!(record.rejections, 4);
+    }
+
+    #[test]
+    fn retry_after_extends_the_backoff_and_an_interruption_keeps_the_order() {
+        let mut record = OrderRecord { url: Some("order".into()), ..OrderRecord::default() };
+        back_off(&mut record, &Error::Interrupted("busy".into()), Duration::from_secs(86_400), 0, 0);
+        assert_eq!((record.retry_at_ms, record.url.as_deref()), (DAY_MS, Some("order")));
+    }
+}

@@ -1,0 +1,174 @@
+//! Describes ingress to operators: an app's URLs, and the state of certificates with its reason. Pure.
+
+use crate::api::IngressStatus;
+use crate::model::ClusterState;
+use crate::model::app::AppSpec;
+use crate::model::ids::AppKey;
+use crate::model::ingress::certificates::{Certificate, CertificateIndex};
+use crate::model::ingress::options::IngressOption;
+use crate::model::ingress::{acme_directory, is_orderable};
+use crate::model::project::public_process;
+use crate::model::routes::options::TlsMode;
+use crate::model::time::Timestamp;
+use crate::proto::v1;
+
+pub(in crate::api) struct IngressReport<'a> {
+    state: &'a ClusterState,
+    index: CertificateIndex,
+    http_port: Option<u16>,
+    node: IngressStatus,
+    now_ms: u64,
+}
+
+impl<'a> IngressReport<'a> {
+    /// The ports are those of the node that answers.
+    pub fn new(state: &'a ClusterState, http_port: Option<u16>, node: IngressStatus, now: Timestamp) -> Self {
+        Self { state, index: CertificateIndex::of(state), http_port, node, now_ms: now.unix_ms }
+    }
+
+    /// The app's own host (under the cluster domain, else under `localhost`), then its routes.
+    pub fn urls(&self, app: &AppKey, spec: &AppSpec) -> Vec<String> {
+        let Some(http_port) = self.http_port else { return Vec::new() };
+        let url = |host: &str, tls: TlsMode, path: &str| {
+            let has_certificate = self.index.not_after_ms(host).is_some_and(|at| at > self.now_ms);
+            match self.node.https_port.filter(|_| tls != TlsMode::Off || has_certificate) {
+                Some(443) => format!("https://{host}{path}"),
+                Some(port) => format!("https://{host}:{port}{path}"),
+                None if http_port == 80 => format!("http://{host}{path}"),
+                None => format!("http://{host}:{http_port}{path}"),
+            }
+        };
+        let (own, own_tls) =
+            self.state.domain_host(app, spec).unwrap_or((format!("{}.localhost", app.app), TlsMode::Off));
+        let mut candidates = Vec::new();
+        if public_process(spec).is_some() {
+            candidates.push(url(&own, own_tls, "/"));
+            candidates.extend(self.node.has_local_ca.then(|| url(&own, TlsMode::Auto, "/")));
+        }
+        for route in spec.routes.iter().filter(|route| route.options.redirect.is_none()) {
+            match &route.host {
+                Some(host) if host.starts_with('*') => {}
+                Some(host) => candidates.push(url(host, route.options.tls, &route.path)),
+                None => candidates.push(url(&own, own_tls, &route.path)),
+            }
+        }
+        let tcp_host =
+            format!("{}.{}", app.app, IngressOption::Domain.get(self.state).unwrap_or("localhost"));
+        candidates
+            .extend(spec.tcp.iter().filter_map(|tcp| Some(format!("tcp://{tcp_host}:{}", tcp.public_port?))));
+        let mut seen = std::collections::BTreeSet::new();
+        candidates.retain(|url| seen.insert(url.clone()));
+        candidates
+    }
+
+    /// One sentence for each closed port, and each certificate that is absent, expired or failing to renew.
+    pub fn problems(&self, app: &AppKey, spec: &AppSpec) -> Vec<String> {
+        let problem = |(host, tls): (String, TlsMode)| {
+            let (status, detail) = self.host_problem(&host, tls)?;
+            Some(format!("the certificate for {host} is {status}: {detail}"))
+        };
+        let closed =
+            spec.tcp.iter().filter_map(|tcp| self.node.closed_ports.get_key_value(&tcp.public_port?));
+        let closed =
+            closed.map(|(port, cause)| format!("public port {port} is closed on this node: {cause}"));
+        self.state.tls_hosts(app, spec).into_iter().filter_map(problem).chain(closed).collect()
+    }
+
+    /// The stored certificates, then the hosts that have none.
+    pub fn certificates(&self) -> Vec<v1::CertificateView> {
+        let stored = self.index.all.iter().map(|(name, certificate)| self.stored(name, certificate));
+        let hosts = self
+            .state
+            .all_tls_hosts()
+            .into_iter()
+            .filter(|(host, _)| self.index.not_after_ms(host).is_none());
+        let waiting = hosts.filter_map(|(host, tls)| {
+            let (status, detail) = self.host_problem(&host, tls)?;
+            Some(v1::CertificateView {
+                name: host.clone(),
+                hosts: vec![host],
+                source: source(tls == TlsMode::Auto),
+                status: status.into(),
+                detail,
+                ..Default::default()
+            })
+        });
+        stored.chain(waiting).collect()
+    }
+
+    pub fn stored(&self, name: &str, certificate: &Certificate) -> v1::CertificateView {
+        let is_renewing = certificate.directory.is_some() && self.state.acme_order(name).is_some();
+        let status = if certificate.not_after_ms <= self.now_ms {
+            "expired"
+        } else if is_renewing {
+            "renewing"
+        } else if certificate.renew_at_ms() <= self.now_ms {
+            "expiring"
+        } else {
+            "valid"
+        };
+        v1::CertificateView {
+            name: name.to_owned(),
+            hosts: certificate.hosts.clone(),
+            source: source(certificate.directory.is_some()),
+            status: status.into(),
+            issuer: certificate.issuer.clone(),
+            not_after_ms: Some(certificate.not_after_ms),
+            detail: if is_renewing { self.order_progress(name) } else { String::new() },
+        }
+    }
+
+    /// Every option with its effective value.
+    pub fn options(&self) -> v1::IngressOptions {
+        let default = |option| match option {
+            IngressOption::DomainTls | IngressOption::AcmeChallenge => "auto",
+            IngressOption::ProxyProtocol => "off",
+            IngressOption::AcmeDirectory => self.directory().unwrap_or_default(),
+            _ => "",
+        };
+        let entry = |option: IngressOption| {
+            (option.name().to_owned(), option.get(self.state).unwrap_or(default(option)).to_owned())
+        };
+        v1::IngressOptions { values: IngressOption::ALL.map(entry).into() }
+    }
+
+    fn directory(&self) -> Option<&str> {
+        acme_directory(self.state, self.node.has_local_ca)
+    }
+
+    fn host_problem(&self, host: &str, tls: TlsMode) -> Option<(&'static str, String)> {
+        let is_ordered = tls == TlsMode::Auto && is_orderable(host) && self.directory().is_some();
+        let needs_action =
+            !is_ordered || self.state.acme_order(host).is_some_and(|order| order.last_error.is_some());
+        let is_near_expiry =
+            self.index.covering(host).all(|certificate| certificate.renew_at_ms() <= self.now_ms);
+        let status = match self.index.not_after_ms(host) {
+            None if is_ordered => "pending",
+            None if self.node.has_local_ca => return None,
+            None => "missing",
+            Some(at) if at <= self.now_ms => "expired",
+            Some(_) if is_near_expiry && needs_action => "expiring",
+            Some(_) => return None,
+        };
+        Some((
+            status,
+            if is_ordered { self.order_progress(host) } else { "upload one with `nodectl cert add`".into() },
+        ))
+    }
+
+    fn order_progress(&self, host: &str) -> String {
+        let order = self.state.acme_order(host).unwrap_or_default();
+        let wait_s = order.retry_at_ms.saturating_sub(self.now_ms).div_ceil(1000);
+        let wait = if wait_s < 120 { format!("{wait_s} s") } else { format!("{} min", wait_s / 60) };
+        match order.last_error {
+            Some(error) if wait_s == 0 => format!("{error}; trying again now"),
+            Some(error) => format!("{error}; next attempt in {wait}, or run `nodectl cert renew {host}`"),
+            None if order.url.is_some() => "waiting for the CA to validate the host".into(),
+            None => format!("ordering it from {}", self.directory().unwrap_or("the CA")),
+        }
+    }
+}
+
+fn source(is_acme: bool) -> String {
+    if is_acme { "acme" } else { "manual" }.to_owned()
+}

@@ -1,0 +1,113 @@
+//! Stored certificates and ACME orders, and the rules for when a host needs a new certificate.
+
+use crate::model::ClusterState;
+use crate::model::edge::wildcard_for;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// Followed by `manual/NAME` or `acme/HOST`. The secret is the private key in PEM.
+pub(crate) const CERTIFICATES: &str = "ingress/cert/";
+/// Followed by the host.
+pub(crate) const CHALLENGES: &str = "ingress/challenge/";
+/// Followed by the host. The secret is the private key of the ordered certificate. Orders are
+/// outside `ingress/` because proxies do not need them.
+pub(crate) const ORDERS: &str = "acme/order/";
+
+/// An uploaded certificate is the operator's to replace; ACME steps in only this close to its expiry.
+const MANUAL_MARGIN_MS: u64 = 7 * 24 * 3600 * 1000;
+
+pub(crate) fn manual_key(name: &str) -> String {
+    format!("{CERTIFICATES}manual/{name}")
+}
+
+pub(crate) fn acme_key(host: &str) -> String {
+    format!("{CERTIFICATES}acme/{host}")
+}
+
+pub(crate) fn challenge_key(host: &str) -> String {
+    format!("{CHALLENGES}{host}")
+}
+
+pub(crate) fn order_key(host: &str) -> String {
+    format!("{ORDERS}{host}")
+}
+
+/// The public part of a stored certificate.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Certificate {
+    pub hosts: Vec<String>,
+    pub issuer: String,
+    pub not_before_ms: u64,
+    pub not_after_ms: u64,
+    pub chain_pem: String,
+    /// The ACME directory that issued it; `None` if it was uploaded.
+    pub directory: Option<String>,
+}
+
+impl Certificate {
+    /// After two thirds of the lifetime, which suits certificates of any length.
+    pub fn renew_at_ms(&self) -> u64 {
+        let third = self.not_after_ms.saturating_sub(self.not_before_ms) / 3;
+        self.not_after_ms - if self.directory.is_some() { third } else { third.min(MANUAL_MARGIN_MS) }
+    }
+}
+
+/// The progress of issuance for one host. It is removed when the certificate is stored.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct OrderRecord {
+    /// The open order at the CA, which a new leader resumes.
+    pub url: Option<String>,
+    /// Consecutive attempts that the CA rejected.
+    pub rejections: u32,
+    /// Consecutive attempts that got no verdict, such as when the CA was unreachable.
+    pub interruptions: u32,
+    pub retry_at_ms: u64,
+    pub last_error: Option<String>,
+    /// Set by `cert renew`: order even though the current certificate is not due.
+    pub is_forced: bool,
+}
+
+/// The stored certificates, indexed by the names that they cover.
+#[derive(Debug, Default)]
+pub(crate) struct CertificateIndex {
+    /// Each with its name, in key order.
+    pub all: Vec<(String, Certificate)>,
+    by_host: BTreeMap<String, Vec<usize>>,
+}
+
+impl CertificateIndex {
+    pub fn of(state: &ClusterState) -> Self {
+        let mut index = Self::default();
+        for (key, setting) in state.settings_under(CERTIFICATES) {
+            let Some(((_, name), certificate)) = key.split_once('/').zip(setting.json::<Certificate>())
+            else {
+                continue;
+            };
+            for host in &certificate.hosts {
+                index.by_host.entry(host.clone()).or_default().push(index.all.len());
+            }
+            index.all.push((name.to_owned(), certificate));
+        }
+        index
+    }
+
+    pub fn covering(&self, host: &str) -> impl Iterator<Item = &Certificate> {
+        let wildcard = wildcard_for(host).and_then(|name| self.by_host.get(&name));
+        self.by_host.get(host).into_iter().chain(wildcard).flatten().map(|at| &self.all[*at].1)
+    }
+
+    /// The expiry of the longest-lived certificate for `host`.
+    pub fn not_after_ms(&self, host: &str) -> Option<u64> {
+        self.covering(host).map(|certificate| certificate.not_after_ms).max()
+    }
+
+    /// Whether `host` needs a certificate from `directory`. One from another directory does not
+    /// count, so moving from a staging CA to production replaces it.
+    pub fn is_due(&self, host: &str, directory: &str, now_ms: u64) -> bool {
+        !self.covering(host).any(|certificate| {
+            certificate.renew_at_ms() > now_ms
+                && certificate.directory.as_deref().is_none_or(|url| url == directory)
+        })
+    }
+}

@@ -1,0 +1,178 @@
+//! Rules for incoming traffic beyond routes: the cluster domain, certificates and public TCP ports.
+//! The records are cluster settings; `model::edge` is the form in which a proxy receives them.
+
+pub(crate) mod certificates;
+pub(crate) mod options;
+
+use super::app::AppSpec;
+use super::apply::Effects;
+use super::command::Rejection;
+use super::common::differing;
+use super::edge::TcpTarget;
+use super::ids::{AppKey, AppName, NodeId};
+use super::internal::tcp_services;
+use super::project::public_process;
+use super::routes::Rule;
+use super::routes::options::TlsMode;
+use super::routing::implicit_rules;
+use super::settings::SettingChange;
+use super::state::ClusterState;
+use certificates::{OrderRecord, order_key};
+use options::{IngressOption, LETS_ENCRYPT};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+/// Proxies are updated whenever a setting under this prefix changes.
+const PREFIX: &str = "ingress/";
+/// The options on which every app's routing rules depend.
+const DOMAIN_OPTIONS: [IngressOption; 2] = [IngressOption::Domain, IngressOption::DomainTls];
+
+/// The ACME directory in use. A development cluster has none unless one is configured.
+pub(crate) fn acme_directory(state: &ClusterState, has_local_ca: bool) -> Option<&str> {
+    IngressOption::AcmeDirectory.get(state).or((!has_local_ca).then_some(LETS_ENCRYPT))
+}
+
+/// Whether a CA could validate `host` by connecting to it.
+pub(crate) fn is_orderable(host: &str) -> bool {
+    host != "localhost"
+        && !host.ends_with(".localhost")
+        && !host.starts_with('*')
+        && host.parse::<IpAddr>().is_err()
+}
+
+pub(crate) fn is_draining(state: &ClusterState, node: NodeId) -> bool {
+    state.nodes.get(&node).is_some_and(|node| node.draining)
+}
+
+/// Whether the edge configuration of `node` may differ between two states. Costs only their difference.
+pub(crate) fn edge_differs(old: &ClusterState, new: &ClusterState, node: NodeId) -> bool {
+    is_draining(old, node) != is_draining(new, node)
+        || differing(&old.settings, &new.settings).any(|(key, _)| key.starts_with(PREFIX))
+        || differing(&old.apps, &new.apps).any(|(app, _)| old.public_ports(app) != new.public_ports(app))
+}
+
+pub(super) fn domain_differs(old: &ClusterState, new: &ClusterState) -> bool {
+    DOMAIN_OPTIONS.iter().any(|option| option.get(old) != option.get(new))
+}
+
+impl ClusterState {
+    /// `APP.DOMAIN` with its certificate source, if there is a cluster domain and the app serves HTTP.
+    pub(crate) fn domain_host(&self, app: &AppKey, spec: &AppSpec) -> Option<(String, TlsMode)> {
+        let domain = IngressOption::Domain.get(self)?;
+        public_process(spec)?;
+        let host = format!("{}.{domain}", app.app);
+        let tls = match IngressOption::DomainTls.get(self) {
+            Some("off") => TlsMode::Off,
+            Some("manual") => TlsMode::Manual,
+            _ => TlsMode::Auto,
+        };
+        Some((host, tls))
+    }
+
+    pub(super) fn domain_rules(&self, app: &AppKey, spec: &AppSpec) -> Vec<Rule> {
+        let Some((host, tls)) = self.domain_host(app, spec) else { return Vec::new() };
+        let mut rules = implicit_rules(app, spec, &host);
+        rules.iter_mut().for_each(|rule| Arc::make_mut(&mut rule.options).tls = tls);
+        rules
+    }
+
+    /// The hosts for which an app asks for HTTPS.
+    pub(crate) fn tls_hosts(&self, app: &AppKey, spec: &AppSpec) -> BTreeSet<(String, TlsMode)> {
+        let written = spec.routes.iter().filter_map(|route| Some((route.host.clone()?, route.options.tls)));
+        written.chain(self.domain_host(app, spec)).filter(|(_, tls)| *tls != TlsMode::Off).collect()
+    }
+
+    /// [`Self::tls_hosts`] of all apps, including releases that are still being deployed.
+    pub(crate) fn all_tls_hosts(&self) -> BTreeSet<(String, TlsMode)> {
+        self.live_specs().flat_map(|(app, spec)| self.tls_hosts(app, spec)).collect()
+    }
+
+    /// The hosts that get their certificates through ACME.
+    pub(crate) fn acme_hosts(&self) -> BTreeSet<String> {
+        let hosts = self.all_tls_hosts().into_iter();
+        hosts
+            .filter(|(host, tls)| *tls == TlsMode::Auto && is_orderable(host))
+            .map(|(host, _)| host)
+            .collect()
+    }
+
+    pub(crate) fn acme_order(&self, host: &str) -> Option<OrderRecord> {
+        self.setting(&order_key(host))?.json()
+    }
+
+    /// The public TCP ports of the release that the routing table has for `key`.
+    pub(crate) fn public_ports(&self, key: &AppKey) -> BTreeMap<u16, TcpTarget> {
+        let app = self.apps.get(key).filter(|app| !app.removing);
+        let release = app.and_then(|app| self.release(key, app.serving.or(app.target)?));
+        let Some((app, release)) = app.zip(release) else { return BTreeMap::new() };
+        let publish = |(port, process)| {
+            let public_port = release.spec.tcp.iter().find(|tcp| tcp.process == process)?.public_port?;
+            Some((public_port, TcpTarget { app_number: app.number, port }))
+        };
+        tcp_services(app, &release.spec).into_iter().filter_map(publish).collect()
+    }
+
+    /// Refuses a release that would take a public port or a cluster-domain host from another app.
+    pub(super) fn check_ingress(&self, key: &AppKey, spec: &AppSpec) -> Result<(), Rejection> {
+        let others = || self.live_specs().filter(|(other, _)| *other != key);
+        for port in spec.tcp.iter().filter_map(|tcp| tcp.public_port) {
+            if let Some((other, _)) =
+                others().find(|(_, spec)| spec.tcp.iter().any(|tcp| tcp.public_port == Some(port)))
+            {
+                return Err(Rejection::Conflict(format!(
+                    "public port {port} belongs to app {other}: choose another"
+                )));
+            }
+        }
+        if let Some((host, _)) = self.domain_host(key, spec)
+            && let Some((other, _)) = others().find(|(_, spec)| root_hosts(spec).any(|routed| routed == host))
+        {
+            return Err(domain_conflict(&host, key, other));
+        }
+        IngressOption::Domain.get(self).map_or(Ok(()), |domain| self.check_domain_routes(domain, key, spec))
+    }
+
+    /// Refuses a cluster domain that would give an app a host that another app routes.
+    pub(crate) fn check_domain(&self, domain: &str) -> Result<(), Rejection> {
+        self.live_specs().try_for_each(|(app, spec)| self.check_domain_routes(domain, app, spec))
+    }
+
+    fn check_domain_routes(&self, domain: &str, key: &AppKey, spec: &AppSpec) -> Result<(), Rejection> {
+        let owner = |host: &str| {
+            let app = AppName::new(host.strip_suffix(domain)?.strip_suffix('.')?).ok()?;
+            let app = self
+                .apps
+                .get(&AppKey { app, ..key.clone() })
+                .filter(|app| app.key != *key && !app.removing)?;
+            self.current_releases(app)
+                .any(|release| public_process(&release.spec).is_some())
+                .then_some(&app.key)
+        };
+        root_hosts(spec)
+            .try_for_each(|host| owner(host).map_or(Ok(()), |owner| Err(domain_conflict(host, owner, key))))
+    }
+
+    /// Marks every app as changed if `changes` affect the cluster domain.
+    pub(super) fn touch_domain_users(&self, fx: &mut Effects<'_>, changes: &[SettingChange]) {
+        if changes.iter().any(|change| DOMAIN_OPTIONS.iter().any(|option| option.key() == change.key)) {
+            fx.touched.apps.extend(self.apps.keys().cloned());
+        }
+    }
+
+    fn live_specs(&self) -> impl Iterator<Item = (&AppKey, &AppSpec)> {
+        let apps = self.apps.values().filter(|app| !app.removing);
+        apps.flat_map(|app| self.current_releases(app)).map(|release| (&release.app, &*release.spec))
+    }
+}
+
+/// The hosts that `spec` routes as a whole, as opposed to under a path.
+fn root_hosts(spec: &AppSpec) -> impl Iterator<Item = &str> {
+    spec.routes.iter().filter(|route| route.path == "/").filter_map(|route| route.host.as_deref())
+}
+
+fn domain_conflict(host: &str, owner: &AppKey, router: &AppKey) -> Rejection {
+    Rejection::Conflict(format!(
+        "the cluster domain gives {host} to app {owner}, but app {router} has a route for it: change the route, the app's name or the domain"
+    ))
+}

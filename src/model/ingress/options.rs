@@ -1,0 +1,188 @@
+//! The options of `nodectl ingress set`: their names, defaults and validation.
+
+use crate::model::ClusterState;
+use crate::model::near::nearest;
+use ipnet::IpNet;
+use std::net::IpAddr;
+
+pub(crate) const LETS_ENCRYPT: &str = "https://acme-v02.api.letsencrypt.org/directory";
+const LETS_ENCRYPT_STAGING: &str = "https://acme-staging-v02.api.letsencrypt.org/directory";
+/// Leaves room for an app name of 63 characters and a dot within the 253 of a host name.
+const DOMAIN_BYTES_MAX: usize = 189;
+
+/// A cluster-wide option, stored as one setting.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum IngressOption {
+    Domain,
+    DomainTls,
+    TrustedProxies,
+    ProxyProtocol,
+    AcmeDirectory,
+    AcmeEmail,
+    AcmeChallenge,
+    AcmeCa,
+}
+
+impl IngressOption {
+    pub const ALL: [Self; 8] = [
+        Self::Domain,
+        Self::DomainTls,
+        Self::TrustedProxies,
+        Self::ProxyProtocol,
+        Self::AcmeDirectory,
+        Self::AcmeEmail,
+        Self::AcmeChallenge,
+        Self::AcmeCa,
+    ];
+
+    /// The key of the setting.
+    pub fn key(self) -> &'static str {
+        match self {
+            Self::Domain => "ingress/domain",
+            Self::DomainTls => "ingress/domain-tls",
+            Self::TrustedProxies => "ingress/trusted-proxies",
+            Self::ProxyProtocol => "ingress/proxy-protocol",
+            Self::AcmeDirectory => "ingress/acme-directory",
+            Self::AcmeEmail => "ingress/acme-email",
+            Self::AcmeChallenge => "ingress/acme-challenge",
+            Self::AcmeCa => "ingress/acme-ca",
+        }
+    }
+
+    pub fn name(self) -> &'static str {
+        &self.key()[super::PREFIX.len()..]
+    }
+
+    pub fn named(name: &str) -> Result<Self, String> {
+        Self::ALL.into_iter().find(|option| option.name() == name).ok_or_else(|| {
+            let names = Self::ALL.map(Self::name);
+            match nearest(name, names.iter().copied()) {
+                Some(near) => format!("unknown ingress option {name:?}: did you mean {near}?"),
+                None => format!("unknown ingress option {name:?}: use one of {}", names.join(", ")),
+            }
+        })
+    }
+
+    /// The stored value, or `None` if the option has its default.
+    pub fn get(self, state: &ClusterState) -> Option<&str> {
+        state.setting(self.key()).map(|setting| setting.value.as_str())
+    }
+
+    /// Validates a value as typed and returns the form to store.
+    pub fn normalize(self, value: &str) -> Result<String, String> {
+        let value = value.trim();
+        let normal = match self {
+            Self::Domain => domain(value),
+            Self::DomainTls => one_of(value, &["auto", "manual", "off"]),
+            Self::TrustedProxies => networks(value),
+            Self::ProxyProtocol => switch(value),
+            Self::AcmeDirectory => directory(value),
+            Self::AcmeEmail => email(value),
+            Self::AcmeChallenge => one_of(value, &["auto", "http-01", "tls-alpn-01"]),
+            Self::AcmeCa => Ok(value.to_owned()),
+        };
+        normal.map_err(|problem| format!("invalid {} {value:?}: {problem}", self.name()))
+    }
+}
+
+fn one_of(value: &str, choices: &[&str]) -> Result<String, String> {
+    let value = value.to_ascii_lowercase();
+    if choices.contains(&value.as_str()) {
+        Ok(value)
+    } else {
+        Err(format!("use one of {}", choices.join(", ")))
+    }
+}
+
+fn switch(value: &str) -> Result<String, String> {
+    match value.to_ascii_lowercase().as_str() {
+        "on" | "true" | "yes" => Ok("on".into()),
+        "off" | "false" | "no" => Ok("off".into()),
+        _ => Err("use on or off".into()),
+    }
+}
+
+fn domain(value: &str) -> Result<String, String> {
+    let domain = value.trim_start_matches("*.").trim_matches('.').to_ascii_lowercase();
+    let is_label = |label: &str| {
+        (1..=63).contains(&label.len())
+            && label.trim_matches('-') == label
+            && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
+    };
+    if !domain.split('.').all(is_label) || domain.parse::<IpAddr>().is_ok() {
+        return Err("use an ASCII domain name without scheme or port, such as apps.example.com".into());
+    }
+    if domain.len() > DOMAIN_BYTES_MAX {
+        return Err(format!("the limit is {DOMAIN_BYTES_MAX} characters"));
+    }
+    if domain == "localhost" || crate::model::routes::internal::is_internal(&domain) {
+        return Err("every app already has a name under localhost and under internal".into());
+    }
+    Ok(domain)
+}
+
+fn networks(value: &str) -> Result<String, String> {
+    let parse = |item: &str| {
+        let network = item.parse::<IpNet>().or_else(|_| item.parse::<IpAddr>().map(IpNet::from));
+        let network =
+            network.map_err(|_| format!("{item:?} is not an IP address or a network such as 10.0.0.0/8"))?;
+        Ok(network.trunc().to_string())
+    };
+    let items = value.split(|c: char| c == ',' || c.is_whitespace()).filter(|item| !item.is_empty());
+    let networks = items.map(parse).collect::<Result<Vec<_>, String>>()?;
+    if networks.is_empty() { Err("name at least one network".into()) } else { Ok(networks.join(",")) }
+}
+
+fn directory(value: &str) -> Result<String, String> {
+    match value {
+        "letsencrypt" => Ok(LETS_ENCRYPT.into()),
+        "letsencrypt-staging" => Ok(LETS_ENCRYPT_STAGING.into()),
+        _ if value.parse::<http::Uri>().is_ok_and(|uri| uri.scheme_str() == Some("https")) => {
+            Ok(value.into())
+        }
+        _ => Err("use letsencrypt, letsencrypt-staging or the https:// URL of an ACME directory".into()),
+    }
+}
+
+fn email(value: &str) -> Result<String, String> {
+    let address = value.trim_start_matches("mailto:");
+    let has_both_parts =
+        address.split_once('@').is_some_and(|(user, host)| !user.is_empty() && !host.is_empty());
+    if has_both_parts && !address.contains(|c: char| c.is_whitespace() || c.is_control() || c == ',') {
+        Ok(address.into())
+    } else {
+        Err("use one address, such as ops@example.com".into())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::IngressOption::*;
+
+    #[test]
+    fn values_are_accepted_as_commonly_written() {
+        for (option, typed, stored) in [
+            (Domain, "*.Apps.Example.com.", "apps.example.com"),
+            (TrustedProxies, "10.1.2.3/8, 192.0.2.1\r\nfd00::/8", "10.0.0.0/8,192.0.2.1/32,fd00::/8"),
+            (ProxyProtocol, "True", "on"),
+            (AcmeEmail, "mailto:ops@example.com", "ops@example.com"),
+            (AcmeDirectory, "letsencrypt", super::LETS_ENCRYPT),
+        ] {
+            assert_eq!(option.normalize(typed).as_deref(), Ok(stored));
+        }
+    }
+
+    #[test]
+    fn invalid_values_name_the_cause() {
+        for (option, typed, cause) in [
+            (Domain, "https://example.com", "without scheme"),
+            (Domain, "corp.internal", "already has a name"),
+            (TrustedProxies, "10.0.0.0/8,10.0.0.0/33", "\"10.0.0.0/33\" is not"),
+            (AcmeDirectory, "http://ca.example/dir", "https://"),
+            (AcmeChallenge, "dns-01", "http-01, tls-alpn-01"),
+        ] {
+            let error = option.normalize(typed).unwrap_err();
+            assert!(error.contains(cause), "{error}");
+        }
+    }
+}

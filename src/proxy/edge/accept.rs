@@ -1,0 +1,141 @@
+//! Takes a public connection from its listener to the HTTP server or to a TCP service.
+
+use super::Edge;
+use super::listeners::{Listener, ListenerSet, Protocol};
+use super::proxy_protocol::{self, ProxyHeader};
+use crate::proxy::guard::Watched;
+use crate::proxy::headers::Peer;
+use crate::proxy::tls::ACME_ALPN;
+use crate::proxy::worker::{self, Place, Worker};
+use crate::proxy::{connection, stream};
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::rc::Rc;
+use std::sync::Arc;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{Notify, watch};
+use tokio_rustls::TlsAcceptor;
+use tokio_rustls::server::TlsStream;
+use tokio_util::task::AbortOnDropHandle;
+
+/// One worker's accept loops for the listeners that change at run time.
+#[derive(Default)]
+pub struct AcceptLoops {
+    /// Until the first routing table, clients wait in the listeners' queues.
+    is_open: watch::Sender<bool>,
+    loops: BTreeMap<SocketAddr, (Arc<Listener>, AbortOnDropHandle<()>)>,
+}
+
+impl AcceptLoops {
+    pub fn open(&self) {
+        self.is_open.send_replace(true);
+    }
+
+    /// Starts and stops loops to match `listeners`. Established connections are not affected.
+    pub fn update(&mut self, worker: &Rc<Worker>, worker_index: usize, mut listeners: ListenerSet) {
+        self.loops.retain(|address, (running, _)| {
+            listeners.get(address).is_some_and(|new| Arc::ptr_eq(new, running))
+        });
+        listeners.retain(|address, _| !self.loops.contains_key(address));
+        for (address, listener) in listeners {
+            let socket = match listener.socket_of(worker_index).try_clone().and_then(TcpListener::from_std) {
+                Ok(socket) => socket,
+                Err(error) => {
+                    tracing::error!(%error, %address, "could not take over a listener");
+                    continue;
+                }
+            };
+            let (worker, protocol, mut is_open) =
+                (Rc::clone(worker), listener.protocol, self.is_open.subscribe());
+            let task = tokio::task::spawn_local(async move {
+                if is_open.wait_for(|is_open| *is_open).await.is_ok() {
+                    worker::accept(worker, socket, protocol).await;
+                }
+            });
+            self.loops.insert(address, (listener, AbortOnDropHandle::new(task)));
+        }
+    }
+}
+
+/// Spawns the task for an accepted connection.
+pub fn dispatch(worker: &Rc<Worker>, protocol: Protocol, stream: TcpStream, from: IpAddr) {
+    let edge = worker.edge();
+    let is_trusted = edge.is_trusted(from);
+    match protocol {
+        Protocol::Tcp => serve_tcp(worker, &edge, stream),
+        Protocol::Http if !(is_trusted && edge.proxy_protocol) => {
+            worker.spawn_connection(|place, watched, finish| {
+                connection::serve(place, stream, Peer::with(from, false, is_trusted), None, watched, finish)
+            })
+        }
+        Protocol::Http | Protocol::Https => worker.spawn_connection(|place, watched, finish| {
+            serve_negotiated(place, stream, from, protocol == Protocol::Https, watched, finish)
+        }),
+    }
+}
+
+/// Raw streams have no idle timeout, so together they get at most a quarter of a worker's
+/// connections and cannot lock HTTP clients out.
+fn serve_tcp(worker: &Rc<Worker>, edge: &Edge, stream: TcpStream) {
+    let has_room = Rc::strong_count(&worker.public_streams) <= worker.limits().max_connections.div_ceil(4);
+    let target = stream.local_addr().ok().and_then(|local| edge.tcp.get(&local.port()).copied());
+    let Some(target) = target.filter(|_| has_room) else { return stream::cut(&stream) };
+    let slot = Rc::clone(&worker.public_streams);
+    worker.spawn_connection(|place, watched, _| async move {
+        stream::serve(place, stream, target.app_number, target.port, watched).await;
+        drop(slot);
+    });
+}
+
+enum Negotiated {
+    Plain(TcpStream, Peer),
+    Tls(Box<TlsStream<TcpStream>>, Peer),
+}
+
+async fn serve_negotiated(
+    place: Place,
+    stream: TcpStream,
+    from: IpAddr,
+    is_tls: bool,
+    watched: Arc<Watched>,
+    finish: Rc<Notify>,
+) {
+    // Boxed, so that an established connection does not keep the memory of its handshake.
+    let negotiation = Box::pin(negotiate(Arc::clone(&place.worker.edge()), stream, from, is_tls));
+    let negotiated = tokio::select! {
+        negotiated = tokio::time::timeout(place.worker.limits().head_timeout, negotiation) => negotiated.ok().flatten(),
+        () = finish.notified() => None,
+    };
+    match negotiated {
+        Some(Negotiated::Plain(stream, peer)) => {
+            connection::serve(place, stream, peer, None, watched, finish).await
+        }
+        Some(Negotiated::Tls(stream, peer)) => {
+            connection::serve(place, *stream, peer, None, watched, finish).await
+        }
+        // Scanners fail handshakes all day; logging them would only fill the disk.
+        None => {}
+    }
+}
+
+async fn negotiate(edge: Arc<Edge>, mut stream: TcpStream, from: IpAddr, is_tls: bool) -> Option<Negotiated> {
+    let (mut client, mut is_trusted) = (from, edge.is_trusted(from));
+    if is_trusted && edge.proxy_protocol {
+        match proxy_protocol::read(&mut stream).await.ok()? {
+            ProxyHeader::Absent => {}
+            // A TCP load balancer relays HTTP headers unchecked, so trust now depends on its client.
+            ProxyHeader::Complete { source, .. } => {
+                client = source.unwrap_or(from).to_canonical();
+                is_trusted = source.is_some() && edge.is_trusted(client);
+            }
+            ProxyHeader::Incomplete | ProxyHeader::Invalid => return None,
+        }
+    }
+    let peer = Peer::with(client, is_tls, is_trusted);
+    if !is_tls {
+        return Some(Negotiated::Plain(stream, peer));
+    }
+    let stream = TlsAcceptor::from(edge.tls.clone()?).accept(stream).await.ok()?;
+    let is_validation = stream.get_ref().1.alpn_protocol() == Some(ACME_ALPN);
+    (!is_validation).then(|| Negotiated::Tls(Box::new(stream), peer))
+}

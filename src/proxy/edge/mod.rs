@@ -1,0 +1,88 @@
+//! The public side of the proxy, before routing.
+//!
+//! ```text
+//! listener ─► PROXY header ─► TLS ─► HTTP (connection.rs) ─► built-in endpoints ─► routes
+//! ```
+//! [`Edge`] is the loaded form of the node's `EdgeConfig`, shared by all workers. Start with `accept.rs`.
+
+pub mod accept;
+pub mod handle;
+pub mod listeners;
+pub mod proxy_protocol;
+
+use super::tls::{self, CertificateResolver};
+use crate::model::edge::{EdgeConfig, TcpTarget};
+use bytes::Bytes;
+use http::StatusCode;
+use ipnet::IpNet;
+use rustls::ServerConfig;
+use std::collections::{BTreeMap, HashMap};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+#[derive(Debug, Default)]
+pub struct Edge {
+    /// `None` until the node has sent a configuration.
+    tls: Option<Arc<ServerConfig>>,
+    certificates: Arc<CertificateResolver>,
+    /// http-01 key authorizations by token.
+    challenges: HashMap<String, Bytes>,
+    tcp: BTreeMap<u16, TcpTarget>,
+    trusted_proxies: Vec<IpNet>,
+    proxy_protocol: bool,
+    is_draining: bool,
+    https_port: Option<u16>,
+}
+
+impl Edge {
+    /// Loads a serialized `EdgeConfig`, keeping the TLS session state of `self`.
+    pub fn updated(&self, json: &[u8]) -> Result<Self, Box<dyn std::error::Error>> {
+        let config: EdgeConfig = serde_json::from_slice(json)?;
+        let certificates = Arc::new(CertificateResolver::new(&config, &self.certificates));
+        Ok(Self {
+            tls: Some(Arc::new(tls::server_config(Arc::clone(&certificates), self.tls.as_deref())?)),
+            certificates,
+            challenges: config
+                .challenges
+                .into_iter()
+                .map(|one| (one.token, one.key_authorization.into()))
+                .collect(),
+            trusted_proxies: config
+                .trusted_proxies
+                .iter()
+                .map(|network| network.parse())
+                .collect::<Result<_, _>>()?,
+            tcp: config.tcp,
+            proxy_protocol: config.proxy_protocol,
+            is_draining: config.is_draining,
+            https_port: config.https_port,
+        })
+    }
+
+    pub fn is_loaded(&self) -> bool {
+        self.tls.is_some()
+    }
+
+    pub fn is_trusted(&self, address: IpAddr) -> bool {
+        self.trusted_proxies.iter().any(|network| network.contains(&address.to_canonical()))
+    }
+
+    pub fn https_port(&self) -> Option<u16> {
+        self.https_port
+    }
+
+    /// The response of a built-in endpoint, on any host. Unknown challenge tokens go on to the app,
+    /// which may run an ACME client of its own.
+    pub fn answer(&self, path: &str, has_routes: bool) -> Option<(StatusCode, Bytes)> {
+        match path.strip_prefix("/.well-known/")? {
+            "nodectl/health" if self.is_draining => {
+                Some((StatusCode::SERVICE_UNAVAILABLE, "draining\n".into()))
+            }
+            "nodectl/health" if !has_routes => Some((StatusCode::SERVICE_UNAVAILABLE, "starting\n".into())),
+            "nodectl/health" => Some((StatusCode::OK, "ok\n".into())),
+            other => {
+                Some((StatusCode::OK, self.challenges.get(other.strip_prefix("acme-challenge/")?)?.clone()))
+            }
+        }
+    }
+}
