@@ -1,5 +1,6 @@
 //! The product as users run it: the real binary, real containers, real requests.
 
+mod acme;
 mod bombs;
 #[path = "../support/busybox.rs"]
 mod busybox;
@@ -15,6 +16,7 @@ mod exclusive;
 mod faults;
 mod harness;
 mod health;
+mod https;
 mod image;
 mod inside;
 mod joining;
