@@ -7,7 +7,7 @@ use super::guard::Watched;
 use super::headers::{self, Peer, X_REQUEST_ID};
 use super::host::Host;
 use super::inside::Entered;
-use super::pages::Problem;
+use super::pages::{self, Problem};
 use super::routing::forwarded::Origin;
 use super::routing::{Route, compress};
 use super::stats::{Unanswered, count};
@@ -56,7 +56,12 @@ pub async fn handle(
     let mut active = Active::new(Arc::clone(&client.watched));
     let (mut parts, body) = request.into_parts();
     let is_http2 = parts.version == Version::HTTP_2;
-    let origin = client.peer.origin(&parts.headers, |_| false);
+    if client.inside.is_none()
+        && let Some((status, text)) = worker.edge().answer(parts.uri.path(), worker.table().is_some())
+    {
+        return Ok(pages::plain_text(status, text, active));
+    }
+    let origin = client.peer.origin(&parts.headers, |ip| worker.edge().is_trusted(ip));
     let mut response = match find_route(&worker, &client, &parts, origin, number) {
         Ok((host, route)) => {
             let (began, id) =
@@ -177,7 +182,7 @@ impl Call<'_> {
         if self.client.peer.is_trusted && !names_port {
             return Some(443);
         }
-        None::<u16>
+        self.worker.edge().https_port()
     }
 
     /// Turns the client's request into the one for the app.

@@ -148,6 +148,15 @@ impl Problem {
     }
 }
 
+/// Returns the response of the health endpoint, or to an ACME challenge.
+pub fn plain_text(status: StatusCode, text: Bytes, active: Active) -> Response<Reply> {
+    let mut response = Response::new(Reply::Page { page: Some(text), _active: active });
+    *response.status_mut() = status;
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain"));
+    response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    response
+}
+
 fn escape(text: &str) -> String {
     let mut escaped = String::with_capacity(text.len());
     for c in text.chars() {
