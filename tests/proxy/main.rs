@@ -14,9 +14,11 @@ mod lifecycle;
 mod limits;
 mod mesh;
 mod parking;
+mod routing;
 mod serving;
 mod shares;
 #[path = "../support/skipped.rs"]
 mod skipped;
 mod streams;
 mod support;
+mod upstream;
