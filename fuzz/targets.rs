@@ -157,3 +157,30 @@ fn both_ways<M: prost::Message + Default + PartialEq + std::fmt::Debug>(bytes: &
         assert!(second == message && again.is_empty(), "{message:?} became {second:?}");
     }
 }
+
+/// HTTP/1 requests. The verdict and the bytes passed on must not depend on how the stream is split, and
+/// the parser that hyper uses must end an accepted head at the same byte as the scanner.
+pub fn http_framing(bytes: &[u8]) {
+    let scan = |size: usize| {
+        let mut scanner = nodectl::proxy::framing::Scanner::default();
+        let (mut passed, mut first_head_end) = (Vec::<u8>::new(), None);
+        for part in bytes.chunks(size) {
+            scanner.scan(part).map_err(|violation| violation.why)?;
+            passed.extend(scanner.escape_targets(part).unwrap_or_else(|| part.to_vec()));
+            first_head_end = first_head_end.or((scanner.heads() > 0).then_some(passed.len()));
+        }
+        Ok::<_, &'static str>((passed, scanner.heads(), first_head_end))
+    };
+    // The scanner notices an overlong line only between reads; hyper refuses one long before that.
+    if bytes.len() > 64 * 1024 {
+        return;
+    }
+    let bytewise = scan(1);
+    for size in [7, usize::MAX] {
+        assert_eq!(scan(size).map(|seen| (seen.0, seen.1)), bytewise.clone().map(|seen| (seen.0, seen.1)));
+    }
+    if let Ok((passed, _, Some(end))) = bytewise {
+        let mut fields = vec![httparse::EMPTY_HEADER; end];
+        assert_eq!(httparse::Request::new(&mut fields).parse(&passed), Ok(httparse::Status::Complete(end)));
+    }
+}

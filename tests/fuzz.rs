@@ -128,3 +128,8 @@ fn manifests() {
 fn shim_frames() {
     fuzz("frames", targets::frames);
 }
+
+#[test]
+fn http_framing() {
+    fuzz("http_framing", targets::http_framing);
+}

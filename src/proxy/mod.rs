@@ -28,7 +28,8 @@ mod descriptors;
 mod edge;
 mod exchange;
 mod forward;
-mod framing;
+#[doc(hidden)] // public for the fuzz target
+pub mod framing;
 mod guard;
 mod handover;
 mod headers;
