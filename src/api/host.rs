@@ -4,6 +4,7 @@
 //! Every text in a [`HostError`] is read by a person.
 
 use crate::images;
+use crate::proto::v1::{NodeAccessLogReply, NodeAccessLogRequest};
 mod image_config;
 
 use crate::backup::pipe::Chunks;
@@ -93,6 +94,15 @@ pub trait Host: Send + Sync + 'static {
     /// Every blob of an image, for a backup.
     async fn image_blobs(&self, _image: &Digest) -> Result<Vec<(Digest, Chunks)>, HostError> {
         Err(HostError::Unable("this host cannot back up images".into()))
+    }
+
+    /// Recent requests that a node's proxy received; `None` is this node.
+    async fn access_log(
+        &self,
+        _node: Option<NodeId>,
+        _query: NodeAccessLogRequest,
+    ) -> Result<NodeAccessLogReply, HostError> {
+        Err(HostError::Unable("this node has no proxy".into()))
     }
 
     /// What a node counts, in the OpenMetrics text format; `None` is this one.

@@ -92,6 +92,13 @@ impl v1::machine_server::Machine for Machine {
         Ok(Response::new(v1::VolumeUsageReply { usage }))
     }
 
+    async fn access_log(
+        &self,
+        request: Request<v1::NodeAccessLogRequest>,
+    ) -> Result<Response<v1::NodeAccessLogReply>, Status> {
+        Ok(Response::new(self.host.access_log(None, request.into_inner()).await.map_err(Fault::from)?))
+    }
+
     async fn metrics(
         &self,
         _: Request<v1::MachineMetricsRequest>,
@@ -242,6 +249,15 @@ impl Remote {
             error = failure => Err(HostError::Unable(format!("could not read volume {}: {error}", volume.key))),
             reply = client.stage_volume(messages) => reply.map(drop).map_err(|status| self.told(&status)),
         }
+    }
+
+    /// # Errors
+    /// The node's own, or it can't be reached.
+    pub async fn access_log(
+        &self,
+        query: v1::NodeAccessLogRequest,
+    ) -> Result<v1::NodeAccessLogReply, HostError> {
+        self.within(self.client.clone().access_log(query)).await
     }
 
     /// # Errors

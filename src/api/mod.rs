@@ -44,6 +44,7 @@ mod rebalance;
 mod registry;
 mod releases;
 mod roll;
+mod routing; // route ls, route explain, the access log
 mod secrets;
 mod settings;
 mod show;
@@ -234,6 +235,7 @@ pub fn routes(deps: Deps, stopping: CancellationToken) -> Result<Routes, ServeEr
         )
         .add_service(bounded!(v1::rebalancer_server::RebalancerServer<Api>))
         .add_service(bounded!(v1::volume_data_server::VolumeDataServer<Api>))
+        .add_service(bounded!(v1::routing_server::RoutingServer<Api>))
         .add_service(bounded_machine)
         .add_service(health)
         .add_service(reflection().build_v1().expect("the descriptors are our own, checked by the build"))

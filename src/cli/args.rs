@@ -193,6 +193,9 @@ pub enum Verb {
     /// The data of instances: what lies where, and its end
     #[command(subcommand)]
     Volume(VolumeVerb),
+    /// List routing rules, or explain where a URL goes
+    #[command(subcommand)]
+    Route(super::route::RouteVerb),
     /// What happened, oldest first
     #[command(
         after_help = "Examples:\n  nodectl events -f\n  nodectl events --after 1200 -o json     resume after index 1200"

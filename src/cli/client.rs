@@ -94,7 +94,7 @@ impl Client {
         address::resolve(self.given.as_deref())
     }
 
-    async fn channel(&self) -> anyhow::Result<Channel> {
+    pub(super) async fn channel(&self) -> anyhow::Result<Channel> {
         match self.address()? {
             Address::Socket { socket, named } => by_socket(socket, named).await,
             Address::Mesh { addresses, login } => by_mesh(addresses, &login).await,

@@ -15,6 +15,9 @@ pub async fn run(args: LogsArguments, client: Client) -> anyhow::Result<()> {
     if let Some(note) = &chosen.note {
         out.note(note);
     }
+    if args.access {
+        return super::access_log::run(&args, chosen.target.to_string(), &out, &client).await;
+    }
     let mut request = LogsRequest {
         tenant: String::new(),
         target: chosen.target.to_string(),

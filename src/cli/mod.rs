@@ -4,6 +4,7 @@
 //! Start reading at `args.rs` (what can be typed), then `run` below. `output.rs` says how things
 //! look to people, `views.rs` how they look as JSON, `failure.rs` how they go wrong.
 
+mod access_log;
 mod address;
 mod addresses;
 mod app;
@@ -41,6 +42,7 @@ mod registry;
 mod releases;
 mod resolve;
 mod roll;
+mod route;
 mod scale;
 mod secret;
 mod service;
@@ -271,6 +273,7 @@ async fn run(verb: Verb, client: client::Client) -> anyhow::Result<ExitCode> {
         Verb::Volume(VolumeVerb::Inspect(args)) => volume::inspect(args, client).await?,
         Verb::Volume(VolumeVerb::Data(verb)) => volume_data::run(verb, client).await?,
         Verb::Volume(VolumeVerb::Rm(args)) => volume::remove(args, client).await?,
+        Verb::Route(verb) => route::run(verb, client).await?,
         Verb::Events(args) => events::run(args, client).await?,
         Verb::Node(NodeVerb::Ls(args)) => node::list(args, client).await?,
         Verb::Node(NodeVerb::Cordon(args)) => node::set(args, node::Mode::Cordon, client).await?,

@@ -11,6 +11,7 @@ use crate::build;
 use crate::images::{self, Limits};
 use crate::model::ids::{AppName, Digest, InstanceId, NodeId, ProcessName};
 use crate::model::volume::VolumeRecord;
+use crate::proto::v1::{AccessLogEntry, NodeAccessLogReply, NodeAccessLogRequest};
 use crate::proxy::Supervisor;
 use crate::runtime::{self, ExecSpec, logs};
 use bytes::Bytes;
@@ -96,6 +97,23 @@ impl Host for ThisHost {
 
     fn ingress(&self) -> crate::api::IngressStatus {
         self.ingress.borrow().clone()
+    }
+
+    async fn access_log(
+        &self,
+        _: Option<NodeId>,
+        query: NodeAccessLogRequest,
+    ) -> Result<NodeAccessLogReply, HostError> {
+        let NodeAccessLogRequest { tenant, app, process, after_unix_nanos } = query;
+        let query = crate::proxy::AccessQuery { request: 0, tenant, app, process, after_unix_nanos };
+        let page =
+            self.supervisor.access_log(query).await.map_err(|error| HostError::Unable(error.to_string()))?;
+        let entries = page.entries.into_iter().map(|entry| AccessLogEntry {
+            at_unix_nanos: entry.at_unix_nanos,
+            node: String::new(),
+            json: entry.json,
+        });
+        Ok(NodeAccessLogReply { entries: entries.collect(), until_unix_nanos: page.until_unix_nanos })
     }
 
     async fn metrics(&self, _: Option<NodeId>) -> Result<String, HostError> {

@@ -13,6 +13,7 @@ use crate::mesh::Dialer;
 use crate::model::ids::{AppName, Digest, InstanceId, NodeId};
 use crate::model::node::NodeStatus;
 use crate::model::volume::VolumeRecord;
+use crate::proto::v1::{NodeAccessLogReply, NodeAccessLogRequest};
 use crate::raft;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -62,6 +63,17 @@ impl Host for EveryHost {
 
     fn ingress(&self) -> crate::api::IngressStatus {
         self.here.ingress()
+    }
+
+    async fn access_log(
+        &self,
+        node: Option<NodeId>,
+        query: NodeAccessLogRequest,
+    ) -> Result<NodeAccessLogReply, HostError> {
+        match node.filter(|node| *node != self.node) {
+            None => self.here.access_log(None, query).await,
+            Some(node) => self.remote(node).access_log(query).await,
+        }
     }
 
     async fn metrics(&self, node: Option<NodeId>) -> Result<String, HostError> {

@@ -92,6 +92,9 @@ pub struct LogsArguments {
     /// Only lines since a time ago (90s, 5m, 2h, 1d) or an instant (2026-11-21T13:00:00Z)
     #[arg(long, value_name = "TIME", value_parser = crate::cli::when::parse_since)]
     pub since: Option<crate::cli::when::Since>,
+    /// Show the HTTP requests that the app received instead of its output
+    #[arg(long, conflicts_with = "previous")]
+    pub access: bool,
     /// Also what earlier attempts and replaced instances wrote
     #[arg(short, long)]
     pub previous: bool,
