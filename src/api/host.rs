@@ -142,6 +142,10 @@ impl Image {
             volumes: image_config::volumes(&document["config"]),
             health: image_config::health(&document["config"]),
             tcp_ports: ports.into_iter().collect(),
+            is_static_site: self
+                .entrypoint
+                .windows(2)
+                .any(|words| words[0] == "/nodectl" && words[1] == "static-server"),
             has_command: !self.entrypoint.is_empty() || !self.command.is_empty(),
         }
     }

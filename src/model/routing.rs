@@ -32,19 +32,21 @@ pub(super) fn implicit_rules(key: &AppKey, spec: &AppSpec, host: &str) -> Vec<Ru
     let protocol = to_main().map(|route| route.options.protocol).next().unwrap_or_default();
 
     let mut routes = Vec::new();
-    // In an app with only hosts and prefixes, the whole implicit host goes to the main process.
-    let uses_options = spec.routes.iter().any(|route| route.host.is_none() && !route.options.is_default());
-    let is_inherited = |route: &&RouteSpec| match &route.host {
-        None => uses_options,
-        Some(other) => other != host && route.process == *main && route.options.restricts_access(),
+    let is_restricted = |route: &&RouteSpec| {
+        route.host.as_deref().is_some_and(|other| other != host) && route.options.restricts_access()
     };
-    routes.extend(spec.routes.iter().filter(is_inherited).cloned());
+    routes.extend(to_main().filter(is_restricted).cloned());
     // A route that rewrites paths may protect any path of the process, so its restriction covers them all.
     let rewriting = to_main().find(|route| route.options.restricts_access() && route.options.changes_path());
     routes.extend(rewriting.map(|route| {
         let (basic_auth, allow) = (route.options.basic_auth.clone(), route.options.allow.clone());
         catch_all(RouteOptions { basic_auth, allow, protocol, ..RouteOptions::default() })
     }));
+    // In an app with only hosts and prefixes, the whole implicit host goes to the main process.
+    let without_host = || spec.routes.iter().filter(|route| route.host.is_none());
+    if without_host().any(|route| !route.options.is_default()) {
+        routes.extend(without_host().cloned());
+    }
     routes.extend(to_main().find(|route| is_catch_all(route)).cloned());
     routes.push(catch_all(RouteOptions { protocol, ..RouteOptions::default() }));
 

@@ -1,13 +1,13 @@
 //! One connection: HTTP/1.1 or, by prior knowledge, HTTP/2; closed when nothing happens on
 //! it, and brought to an orderly end on shutdown.
 
+use super::lookup::Site;
 use super::respond::respond;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use std::cell::Cell;
 use std::convert::Infallible;
-use std::fs::File;
 use std::future::Future;
 use std::pin::pin;
 use std::rc::Rc;
@@ -24,6 +24,7 @@ const IDLE: Duration = Duration::from_secs(75);
 const HEADER: Duration = Duration::from_secs(65);
 /// A page has a few dozen files; each open one costs a descriptor.
 const MAX_STREAMS: u32 = 64;
+const MAX_HEADER_FIELDS: usize = 256;
 const MAX_HEADER_BYTES: usize = 32 * 1024;
 
 /// When something last happened on a connection: a request came, a piece of a file went.
@@ -49,17 +50,22 @@ impl<F: Future<Output = ()> + 'static> hyper::rt::Executor<F> for ThisThread {
 }
 
 /// Serves until the client leaves, is idle, or `stopping` says so.
-pub(super) async fn serve(stream: TcpStream, root: Rc<File>, mut stopping: watch::Receiver<bool>) {
+pub(super) async fn serve(stream: TcpStream, site: Rc<Site>, mut stopping: watch::Receiver<bool>) {
     let _ = stream.set_nodelay(true);
     let activity = Activity::new();
     let for_requests = activity.clone();
     let service = service_fn(move |request| {
         for_requests.note();
-        let response = respond(&root, &request, &for_requests);
+        let response = respond(&site, &request, &for_requests);
         async move { Ok::<_, Infallible>(response) }
     });
     let mut builder = auto::Builder::new(ThisThread);
-    builder.http1().timer(TokioTimer::new()).header_read_timeout(HEADER).max_buf_size(MAX_HEADER_BYTES);
+    builder
+        .http1()
+        .timer(TokioTimer::new())
+        .header_read_timeout(HEADER)
+        .max_headers(MAX_HEADER_FIELDS)
+        .max_buf_size(MAX_HEADER_BYTES);
     builder
         .http2()
         .timer(TokioTimer::new())

@@ -3,12 +3,13 @@
 //! files below the root.
 //!
 //! ```text
-//! connection.rs ─► respond.rs ─► path.rs ─► file.rs ─► conditional.rs ─► file.rs (body)
+//! connection.rs ─► respond.rs ─► path.rs ─► lookup.rs ─► conditional.rs ─► file.rs (body)
 //! ```
 
 mod conditional;
 mod connection;
 mod file;
+mod lookup;
 mod path;
 mod respond;
 mod types;
@@ -106,7 +107,7 @@ fn stop_signal() -> io::Result<impl Future<Output = ()>> {
 
 /// Serves until `stop`, then answers what is in flight. Must run in a `LocalSet`.
 async fn run(listener: TcpListener, root: File, stop: impl Future<Output = ()>) {
-    let root = Rc::new(root);
+    let root = Rc::new(lookup::Site::from_environment(root));
     let (stopping, is_stopping) = watch::channel(false);
     let slots = Arc::new(Semaphore::new(max_connections()));
     let mut connections = JoinSet::new();

@@ -27,15 +27,11 @@ pub(super) enum PathError {
 pub(super) fn wanted(raw: &str) -> Result<Wanted, PathError> {
     let rest = raw.strip_prefix('/').ok_or(PathError::Malformed)?;
     let as_folder = rest.is_empty() || rest.ends_with('/');
-    let trimmed = rest.strip_suffix('/').unwrap_or(rest);
     let mut path = PathBuf::new();
-    if rest.is_empty() {
-        return Ok(Wanted { path, as_folder });
-    }
     // Split before decoding: an encoded slash is part of a name, and no name has one.
-    for part in trimmed.split('/') {
+    for part in rest.split('/').filter(|part| !part.is_empty()) {
         let name = decode(part)?;
-        let odd = name.is_empty() || name == "." || name == ".." || name.as_bytes().contains(&b'/');
+        let odd = name == "." || name == ".." || name.as_bytes().contains(&b'/');
         if odd || is_left_out(&name) {
             return Err(PathError::NotFound);
         }
@@ -99,9 +95,9 @@ mod tests {
             ("/a/./b", Err(PathError::NotFound)),
             ("/a%2fb", Err(PathError::NotFound)),
             ("/..%2fetc", Err(PathError::NotFound)),
-            ("//evil.example/", Err(PathError::NotFound)),
-            ("/a//b", Err(PathError::NotFound)),
-            ("//", Err(PathError::NotFound)),
+            ("//evil.example/", found("evil.example", true)),
+            ("/a//b", found("a/b", false)),
+            ("//", found("", true)),
             ("/.git/config", Err(PathError::NotFound)),
             ("/%2egit/config", Err(PathError::NotFound)),
             ("/a%00.html", Err(PathError::Malformed)),

@@ -3,6 +3,7 @@
 use super::conditional::{Answer, Validators, decide};
 use super::connection::Activity;
 use super::file::{Content, Opened, open};
+use super::lookup::Site;
 use super::path::{PathError, Wanted, encoded, wanted};
 use super::types::{cache_control, content_type};
 use http::header::{
@@ -17,7 +18,7 @@ use std::rc::Rc;
 const NOT_FOUND: &str = "<!doctype html><meta charset=utf-8><title>Not found</title><h1>Not found</h1>\
                          <p>There is no such page here.</p>\n";
 
-pub(super) fn respond<B>(root: &File, request: &Request<B>, activity: &Rc<Activity>) -> Response<Content> {
+pub(super) fn respond<B>(site: &Site, request: &Request<B>, activity: &Rc<Activity>) -> Response<Content> {
     let method = request.method();
     if *method != Method::GET && *method != Method::HEAD {
         let mut response = text(StatusCode::METHOD_NOT_ALLOWED, "method not allowed\n");
@@ -25,8 +26,8 @@ pub(super) fn respond<B>(root: &File, request: &Request<B>, activity: &Rc<Activi
         return response;
     }
     let mut response = match wanted(request.uri().path()) {
-        Ok(wanted) => find(root, request, &wanted, activity),
-        Err(PathError::NotFound) => not_found(root, activity),
+        Ok(wanted) => find(site, request, &wanted, activity),
+        Err(PathError::NotFound) => not_found(&site.root, activity),
         Err(PathError::Malformed) => text(StatusCode::BAD_REQUEST, "malformed path\n"),
     };
     response.headers_mut().insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
@@ -41,25 +42,11 @@ pub(super) fn respond<B>(root: &File, request: &Request<B>, activity: &Rc<Activi
     response
 }
 
-fn find<B>(root: &File, request: &Request<B>, wanted: &Wanted, activity: &Rc<Activity>) -> Response<Content> {
-    let opened = match open(root, &wanted.path) {
-        Ok(Opened::Folder) if wanted.as_folder => {
-            open(root, &wanted.path.join("index.html")).map(|opened| match opened {
-                // A folder of that name is no page.
-                Opened::Folder => Opened::Nothing,
-                other => other,
-            })
-        }
-        Ok(Opened::File(..)) if wanted.as_folder => Ok(Opened::Nothing),
-        other => other,
-    };
-    match opened {
-        Ok(Opened::File(file, validators)) => {
-            let named = if wanted.as_folder { Path::new("index.html") } else { &wanted.path };
-            send(request, named, file, validators, activity)
-        }
-        Ok(Opened::Folder) => redirect(request, wanted),
-        Ok(Opened::Nothing) => not_found(root, activity),
+fn find<B>(site: &Site, request: &Request<B>, wanted: &Wanted, activity: &Rc<Activity>) -> Response<Content> {
+    match site.locate(wanted, request.headers()) {
+        Ok((name, Opened::File(file, validators))) => send(request, &name, file, validators, activity),
+        Ok((_, Opened::Folder)) => redirect(request, wanted),
+        Ok((_, Opened::Nothing)) => not_found(&site.root, activity),
         Err(error) => {
             eprintln!("static-server: could not open {}: {error}", wanted.path.display());
             text(StatusCode::INTERNAL_SERVER_ERROR, "internal error\n")
@@ -99,8 +86,8 @@ fn send<B>(
     let headers = response.headers_mut();
     headers.insert(CACHE_CONTROL, HeaderValue::from_static(cache_control(name)));
     if status != StatusCode::NOT_MODIFIED {
-        headers.insert(CONTENT_TYPE, HeaderValue::from_static(content_type(name)));
         headers.insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
+        insert(&mut response, CONTENT_TYPE, content_type(name));
     }
     if let Some(modified) = validators.modified {
         insert(&mut response, LAST_MODIFIED, httpdate::fmt_http_date(modified));
@@ -112,7 +99,13 @@ fn send<B>(
 /// To the same path with a slash. Built from the parts that were found to be harmless, so
 /// that it never leads to another host.
 fn redirect<B>(request: &Request<B>, wanted: &Wanted) -> Response<Content> {
-    let mut location = format!("/{}/", encoded(wanted.path.as_os_str()));
+    // A route with `strip_prefix` has removed the start of the path.
+    let prefix = request
+        .headers()
+        .get("x-forwarded-prefix")
+        .and_then(|value| super::path::wanted(value.to_str().ok()?).ok());
+    let path = prefix.map(|prefix| prefix.path).unwrap_or_default().join(&wanted.path);
+    let mut location = format!("/{}/", encoded(path.as_os_str()));
     if let Some(query) = request.uri().query() {
         location.push('?');
         location.push_str(query);

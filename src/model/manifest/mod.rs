@@ -24,6 +24,7 @@ mod route;
 mod secrets;
 mod shell;
 mod signal;
+pub(crate) mod site;
 mod tcp;
 #[cfg(test)]
 mod tests;
@@ -220,7 +221,8 @@ fn read(top: &Section<'_>, file: &str) -> Option<Manifest> {
         manifest_secrets: manifest_secrets.collect(),
         ..Config::default()
     });
-    let spec = AppSpec { processes, routes, env: env.values, secrets: env.secrets, config, deploy, tcp };
+    let mut spec = AppSpec { processes, routes, env: env.values, secrets: env.secrets, config, deploy, tcp };
+    site::read_spa(top, &mut spec);
     let mentions = top.reader.mentions();
     Some(Manifest {
         app: app?,

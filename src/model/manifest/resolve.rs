@@ -14,6 +14,8 @@ pub struct ImageFacts {
     pub tcp_ports: Vec<u16>,
     /// It has an entrypoint or a command.
     pub has_command: bool,
+    /// It runs the built-in static file server.
+    pub is_static_site: bool,
     /// Paths of VOLUME.
     pub volumes: Vec<String>,
     /// Its HEALTHCHECK.
@@ -61,6 +63,9 @@ impl Manifest {
     /// A process without a command in an image that has none.
     pub fn resolve(&self, image: &ImageFacts) -> Result<Resolved, Vec<ManifestError>> {
         let mut resolved = Resolved { spec: self.spec.clone(), notes: self.notes.clone() };
+        if image.is_static_site {
+            super::site::mount_at_prefixes(&mut resolved.spec);
+        }
         let mut errors = Vec::new();
         for (name, process) in &mut resolved.spec.processes {
             if process.port.is_none() && name.as_str() == "web" {

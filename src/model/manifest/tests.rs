@@ -3,6 +3,7 @@
 mod bad;
 mod docker;
 mod good;
+mod routes;
 
 use super::*;
 
