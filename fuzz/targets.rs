@@ -184,3 +184,17 @@ pub fn http_framing(bytes: &[u8]) {
         assert_eq!(httparse::Request::new(&mut fields).parse(&passed), Ok(httparse::Status::Complete(end)));
     }
 }
+
+/// The first bytes from a load balancer. The verdict must not depend on how they are split into packets.
+pub fn proxy_header(bytes: &[u8]) {
+    use nodectl::proxy::ProxyHeader;
+    let verdict = ProxyHeader::parse(bytes);
+    for end in 0..bytes.len() {
+        let early = ProxyHeader::parse(&bytes[..end]);
+        assert!(early == ProxyHeader::Incomplete || early == verdict, "{early:?} became {verdict:?}");
+    }
+    if let ProxyHeader::Complete { length, .. } = verdict {
+        assert_eq!(ProxyHeader::parse(&bytes[..length]), verdict);
+        assert_eq!(ProxyHeader::parse(&bytes[..length - 1]), ProxyHeader::Incomplete);
+    }
+}

@@ -133,3 +133,8 @@ fn shim_frames() {
 fn http_framing() {
     fuzz("http_framing", targets::http_framing);
 }
+
+#[test]
+fn proxy_protocol_headers() {
+    fuzz("proxy_header", targets::proxy_header);
+}
