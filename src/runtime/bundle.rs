@@ -243,7 +243,7 @@ impl Confined {
         // Again: a change of the user that owns files has undone it.
         self.die_with_maker()?;
         set_groups(spec)?;
-        let program = find_executable(spec)?;
+        let program = if self.inside.idle_for.is_some() { None } else { find_executable(spec)? };
         self.confinement.drop_capabilities()?;
         let Some(creator) = &self.creator else { return Ok(()) };
         creator.show_oneself()?;
@@ -329,7 +329,11 @@ impl Executor for Confined {
     fn exec(&self, spec: &Spec) -> Result<(), ExecutorError> {
         // A filter might not let it look.
         let program = self.program.get().cloned().map_or_else(|| find_executable(spec), Ok);
-        let fork = |()| if self.inside.init { init::fork_app() } else { Ok(()) };
+        let fork = |()| match self.inside.idle_for {
+            Some(duration) => init::idle(duration),
+            None if self.inside.init => init::fork_app(),
+            None => Ok(()),
+        };
         let Err(error) = self.confine().and_then(fork).and_then(|()| execute(spec, program?));
         let _ = rustix::io::write(&*self.errors, error.to_string().as_bytes());
         // SAFETY: ends the process with the status that libcontainer would give it, whose descriptors are closed.

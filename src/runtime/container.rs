@@ -247,6 +247,16 @@ impl Container {
         self.shared.address
     }
 
+    /// The overlay's upper directory, which holds the files that the container changed.
+    pub(crate) fn writable_layer(&self) -> std::path::PathBuf {
+        self.shared.order.scratch.join("upper")
+    }
+
+    /// Removes its network interface, leaving only loopback.
+    pub(crate) async fn disconnect(&self) -> Result<(), String> {
+        self.shared.runtime.wiring.detach(self.key()).await
+    }
+
     /// What is mounted into it.
     pub fn mounts(&self) -> &[crate::runtime::Mount] {
         &self.shared.order.mounts

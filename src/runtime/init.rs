@@ -29,6 +29,17 @@ pub(crate) fn fork_app() -> io::Result<()> {
     }
 }
 
+/// Keeps the container alive for `duration` without an app. Returns only with an error.
+pub(crate) fn idle(duration: std::time::Duration) -> io::Result<()> {
+    nix::sys::prctl::set_dumpable(false)?;
+    // SAFETY: installs no handler. With SIGCHLD ignored, the kernel reaps orphans itself.
+    unsafe { libc::signal(libc::SIGCHLD, libc::SIG_IGN) };
+    // SAFETY: no descriptor is used or dropped between here and `_exit`.
+    let _ = unsafe { sys::close_all_but(3, &[]) };
+    std::thread::sleep(duration);
+    sys::end_at_once(0)
+}
+
 fn block_all_signals() -> libc::sigset_t {
     let mut signals = MaybeUninit::<libc::sigset_t>::zeroed();
     // SAFETY: the set is initialised and outlives both calls.

@@ -35,6 +35,8 @@ pub(crate) struct Inside {
     pub masks: Masks,
     /// Stay behind as PID 1 and run the program as a child.
     pub init: bool,
+    /// Idle for this long instead of running the program.
+    pub idle_for: Option<std::time::Duration>,
     /// For a container without a mount namespace of its own: whose mounts it is to see, and the folder of its root there.
     pub outside: Option<Arc<(OwnedFd, PathBuf)>>,
     /// Where it stands, which something may be mounted over.

@@ -50,6 +50,10 @@ pub struct Options {
     pub shm_bytes: Option<u64>,
     /// Run a PID 1 that forwards signals and reaps orphans.
     pub init: bool,
+    /// Run no program: PID 1 only keeps the container open for exec, for at most this long.
+    pub idle_for: Option<Duration>,
+    /// Let commands started with exec use setuid programs. Ignored in the host's user namespace.
+    pub allow_setuid: bool,
 }
 
 /// Something that is mounted into a container beside its image.

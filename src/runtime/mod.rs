@@ -71,4 +71,5 @@ pub use launch::{
     Launch, LogLimits, Mount, MountSource, MountedFile, Options, Resources, Stop, UserNamespace,
 };
 pub use manager::{Config, Error, Runtime};
+pub(crate) use remove::remove_all;
 pub use sys::end_at_once;

@@ -180,7 +180,11 @@ pub(crate) fn mount_overlay(stage: &Path, layers: &Layers, scratch: &Scratch) ->
     let (upper, work) = (scratch.upper.as_raw_fd(), scratch.work.as_raw_fd());
     let options = |volatile: &str| {
         let lower = names.join(":");
-        format!("lowerdir={lower},upperdir=/proc/self/fd/{upper},workdir=/proc/self/fd/{work}{volatile}")
+        // Some kernels enable these by default. Builds need an upper directory that is complete without them.
+        let features = "index=off,metacopy=off,redirect_dir=off";
+        format!(
+            "{features},lowerdir={lower},upperdir=/proc/self/fd/{upper},workdir=/proc/self/fd/{work}{volatile}"
+        )
     };
     // nodev: /dev is a tmpfs with bind mounts; a device node of an image is only ever an attack.
     let mount = |options: String| {

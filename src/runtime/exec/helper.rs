@@ -170,7 +170,7 @@ fn command(order: &Order, container: &launch::Order, identity: &Identity) -> Res
         confinement: Confinement {
             // Root keeps the container's capabilities, anybody else none.
             held: Held::bounded(&spec::CAPABILITY_NUMBERS, identity.uid == 0),
-            no_new_privileges: true,
+            no_new_privileges: !(container.options.allow_setuid && container.id_base.is_some()),
             filters: container.seccomp.clone().into(),
         },
         keep_fds: 0,

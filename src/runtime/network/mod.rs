@@ -49,6 +49,7 @@ pub use foreign::Warning;
 use host::Host;
 use inside::Namespace;
 use records::{Records, is_key};
+pub(crate) use rules::METADATA;
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {

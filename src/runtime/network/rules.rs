@@ -302,7 +302,7 @@ fn forward(facts: &Facts) -> Chain {
 
 /// What hands a cloud's credentials, or its settings, to whoever asks from this machine, where that is not at a
 /// link-local address: Azure, Alibaba, Oracle.
-const METADATA: [Ipv4Addr; 3] =
+pub(crate) const METADATA: [Ipv4Addr; 3] =
     [Ipv4Addr::new(168, 63, 129, 16), Ipv4Addr::new(100, 100, 100, 200), Ipv4Addr::new(192, 0, 0, 192)];
 
 fn to_world(facts: &Facts) -> Vec<Rule> {

@@ -87,7 +87,7 @@ pub(super) fn make(order: &Order, stage: &Stage, outputs: Outputs, shim: OwnedFd
         no_pivot: false,
         keep_fds: 0,
         filters: order.seccomp.clone().into(),
-        inside: Inside { init: order.options.init, ..Inside::default() },
+        inside: Inside { init: order.options.init, idle_for: order.options.idle_for, ..Inside::default() },
         executing,
         watch: Some(shim),
         creator: None,
