@@ -24,6 +24,7 @@ mod registry; // pure: URLs, records and retention of the cluster's OCI registry
 pub mod runtime; // containers on this host: shims, networks, logs, exec
 pub mod scheduler; // pure: what should run where, and why not
 pub mod stage; // several nodes on one machine, and what can happen to them
+pub mod task; // runs one-off commands and builds
 pub mod telemetry; // what the node says of itself
 pub mod upgrade; // replaces a running node's binary
 pub mod vault; // secrets: sealed at rest, and to the node that is to have them

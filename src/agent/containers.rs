@@ -1,5 +1,7 @@
 //! The runtime and the images behind the agent's verbs.
 
+mod tasks;
+
 use super::hidden::hide;
 use super::leases::{Confirmed, Leases};
 use super::{Adopted, Answer, Containers, Ended};
@@ -123,6 +125,7 @@ impl Host {
         let mut newest: BTreeMap<InstanceId, Container> = BTreeMap::new();
         for container in self.runtime.adopt().await {
             let older = match newest.get(&container.instance()) {
+                _ if tasks::is_task(&container) => Some(container),
                 Some(known) if known.attempt() >= container.attempt() => Some(container),
                 _ => newest.insert(container.instance(), container),
             };
@@ -352,6 +355,7 @@ impl Host {
             options: runtime::Options {
                 shm_bytes: process.container.shm_bytes,
                 init: process.container.init,
+                ..Default::default()
             },
         };
         Ok((launch, mounting))

@@ -66,6 +66,8 @@ pub fn allowed(service: &str, method: &str) -> &'static [Who] {
             &[Who::Local, Who::Operator, Who::Server]
         }
         ("nodectl.v1.VolumeData" | "nodectl.v1.Rebalancer", _) => PEOPLE,
+        // Servers forward these calls to the one that runs the task.
+        ("nodectl.v1.Tasks", _) => &[Who::Local, Who::Operator, Who::Server],
         ("nodectl.v1.Raft", _) => SERVERS,
         // What a node has: logs, commands in its instances.
         ("nodectl.v1.Machine", _) => SERVERS,

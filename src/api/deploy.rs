@@ -100,7 +100,10 @@ impl Api {
         let app = AppKey { tenant, app: wish.app.clone() };
         check_not_leaving(&state, &app)?;
         let current = state.app(&app).and_then(|app| target::base_of(&state, app));
-        let mut resolved = wish.resolve(&facts, current.map(|release| &*release.spec))?;
+        let mut resolved = wish
+            .resolve(&facts, current.map(|release| &*release.spec))?
+            .with_labels(&image.labels)
+            .map_err(Fault::Invalid)?;
         let overrides = Overrides { env: request.env, volumes: request.volumes };
         overrides.apply(&mut resolved.spec).map_err(Fault::Invalid)?;
         let configured =

@@ -35,6 +35,11 @@ pub trait Host: Send + Sync + 'static {
         super::IngressStatus::default()
     }
 
+    /// Creates the executor of tasks and builds; `None` if this host runs no containers.
+    fn create_task_runner(&self) -> Option<crate::task::Runner> {
+        None
+    }
+
     /// Reads a stored image.
     async fn image(&self, digest: &Digest) -> Result<Image, HostError>;
 

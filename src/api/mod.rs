@@ -53,6 +53,7 @@ mod status;
 mod store;
 mod stream;
 mod target;
+mod tasks;
 #[cfg(test)]
 mod tests;
 mod upload;
@@ -137,6 +138,7 @@ struct Api {
     store: Arc<dyn Store>,
     host: Arc<dyn Host>,
     uploads: Arc<upload::Uploads>,
+    tasks: Option<Arc<crate::task::Runner>>,
     /// Read while an image is on its way to a name or a release, written by the collection of
     /// what has neither: what is about to be used is not freed.
     naming: Arc<RwLock<()>>,
@@ -191,6 +193,7 @@ pub fn routes(deps: Deps, stopping: CancellationToken) -> Result<Routes, ServeEr
         host: deps.host,
         uploads: Arc::new(uploads),
         naming: Arc::default(),
+        tasks: deps_host.create_task_runner().map(Arc::new),
         pull_locks: registry::PullLocks::default(),
         vault: deps.vault,
         gatekeeper: deps.gatekeeper,
@@ -201,6 +204,7 @@ pub fn routes(deps: Deps, stopping: CancellationToken) -> Result<Routes, ServeEr
         strangers: members::strangers(),
         stopping,
     };
+    api.spawn_task_recovery();
     macro_rules! bounded {
         ($server:ty) => {
             <$server>::new(api.clone())
@@ -236,6 +240,7 @@ pub fn routes(deps: Deps, stopping: CancellationToken) -> Result<Routes, ServeEr
         .add_service(bounded!(v1::rebalancer_server::RebalancerServer<Api>))
         .add_service(bounded!(v1::volume_data_server::VolumeDataServer<Api>))
         .add_service(bounded!(v1::routing_server::RoutingServer<Api>))
+        .add_service(bounded!(v1::tasks_server::TasksServer<Api>))
         .add_service(bounded_machine)
         .add_service(health)
         .add_service(reflection().build_v1().expect("the descriptors are our own, checked by the build"))
@@ -282,6 +287,7 @@ const PUBLIC_SERVICES: &[&str] = &[
     "nodectl.v1.Config",
     "nodectl.v1.Secrets",
     "nodectl.v1.Ingress",
+    "nodectl.v1.Tasks",
     "nodectl.v1.Upgrades",
     "grpc.health.v1.Health",
     "grpc.reflection.v1.ServerReflection",

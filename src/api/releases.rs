@@ -143,6 +143,7 @@ fn view(state: &ClusterState, app: &App, release: &Release) -> v1::ReleaseView {
         None => "",
     };
     v1::ReleaseView {
+        revision: crate::model::manifest::built::revision(&release.spec).to_owned(),
         number: release.number.0,
         hash: release.hash.clone(),
         image_digest: release.image.to_string(),

@@ -1,6 +1,9 @@
-//! Source becomes an image. Today: a folder with an `index.html` becomes an image that
+//! Builds images from source. `dockerfile/` and `buildpack/` run steps through an `executor`, write
+//! them as a `layer/` and keep them in the `cache`; `source` is the client's side.
+//!
+//! This file builds static sites: a folder with an `index.html` becomes an image that
 //! holds our own file server and the folder (`site.rs` reads the folder, `archive.rs`
-//! writes the layers, `server/` is what runs inside). Later: Dockerfiles and buildpacks.
+//! writes the layers, `server/` is what runs inside).
 //!
 //! The image has two layers, so that a change to the site does not carry the server along:
 //! ```text
@@ -9,9 +12,17 @@
 //! ```
 
 mod archive;
+pub(crate) mod buildpack;
+pub(crate) mod cache;
+pub(crate) mod dockerfile;
 mod elf;
+pub(crate) mod executor;
+mod glob;
+mod ignore;
+pub(crate) mod layer;
 mod server;
 mod site;
+pub(crate) mod source;
 mod upload;
 
 pub use server::static_server_main;

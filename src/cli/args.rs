@@ -159,6 +159,19 @@ pub enum Verb {
         echo hello | nodectl exec -i shop/web -- cat"
     )]
     Exec(ExecArguments),
+    /// Run a one-off command in a new container with an app's image, config and secrets
+    #[command(
+        after_help = "Examples:\n  nodectl run -a shop -- python manage.py migrate\n  nodectl run -it -a shop sh"
+    )]
+    Run(super::task::RunArguments),
+    /// List, read and cancel one-off commands and builds
+    #[command(subcommand, after_help = "Example:\n  nodectl task ls")]
+    Task(super::task::TaskVerb),
+    /// Build an image with a Dockerfile or a buildpack
+    #[command(
+        after_help = "Examples:\n  nodectl build . -t shop:1.4\n  nodectl build --target test --build-arg DEBUG=1"
+    )]
+    Build(super::build::BuildArguments),
     /// Set how many instances of a process run
     #[command(
         long_about = "Set how many instances of a process run. It holds over later deploys, until \

@@ -2,6 +2,7 @@
 //! start the rollout. Following it is in `deploy_watch.rs`; what a manifest means is the server's to say.
 
 use super::args::{DeployArguments, WhatArguments};
+use super::build::{self, Checkout, Project};
 use super::client::{Client, request, request_within};
 use super::deploy_plan;
 use super::deploy_watch::{self, Rollout};
@@ -25,6 +26,7 @@ const DEPLOY_WITHIN: std::time::Duration = std::time::Duration::from_secs(30 * 6
 enum Source {
     Manifest { file_name: String, text: String, folder: PathBuf },
     Site { folder: PathBuf },
+    Code { folder: PathBuf },
     Image { image: String },
 }
 
@@ -95,7 +97,15 @@ pub(super) async fn request_of(
     out: &Out,
     notes: &mut Vec<String>,
 ) -> anyhow::Result<DeployRequest> {
+    let args = &mut args.clone();
+    let checkout = Checkout::apply(&mut args.build, &mut args.dir)?;
+    if let Some((checkout, file)) = checkout.as_ref().zip(args.file.as_mut()) {
+        *file = crate::build::source::confine(&checkout.root, &file)?;
+    }
     let source = find(args, notes)?;
+    if args.port.is_some() && !matches!(source, Source::Image { .. } | Source::Code { .. }) {
+        return Err(Failure::usage("--port is for --image and for builds without a manifest").into());
+    }
     if let (Source::Manifest { file_name, .. }, Some(_)) = (&source, &args.name) {
         return Err(Failure::usage(format!(
             "--name is for folders and images: {file_name} names the app itself"
@@ -103,7 +113,7 @@ pub(super) async fn request_of(
         .into());
     }
     let message = prepare(args, source, client, out, notes).await?;
-    notes.extend(super::image_transfer::pull_for_deploy(&message, args.pull, client, out).await?);
+    notes.extend(super::image_transfer::pull_for_deploy(&message, args.build.pull, client, out).await?);
     Ok(message)
 }
 
@@ -118,6 +128,9 @@ fn find(args: &WhatArguments, notes: &mut Vec<String>) -> anyhow::Result<Source>
         Some(folder) => folder.clone(),
         None => PathBuf::from("."),
     };
+    if args.build.selects_method() && folder.is_dir() && !folder.join(MANIFEST).exists() {
+        return Ok(Source::Code { folder });
+    }
     let by_default = args.dir.is_none();
     let instead =
         "name a folder, a manifest (-f FILE) or an image (--image NAME; `nodectl image ls` lists them)";
@@ -127,7 +140,11 @@ fn find(args: &WhatArguments, notes: &mut Vec<String>) -> anyhow::Result<Source>
             manifest(Path::new(MANIFEST))
         }
         Holds::Manifest => manifest(&folder.join(MANIFEST)),
+        Holds::Code => Ok(Source::Code { folder }),
         Holds::Page => {
+            if build::is_buildable(&folder) {
+                notes.push("served as a static site; --dockerfile or --buildpack builds it instead".into());
+            }
             if by_default {
                 notes.push("this folder, by its index.html".to_owned());
             }
@@ -141,6 +158,8 @@ fn find(args: &WhatArguments, notes: &mut Vec<String>) -> anyhow::Result<Source>
 pub enum Holds {
     Manifest,
     Page,
+    /// A Dockerfile, or source that a buildpack recognizes.
+    Code,
 }
 
 /// What a folder can be deployed by; a manifest goes first. `instead`: what to try otherwise.
@@ -163,12 +182,17 @@ pub fn check_folder(folder: &Path, instead: &str) -> anyhow::Result<Holds> {
     if folder.join("index.html").is_file() {
         return Ok(Holds::Page);
     }
+    if build::is_buildable(folder) {
+        return Ok(Holds::Code);
+    }
     if !folder.exists() {
         return Err(Failure::usage(format!("there is no folder {shown}")).into());
     }
-    Err(Failure::usage(format!("nothing to deploy: {shown} has neither a {MANIFEST} nor an index.html"))
-        .hint(instead)
-        .into())
+    Err(Failure::usage(format!(
+        "nothing to deploy: {shown} has no {MANIFEST}, index.html, Dockerfile or Procfile"
+    ))
+    .hint(instead)
+    .into())
 }
 
 fn manifest(file: &Path) -> anyhow::Result<Source> {
@@ -201,6 +225,11 @@ async fn prepare(
             app: args.name.clone().unwrap_or_default(),
             port: args.port.map(u32::from),
         }),
+        Source::Code { folder } => {
+            let app = args.name.clone().map_or_else(|| app_of(&folder, notes), Ok)?;
+            let image = build::for_deploy(client, &Project::new(&folder), &args.build, &app).await?;
+            v1::deploy_request::Source::Image(ImageSource { image, app, port: args.port.map(u32::from) })
+        }
         Source::Site { folder } => {
             let app = match &args.name {
                 Some(name) => name.clone(),
@@ -210,7 +239,14 @@ async fn prepare(
             v1::deploy_request::Source::Image(ImageSource { image, app, port: None })
         }
         Source::Manifest { file_name, text, folder } => {
-            if let Some((app, public)) = static_build(&text) {
+            // An invalid manifest is sent as it is, and the server reports its errors.
+            let project = Project::new(&folder).with_manifest(&file_name, &text).ok();
+            if let Some(project) =
+                project.filter(|project| project.needs_build() || args.build.selects_method())
+            {
+                let app = project.app().unwrap_or_default();
+                message.image_override = Some(build::for_deploy(client, &project, &args.build, &app).await?);
+            } else if let Some((app, public)) = static_build(&text) {
                 let public = folder.join(public);
                 if !public.join("index.html").is_file() {
                     return Err(Failure::new(format!(

@@ -27,7 +27,7 @@ use tonic::Streaming;
 
 /// Pieces of input on their way: enough to keep a pipe busy, few enough that a slow reader holds
 /// its writer back.
-const AHEAD: usize = 8;
+pub(super) const AHEAD: usize = 8;
 
 pub async fn run(args: ExecArguments, client: Client) -> anyhow::Result<ExitCode> {
     let (target, command) = target_and_command(&args)?;
@@ -79,14 +79,14 @@ pub async fn run(args: ExecArguments, client: Client) -> anyhow::Result<ExitCode
     Ok(ExitCode::from((status? & 0xff) as u8))
 }
 
-async fn send(sender: &mpsc::Sender<ExecInput>, input: Input) {
+pub(super) async fn send(sender: &mpsc::Sender<ExecInput>, input: Input) {
     // A closed channel means that the call has ended: its own result says how.
     _ = sender.send(ExecInput { input: Some(input) }).await;
 }
 
 /// Reads standard input in a thread of its own: a read of a terminal cannot be cancelled, and
 /// the process must end without it.
-fn spawn_stdin(sender: mpsc::Sender<ExecInput>) {
+pub(super) fn spawn_stdin(sender: mpsc::Sender<ExecInput>) {
     std::thread::spawn(move || {
         let mut stdin = io::stdin().lock();
         let mut buffer = vec![0; 32 * 1024];
@@ -119,13 +119,13 @@ async fn copy_output(mut stream: Streaming<ExecOutput>) -> anyhow::Result<i32> {
     Err(Failure::new("the node ended the session without the command's exit status").into())
 }
 
-fn write(to: &mut dyn Write, data: &[u8]) -> io::Result<()> {
+pub(super) fn write(to: &mut dyn Write, data: &[u8]) -> io::Result<()> {
     to.write_all(data)?;
     to.flush()
 }
 
 /// `K=V`, and `K` for the value that it has here.
-pub(super) fn environment(pairs: &[String]) -> Result<BTreeMap<String, String>, Failure> {
+pub(super) pub(super) fn environment(pairs: &[String]) -> Result<BTreeMap<String, String>, Failure> {
     let mut env = BTreeMap::new();
     for pair in pairs {
         let (name, value) = match pair.split_once('=') {

@@ -10,6 +10,7 @@ mod addresses;
 mod app;
 mod args;
 mod backup;
+mod build;
 mod cert;
 mod client;
 mod cluster;
@@ -51,6 +52,7 @@ mod site;
 mod stage;
 mod status;
 mod target;
+mod task;
 mod terminal;
 mod token;
 mod traffic;
@@ -256,6 +258,9 @@ async fn run(verb: Verb, client: client::Client) -> anyhow::Result<ExitCode> {
         Verb::Cert(verb) => cert::run(verb, client).await?,
         Verb::Ingress(verb) => ingress::run(verb, client).await?,
         Verb::Exec(args) => return exec::run(args, client).await,
+        Verb::Run(args) => return task::run(args, client).await,
+        Verb::Task(verb) => task::manage(verb, "", client).await?,
+        Verb::Build(args) => build::run(args, client).await?,
         Verb::Abort(args) => lifecycle::abort(args, client).await?,
         Verb::Promote(args) => lifecycle::promote(args, client).await?,
         Verb::Pause(args) => lifecycle::pause(args, client).await?,

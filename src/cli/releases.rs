@@ -64,6 +64,8 @@ struct Release {
     hash: String,
     image: String,
     image_digest: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    revision: String,
     created_at: String,
     created_by: String,
     state: Option<String>,
@@ -76,6 +78,7 @@ impl Release {
             release: view.number,
             hash: view.hash.clone(),
             image: view.image_name.clone(),
+            revision: view.revision.clone(),
             image_digest: view.image_digest.clone(),
             created_at: when::rfc3339(view.created_at_ms),
             created_by: view.created_by.clone(),
@@ -103,7 +106,10 @@ pub async fn list(args: ReleasesArguments, client: Client) -> anyhow::Result<()>
             Cell::toned(format!("v{}", view.number), Tone::Bold),
             state(view),
             short(&view.hash).into(),
-            view.image_name.clone().into(),
+            match view.revision.as_str() {
+                "" => view.image_name.clone().into(),
+                revision => format!("{} ({})", view.image_name, short(revision)).into(),
+            },
             short(view.image_digest.trim_start_matches("sha256:")).into(),
             view.created_by.clone().into(),
             when::age(view.created_at_ms).into(),

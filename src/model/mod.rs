@@ -39,6 +39,7 @@ pub mod shared;
 mod stages;
 pub mod state;
 pub mod target;
+pub(crate) mod task; // one-off commands and builds
 pub mod time;
 mod traffic;
 pub mod trial;

@@ -91,6 +91,10 @@ impl Host for ThisHost {
         images::name::normalise(written).map_err(|error| error.to_string())
     }
 
+    fn create_task_runner(&self) -> Option<crate::task::Runner> {
+        Some(crate::task::Runner::new(self.containers.clone(), self.images.clone(), &self.data_dir))
+    }
+
     fn http_port(&self) -> Option<u16> {
         Some(self.http_port)
     }

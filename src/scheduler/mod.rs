@@ -35,6 +35,7 @@ pub mod simulate;
 mod spread;
 mod stage;
 mod starts;
+pub(crate) mod task;
 mod unplaced;
 mod verdict;
 

@@ -2,6 +2,7 @@
 
 mod acme;
 mod bombs;
+mod builds;
 #[path = "../support/busybox.rs"]
 mod busybox;
 mod certificates;
@@ -40,6 +41,7 @@ mod slow;
 mod snapshots;
 mod stage;
 mod syncs;
+mod tasks;
 mod volumes;
 mod wire;
 mod witness;

@@ -30,7 +30,7 @@ fn expected(service: &str, method: &str) -> BTreeSet<Who> {
         | "Config" | "Secrets" | "Ingress" | "Registry" => people,
         "Access" if method == "Renew" => [Who::Operator, Who::Server, Who::Worker, Who::Expired].into(),
         "Access" => [Who::Stranger].into(),
-        "Upgrades" => [Who::Local, Who::Operator, Who::Server].into(),
+        "Tasks" | "Upgrades" => [Who::Local, Who::Operator, Who::Server].into(),
         "VolumeData" | "Rebalancer" => people,
         "Raft" | "Machine" => [Who::Server].into(),
         "Agents" if method == "Ages" => [Who::Server].into(),

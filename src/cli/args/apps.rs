@@ -6,9 +6,9 @@ use clap::{Args, Subcommand, ValueHint};
 use std::path::PathBuf;
 
 /// What is to be released.
-#[derive(Args, Debug, Default)]
+#[derive(Args, Debug, Default, Clone)]
 pub struct WhatArguments {
-    /// A folder with a nodectl.toml, or with an index.html
+    /// A directory with a nodectl.toml, an index.html, a Dockerfile, or source for a buildpack
     #[arg(value_hint = ValueHint::DirPath, conflicts_with_all = ["file", "image"])]
     pub dir: Option<PathBuf>,
     /// The manifest [default: ./nodectl.toml]
@@ -17,14 +17,11 @@ pub struct WhatArguments {
     /// An image in place of a manifest; it is pulled if the cluster lacks it
     #[arg(long, value_name = "REF")]
     pub image: Option<String>,
-    /// Pull the image even if the cluster has one of that name
-    #[arg(long)]
-    pub pull: bool,
     /// The app's name, where no manifest gives it [default: the folder's or the image's name]
     #[arg(long, visible_alias = "app", visible_short_alias = 'a', value_name = "APP", value_parser = parse_app)]
     pub name: Option<String>,
     /// The port that the image listens on [default: the one that it exposes]
-    #[arg(long, value_name = "N", requires = "image", value_parser = clap::value_parser!(u16).range(1..))]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     pub port: Option<u16>,
     /// Set an environment variable; KEY alone copies it from this shell (repeatable)
     #[arg(short, long, value_name = "KEY=VALUE")]
@@ -35,6 +32,8 @@ pub struct WhatArguments {
     /// Go back to the manifest's counts where `scale` changed them
     #[arg(long)]
     pub reset_scale: bool,
+    #[command(flatten)]
+    pub build: crate::cli::build::BuildOptions,
 }
 
 #[derive(Args, Debug, Default)]

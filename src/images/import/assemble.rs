@@ -1,7 +1,7 @@
 //! Images that this node makes itself: layers written by a caller, documents written here,
 //! nothing in them but what the caller gave, so that equal input is the same image.
 
-use super::super::document::{self, Layer, OCI_CONFIG, OCI_LAYER, OCI_MANIFEST};
+use super::super::document::{self, Layer, OCI_CONFIG, OCI_MANIFEST};
 use super::super::error::{Doing, Error, Fault};
 use super::super::limits::Limits;
 use super::super::platform::Platform;
@@ -45,17 +45,26 @@ impl Store {
         for write in layers {
             added.push(add(&mut staging, write, limits)?);
         }
-        let config_bytes = configuration(&added, config);
-        let manifest_bytes = manifest(&added, &config_bytes);
-        let parsed: ImageManifest = document::json(&manifest_bytes, "the manifest")?;
-        let image = document::image(&manifest_bytes, &parsed, &config_bytes, limits)?;
-        staging.add_document(&image.config_digest, &config_bytes)?;
-        staging.add_document(&image.manifest, &manifest_bytes)?;
-        let pin = staging.publish(std::slice::from_ref(&image.manifest))?;
-        let found =
-            Found { image, manifest_bytes, config_bytes, layers: Vec::new(), names: Vec::new(), tag: None };
-        Ok(found.into_imported(&pin))
+        publish(staging, &added, configuration(&added, config), limits)
     }
+}
+
+/// Writes the documents of an image whose layers are staged or stored, and publishes it.
+pub(super) fn publish(
+    staging: Staging,
+    layers: &[Layer],
+    config_bytes: Vec<u8>,
+    limits: &Limits,
+) -> Result<Imported, Fault> {
+    let manifest_bytes = manifest(layers, &config_bytes);
+    let parsed: ImageManifest = document::json(&manifest_bytes, "the manifest")?;
+    let image = document::image(&manifest_bytes, &parsed, &config_bytes, limits)?;
+    staging.add_document(&image.config_digest, &config_bytes)?;
+    staging.add_document(&image.manifest, &manifest_bytes)?;
+    let pin = staging.publish(std::slice::from_ref(&image.manifest))?;
+    let found =
+        Found { image, manifest_bytes, config_bytes, layers: Vec::new(), names: Vec::new(), tag: None };
+    Ok(found.into_imported(&pin))
 }
 
 fn add(staging: &mut Staging, write: LayerWriter<'_>, limits: &Limits) -> Result<Layer, Fault> {
@@ -102,7 +111,7 @@ fn configuration(layers: &[Layer], config: &Value) -> Vec<u8> {
 fn manifest(layers: &[Layer], config: &[u8]) -> Vec<u8> {
     let layers: Vec<Value> = layers
         .iter()
-        .map(|layer| json!({"mediaType": OCI_LAYER, "digest": layer.blob.as_str(), "size": layer.blob_bytes}))
+        .map(|layer| json!({"mediaType": layer.media_type(), "digest": layer.blob.as_str(), "size": layer.blob_bytes}))
         .collect();
     let manifest = json!({
         "schemaVersion": 2,

@@ -9,6 +9,7 @@
 
 mod assemble;
 mod docker;
+pub(super) mod extend;
 mod layers;
 mod oci;
 mod remote;

@@ -9,6 +9,8 @@
 //! Every key is known, or refused with its line and the nearest known one; keys of later
 //! versions are refused by name. `reader.rs` walks the tables; the other files know the keys.
 
+mod build;
+pub(crate) mod built;
 mod canary;
 mod config;
 mod container;
@@ -30,6 +32,7 @@ mod tcp;
 mod tests;
 mod volumes;
 
+pub(crate) use build::SourceBuild;
 pub(crate) use overrides::Overrides;
 pub use process::COUNT_MAX;
 pub use reader::ManifestError;
@@ -61,6 +64,7 @@ pub struct Manifest {
     /// `None` when it is built, or given beside the manifest.
     pub image: Option<String>,
     pub build: Option<Static>,
+    pub(crate) source_build: Option<SourceBuild>,
     pub spec: AppSpec,
     /// Each default that acted: `web: count 1, cpu 100m, memory 256 MB (defaults)`.
     pub notes: Vec<String>,
@@ -137,12 +141,6 @@ const TOP_KEYS: Keys = Keys {
     ],
 };
 
-const BUILD_KEYS: Keys = Keys {
-    known: &["static"],
-    later: &["dockerfile", "buildpack", "context", "args", "target", "stack", "builder"],
-    elsewhere: &[],
-};
-
 /// Reads a manifest. `file_name` is for messages only.
 ///
 /// # Errors
@@ -179,20 +177,7 @@ fn read(top: &Section<'_>, file: &str) -> Option<Manifest> {
         let name = field.string("an image's name", "\"shop:1.4\"")?;
         check_image_name(name).map_err(|problem| field.fail(problem)).ok()
     });
-    let build = top.get("build").and_then(|field| {
-        let section = field.section("in [build]".into(), "[build]\nstatic = \"public\"")?;
-        section.check_keys(&BUILD_KEYS);
-        let Some(folder) = section.get("static") else {
-            section.fail("[build] needs static = \"FOLDER\"".into());
-            return None;
-        };
-        let path = folder.string("a folder", "\"public\"")?;
-        if path.is_empty() || path.contains('\0') {
-            folder.fail(format_args!("must name a folder; it is {path:?}"));
-            return None;
-        }
-        Some(Static { folder: path.to_owned() })
-    });
+    let (build, source_build) = build::read(top);
     if let Some(field) = top.get("build").filter(|_| top.get("image").is_some()) {
         field.fail("comes beside \"image\": an app is either built or given as an image");
     }
@@ -228,6 +213,7 @@ fn read(top: &Section<'_>, file: &str) -> Option<Manifest> {
         app: app?,
         image,
         build,
+        source_build,
         spec,
         notes,
         file: file.to_owned(),

@@ -58,7 +58,7 @@ fn read_command(field: &Field<'_>) -> Option<(Vec<String>, Option<Vec<String>>)>
 }
 
 /// What the main process is given, but for what only one that goes on running has.
-fn of_main(main: &ProcessSpec, command: Vec<String>) -> ProcessSpec {
+pub(super) fn of_main(main: &ProcessSpec, command: Vec<String>) -> ProcessSpec {
     let place = &main.placement;
     ProcessSpec {
         command: Some(command),

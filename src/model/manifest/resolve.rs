@@ -30,7 +30,7 @@ pub struct Resolved {
 }
 
 /// Where a web process listens when nobody says: the port that images of web frameworks use most.
-const DEFAULT_PORT: u16 = 8080;
+pub(super) const DEFAULT_PORT: u16 = 8080;
 
 /// Preferred in this order among several exposed ports.
 const HTTP_PORTS: [u16; 8] = [DEFAULT_PORT, 80, 8000, 3000, 5000, 8025, 8123, 15672];

@@ -34,10 +34,7 @@ fn cases() -> Vec<(&'static str, &'static str)> {
             "[[route]]\nhots = \"a\"\npath = \"/\"",
             "3: unknown key \"hots\" in [[route]]: did you mean \"host\"?",
         ),
-        (
-            "[build]\nstatc = \"a\"",
-            "2: [build] needs static = \"FOLDER\"\n3: unknown key \"statc\" in [build]: did you mean \"static\"?",
-        ),
+        ("[build]\nstatc = \"a\"", "3: unknown key \"statc\" in [build]: did you mean \"static\"?"),
         // Later work, by name.
         (
             "config = [\"common\", 3]",
@@ -50,8 +47,8 @@ fn cases() -> Vec<(&'static str, &'static str)> {
         ),
         ("[[job]]\nname = \"nightly\"", "2: \"job\" at the top level is not supported yet: remove it"),
         (
-            "[build]\ndockerfile = \"Dockerfile\"",
-            "2: [build] needs static = \"FOLDER\"\n3: \"dockerfile\" in [build] is not supported yet: remove it",
+            "[build]\ndockerfile = \"Dockerfile\"\nstack = \"a\"",
+            "4: \"stack\" in [build] cannot be combined with \"dockerfile\"",
         ),
         (
             "[process.web]\nuptests = \"/u\"",

@@ -1,0 +1,70 @@
+#!/bin/bash
+# Runs Heroku buildpacks inside the stack image.
+#   compile.sh all BUILDPACK...     applies every buildpack, in order
+#   compile.sh first BUILDPACK...   applies the first that detects the app, trying /buildpacks/* first
+# Variables have a prefix because the `export` files of buildpacks are sourced into this shell.
+set -o pipefail
+shopt -s nullglob
+readonly nodectl_app=/tmp/build
+
+nodectl_fail() {
+    echo " !     $1" >&2
+    exit 1
+}
+
+# Copies the buildpack $1 into the directory $2.
+nodectl_fetch() {
+    local url=${1%%#*} ref=HEAD
+    [[ $1 == *'#'* ]] && ref=${1#*#}
+    case ${url%%\?*} in
+    *://*.tgz | *://*.tar.gz)
+        curl --fail --silent --show-error --location --retry 3 --url "$url" | tar -xz --no-same-owner -C "$2"
+        ;;
+    *://*)
+        git clone --quiet -- "$url" "$2" && git -C "$2" checkout --quiet "$ref" -- &&
+            git -C "$2" submodule --quiet update --init --recursive
+        ;;
+    /*) cp -R "$1/." "$2" ;;
+    *)
+        if [[ $1 == .* || -d $nodectl_app/$1/bin ]]; then
+            cp -R "$nodectl_app/$1/." "$2"
+        else
+            nodectl_fetch "https://buildpack-registry.s3.amazonaws.com/buildpacks/$1.tgz" "$2"
+        fi
+        ;;
+    esac
+}
+
+# Applies the buildpack $1. Returns 1 if it does not detect the app.
+nodectl_apply() {
+    local directory name nested
+    directory=$(mktemp -d) || exit
+    nodectl_fetch "$1" "$directory" || nodectl_fail "Could not fetch the buildpack $1"
+    # Archives of repositories have one top-level directory.
+    nested=("$directory"/*/bin/compile)
+    [[ ! -d $directory/bin && ${#nested[@]} == 1 ]] && directory=${nested[0]%/bin/compile}
+    [[ -f $directory/bin/detect && -f $directory/bin/compile ]] ||
+        nodectl_fail "$1 is not a Heroku buildpack: it needs bin/detect and bin/compile"
+    chmod +x "$directory"/bin/*
+    cd "$directory" || exit
+    name=$("$directory/bin/detect" "$nodectl_app") || return 1
+    echo "-----> $name app detected"
+    "$directory/bin/compile" "$nodectl_app" /tmp/cache /tmp/platform/env || nodectl_fail "Could not compile the $name app"
+    if [[ -f bin/release ]]; then
+        "$directory/bin/release" "$nodectl_app" >"$nodectl_app/.release.yml" || nodectl_fail "bin/release of $1 failed"
+    fi
+    # shellcheck source=/dev/null
+    [[ -f export ]] && source "$directory/export"
+    return 0
+}
+
+if [[ $1 == all ]]; then
+    for nodectl_buildpack in "${@:2}"; do
+        nodectl_apply "$nodectl_buildpack" || nodectl_fail "The buildpack $nodectl_buildpack does not detect this app"
+    done
+else
+    for nodectl_buildpack in /buildpacks/* "${@:2}"; do
+        nodectl_apply "$nodectl_buildpack" && exit 0
+    done
+    nodectl_fail "No buildpack detects this app. Add a Dockerfile, or name one with --buildpack."
+fi

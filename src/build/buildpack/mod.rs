@@ -1,0 +1,139 @@
+//! Builds with Heroku buildpacks. The build is a generated Dockerfile around `compile.sh`, so it has
+//! the same isolation, limits and cache as any other.
+
+mod procfile;
+
+use super::dockerfile::{self, Image, Options, Workspace};
+use super::executor::{Result, fail};
+use super::layer::{Attributes, Tree, Writer};
+use crate::model::manifest::built::PROCESSES_LABEL;
+use serde_json::json;
+use std::collections::BTreeMap;
+use std::path::Path;
+
+const DEFAULT_STACK: &str = "heroku/heroku:24-build";
+
+/// Files that suggest an official buildpack, in order of precedence. Its `bin/detect` decides.
+const LANGUAGES: [(&str, &[&str]); 9] = [
+    ("heroku/ruby", &["Gemfile"]),
+    ("heroku/nodejs", &["package.json"]),
+    ("heroku/clojure", &["project.clj"]),
+    ("heroku/python", &["requirements.txt", "pyproject.toml", "Pipfile", "setup.py"]),
+    ("heroku/java", &["pom.xml"]),
+    ("heroku/gradle", &["gradlew", "build.gradle", "build.gradle.kts"]),
+    ("heroku/scala", &["build.sbt"]),
+    ("heroku/php", &["composer.json", "index.php"]),
+    ("heroku/go", &["go.mod"]),
+];
+
+/// The inputs of a buildpack build. Empty values select the defaults.
+pub(crate) struct Plan {
+    pub buildpacks: Vec<String>,
+    pub stack: String,
+    pub run_image: String,
+    /// The app's config, which buildpacks read from their environment directory.
+    pub env: BTreeMap<String, String>,
+}
+
+/// Whether a directory looks like the source of an app for a buildpack.
+pub(crate) fn recognizes(directory: &Path) -> bool {
+    let markers = LANGUAGES.iter().flat_map(|(_, files)| *files);
+    markers.chain(&["Procfile", ".buildpacks"]).any(|file| directory.join(file).is_file())
+}
+
+/// Builds the image. The context directory is consumed.
+pub(crate) fn build(
+    workspace: Workspace<'_>,
+    plan: &Plan,
+    revision: &str,
+    options: &Options,
+) -> Result<Image> {
+    let source = Tree::open(vec![workspace.context.to_owned()])?;
+    // Reports a broken Procfile before the slow part.
+    procfile::parse(&source.read_text("Procfile")?)?;
+    let arguments = script_arguments(plan, &source)?;
+    let context = workspace.cache.temporary()?;
+    std::fs::rename(workspace.context, context.data().join("app"))?;
+    write_platform(&context.data(), plan, options)?;
+    let workspace = Workspace { context: &context.data(), ..workspace };
+
+    let stack = if plan.stack.is_empty() { DEFAULT_STACK } else { &plan.stack };
+    let heroku_version = stack.strip_prefix("heroku/heroku:").map(|tag| tag.trim_end_matches("-build"));
+    let run_image = match (plan.run_image.as_str(), heroku_version) {
+        ("", Some(_)) => stack.trim_end_matches("-build"),
+        ("", None) => stack,
+        (given, _) => given,
+    };
+    workspace.executor.log(&format!("-----> Building on {stack}"));
+    let base = Image::load(workspace.store, workspace.executor.image(stack)?)?;
+    let (uid, gid) = base.owner(base.config.text("User"))?;
+    let mut options = Options { is_generated: true, ..options.clone() };
+    let variables = [
+        ("BUILD_IMAGE", stack),
+        ("RUN_IMAGE", run_image),
+        ("APP_UID", &uid.to_string()),
+        ("APP_GID", &gid.to_string()),
+        ("STACK", &format!("heroku-{}", heroku_version.unwrap_or("24"))),
+        ("SOURCE_VERSION", revision),
+    ];
+    options.args.extend(variables.map(|(name, value)| (name.to_owned(), value.to_owned())));
+    let mounts =
+        options.secrets.keys().map(|id| format!("--mount=type=secret,target=/tmp/platform/env/{id} "));
+    let command = mounts.collect::<String>() + &json!(arguments).to_string();
+    let text = include_str!("heroku.dockerfile").replace("{command}", &command);
+    let mut image = dockerfile::build(workspace, "buildpack", &text, &options)?;
+
+    let files = image.tree()?;
+    let mut processes = procfile::defaults(&files.read_text("app/.release.yml")?)?;
+    processes.extend(procfile::parse(&files.read_text("app/Procfile")?)?);
+    let processes = processes.into_iter().map(|(name, line)| (name, procfile::command(&line))).collect();
+    set_processes(workspace, &mut image, &processes);
+    Ok(image)
+}
+
+fn set_processes(workspace: Workspace<'_>, image: &mut Image, processes: &BTreeMap<String, Vec<String>>) {
+    let names: Vec<_> = processes.keys().map(String::as_str).collect();
+    let names = if names.is_empty() { "none".into() } else { names.join(", ") };
+    workspace.executor.log(&format!("-----> Process types: {names}"));
+    image.config.insert("Labels", PROCESSES_LABEL, json!(processes).to_string());
+    if let Some(web) = processes.get("web") {
+        image.config.fields["Cmd"] = json!(web);
+    }
+}
+
+/// The command line of `compile.sh`.
+fn script_arguments(plan: &Plan, source: &Tree) -> Result<Vec<String>> {
+    let listed = source.read_text(".buildpacks")?;
+    let mut buildpacks: Vec<_> = plan.buildpacks.iter().map(String::as_str).collect();
+    if buildpacks.is_empty() {
+        let lines = listed.trim_start_matches('\u{feff}').lines().map(str::trim);
+        buildpacks.extend(lines.filter(|line| !line.is_empty() && !line.starts_with('#')));
+    }
+    let mode = if buildpacks.is_empty() { "first" } else { "all" };
+    if buildpacks.is_empty() {
+        let exists = |file: &&str| matches!(source.get(file), Ok(Some(_)));
+        buildpacks
+            .extend(LANGUAGES.iter().filter(|(_, files)| files.iter().any(exists)).map(|(name, _)| *name));
+    }
+    Ok(["bash", "/tmp/platform/compile.sh", mode].into_iter().chain(buildpacks).map(str::to_owned).collect())
+}
+
+/// Writes the scripts, and the environment directory with one file for each variable.
+fn write_platform(context: &Path, plan: &Plan, options: &Options) -> Result<()> {
+    let is_name = |name: &&String| name.chars().all(|c| c.is_ascii_alphanumeric() || "_-.".contains(c));
+    if let Some(name) = options.args.keys().chain(options.secrets.keys()).find(|name| !is_name(name)) {
+        fail!("invalid variable name {name:?}: use letters, digits and underscores");
+    }
+    let mut writer = Writer::new(context.to_owned(), &[], options.disk_bytes)?;
+    let env = Path::new("platform/env");
+    writer.directory(env)?;
+    for (name, value) in plan.env.iter().filter(|(name, _)| is_name(name)).chain(&options.args) {
+        writer.file(&env.join(name), value.as_bytes(), &Attributes::file(0o644))?;
+    }
+    for (path, script) in
+        [("platform/compile.sh", include_str!("compile.sh")), ("launch.sh", include_str!("launch.sh"))]
+    {
+        writer.file(Path::new(path), script.as_bytes(), &Attributes::file(0o755))?;
+    }
+    Ok(())
+}

@@ -1,0 +1,164 @@
+//! A node's build cache: the layers that steps produced, and the directories of cache mounts.
+//!
+//! ```text
+//! ROOT/ID/data/        the content
+//! ROOT/ID/entry.json   key, size and last use; written only after the content was synced
+//! ```
+//! A directory without `entry.json` is temporary or incomplete, and is deleted at the next start.
+
+use super::layer;
+use crate::clock;
+use crate::runtime::remove_all;
+use serde::{Deserialize, Serialize};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::{fs, io};
+
+const RECORD_FILE: &str = "entry.json";
+
+pub(crate) struct Cache {
+    root: PathBuf,
+    /// An entry is in use, and safe from eviction, while another reference to it exists.
+    entries: Mutex<Vec<Arc<Entry>>>,
+}
+
+/// A directory in the cache. It is deleted on drop unless it has been saved.
+pub(crate) struct Entry {
+    directory: PathBuf,
+    record: Mutex<Record>,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct Record {
+    key: String,
+    used_at_ms: u64,
+    pub size_bytes: u64,
+    /// Digest and size of the layer's archive, once it has been exported.
+    pub archive: Option<(String, u64)>,
+    #[serde(skip)]
+    is_dirty: bool,
+}
+
+impl Cache {
+    pub fn open(root: &Path) -> io::Result<Self> {
+        fs::create_dir_all(root)?;
+        let mut entries = Vec::new();
+        for item in fs::read_dir(root)? {
+            let directory = item?.path();
+            match serde_json::from_slice(&fs::read(directory.join(RECORD_FILE)).unwrap_or_default()) {
+                Ok(record) => entries.push(Arc::new(Entry { directory, record: Mutex::new(record) })),
+                Err(_) => remove_all(&directory)?,
+            }
+        }
+        entries.sort_by_key(|entry| entry.record().used_at_ms);
+        Ok(Self { root: root.to_owned(), entries: Mutex::new(entries) })
+    }
+
+    /// Creates an empty entry that is not in the index.
+    pub fn temporary(&self) -> io::Result<Entry> {
+        let directory = self.root.join(format!("{:032x}", clock::random_u128()));
+        fs::create_dir(&directory)?;
+        let entry = Entry { directory, record: Mutex::default() };
+        fs::create_dir(entry.data())?;
+        layer::Attributes::directory((0, 0)).apply(&entry.data())?;
+        Ok(entry)
+    }
+
+    /// Returns the newest entry with this key.
+    pub(super) fn get(&self, key: &str) -> Option<Arc<Entry>> {
+        self.entries().iter().rfind(|entry| entry.record().key == key).map(touch)
+    }
+
+    /// Returns an entry with this key that no other build is using.
+    pub(super) fn get_exclusive(&self, key: &str) -> Option<Arc<Entry>> {
+        self.entries().iter().rfind(|entry| is_idle(entry) && entry.record().key == key).map(touch)
+    }
+
+    pub(super) fn insert(&self, key: &str, entry: Entry) -> Arc<Entry> {
+        entry.record().key = key.to_owned();
+        entry.measure();
+        let entry = Arc::new(entry);
+        self.entries().push(touch(&entry));
+        entry
+    }
+
+    /// Makes new and changed entries survive a restart. Entries in use are left for a later call.
+    pub fn save(&self) -> io::Result<()> {
+        let is_due = |entry: &&Arc<Entry>| is_idle(entry) && entry.record().is_dirty;
+        let due: Vec<_> = self.entries().iter().filter(is_due).map(Arc::downgrade).collect();
+        rustix::fs::syncfs(fs::File::open(&self.root)?)?;
+        let _no_eviction = self.entries();
+        for entry in due.iter().filter_map(std::sync::Weak::upgrade) {
+            let mut record = entry.record();
+            fs::write(entry.directory.join(RECORD_FILE), serde_json::to_vec(&*record)?)?;
+            record.is_dirty = false;
+        }
+        Ok(())
+    }
+
+    /// Deletes the least recently used idle entries until `max_bytes` remain. Returns the bytes freed.
+    pub fn evict(&self, max_bytes: u64) -> u64 {
+        let mut entries = self.entries();
+        entries.sort_by_key(|entry| entry.record().used_at_ms);
+        let total: u64 = entries.iter().map(|entry| entry.record().size_bytes).sum();
+        let mut freed = 0;
+        let evicted = entries.extract_if(.., |entry| {
+            let evict = total.saturating_sub(freed) > max_bytes && is_idle(entry);
+            freed += if evict { entry.record().size_bytes } else { 0 };
+            evict
+        });
+        let evicted: Vec<_> = evicted.collect();
+        drop(entries);
+        for entry in evicted {
+            // Without its record, dropping the entry deletes it.
+            let _ = fs::remove_file(entry.directory.join(RECORD_FILE));
+        }
+        freed
+    }
+
+    fn entries(&self) -> MutexGuard<'_, Vec<Arc<Entry>>> {
+        self.entries.lock().expect("no panic while it is held")
+    }
+}
+
+fn is_idle(entry: &Arc<Entry>) -> bool {
+    Arc::strong_count(entry) == 1
+}
+
+fn touch(entry: &Arc<Entry>) -> Arc<Entry> {
+    let mut record = entry.record();
+    record.used_at_ms = clock::now().unix_ms;
+    record.is_dirty = true;
+    entry.clone()
+}
+
+impl Entry {
+    /// The entry's directory, which has the layout of a volume and can be mounted as one.
+    pub fn directory(&self) -> &Path {
+        &self.directory
+    }
+
+    pub fn data(&self) -> PathBuf {
+        self.directory.join("data")
+    }
+
+    /// Updates the recorded size after the content changed.
+    pub(super) fn measure(&self) {
+        let size_bytes = layer::disk_usage(&self.directory);
+        self.record().size_bytes = size_bytes;
+    }
+
+    pub(super) fn record(&self) -> MutexGuard<'_, Record> {
+        self.record.lock().expect("no panic while it is held")
+    }
+}
+
+impl Drop for Entry {
+    fn drop(&mut self) {
+        if !self.directory.join(RECORD_FILE).exists()
+            && let Err(error) = remove_all(&self.directory)
+        {
+            tracing::warn!(%error, path = %self.directory.display(), "could not delete a build directory");
+        }
+    }
+}

@@ -1,0 +1,100 @@
+//! `.dockerignore` rules: anchored at the root of the context, and the last match wins.
+
+use super::glob;
+use super::layer::normalize;
+use regex::Regex;
+use std::path::Path;
+
+#[derive(Default)]
+pub(crate) struct Ignore {
+    rules: Vec<Rule>,
+}
+
+struct Rule {
+    regex: Regex,
+    /// The part of the pattern before its first wildcard.
+    prefix: String,
+    is_exception: bool,
+}
+
+impl Ignore {
+    /// Parses a `.dockerignore` file. An error starts with the line number.
+    pub fn parse(text: &str) -> Result<Self, String> {
+        Self::parse_with(text, str::to_owned)
+    }
+
+    /// Parses a `.gitignore` or `.slugignore` file, where a name without a slash matches at any depth.
+    pub fn parse_unanchored(text: &str) -> Result<Self, String> {
+        Self::parse_with(text, |pattern| match pattern.trim_end_matches('/').contains('/') {
+            true => pattern.to_owned(),
+            false => format!("**/{pattern}"),
+        })
+    }
+
+    fn parse_with(text: &str, anchor: fn(&str) -> String) -> Result<Self, String> {
+        let mut rules = Vec::new();
+        for (index, line) in text.trim_start_matches('\u{feff}').lines().enumerate() {
+            let line = line.trim();
+            if line.is_empty() || line.starts_with('#') {
+                continue;
+            }
+            let pattern = anchor(line.strip_prefix('!').unwrap_or(line).trim());
+            let pattern = normalize(Path::new(&pattern)).to_string_lossy().into_owned();
+            rules.push(Rule {
+                regex: glob::path_pattern(&pattern).map_err(|error| format!("{}: {error}", index + 1))?,
+                prefix: pattern.split(['*', '?', '[', '\\']).next().unwrap_or_default().to_owned(),
+                is_exception: line.starts_with('!'),
+            });
+        }
+        Ok(Self { rules })
+    }
+
+    /// Appends rules, which take precedence.
+    pub fn extend(&mut self, other: Self) {
+        self.rules.extend(other.rules);
+    }
+
+    /// Whether a relative path is excluded, by its own name or by that of a parent.
+    pub fn excludes(&self, path: &Path) -> bool {
+        let names = || path.ancestors().map(Path::to_string_lossy).filter(|name| !name.is_empty());
+        let last = self.rules.iter().rfind(|rule| names().any(|name| rule.regex.is_match(&name)));
+        last.is_some_and(|rule| !rule.is_exception)
+    }
+
+    /// Whether an exception could match inside an excluded directory, which must then be searched.
+    pub fn may_include_below(&self, directory: &Path) -> bool {
+        let directory = format!("{}/", directory.display());
+        let mut exceptions = self.rules.iter().filter(|rule| rule.is_exception);
+        exceptions.any(|rule| rule.prefix.starts_with(&directory) || directory.starts_with(&rule.prefix))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rules_are_anchored_and_the_last_match_wins() {
+        for (rules, path, is_excluded) in [
+            ("*.md", "a.md", true),
+            ("*.md", "docs/a.md", false),
+            ("**/*.md", "a.md", true),
+            ("**.md", "docs/a.md", true),
+            ("\u{feff}/target/ \r\n", "target/debug/x", true),
+            ("./a/../b", "b", true),
+            ("*\n!src", "src/main.rs", false),
+            ("!src\n*", "src/main.rs", true),
+            ("*.py[cod]", "a.pyc", true),
+            ("{a,b}", "a", false),
+            ("# a\n.", "a", false),
+        ] {
+            assert_eq!(
+                Ignore::parse(rules).unwrap().excludes(Path::new(path)),
+                is_excluded,
+                "{rules} {path}"
+            );
+        }
+        assert_eq!(Ignore::parse("a\n[").err().unwrap(), "2: invalid pattern \"[\"");
+        assert!(Ignore::parse_unanchored("venv/").unwrap().excludes(Path::new("a/venv/x")));
+    }
+}

@@ -1,0 +1,139 @@
+//! The client's half of a build: selects the files of a source directory and packs them.
+
+pub(crate) use super::buildpack::recognizes as suits_buildpack;
+use super::ignore::Ignore;
+use std::fs::{self, File, Metadata};
+use std::io::{self, Read, Write};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+const CONTEXT_BYTES_MAX: u64 = 4 << 30;
+
+/// The files to upload.
+pub(crate) struct Context {
+    root: PathBuf,
+    entries: Vec<(PathBuf, Metadata)>,
+    pub size_bytes: u64,
+}
+
+pub(crate) fn check_context_size(size_bytes: u64) -> io::Result<()> {
+    if size_bytes > CONTEXT_BYTES_MAX {
+        return Err(io::Error::other(
+            "the build context is larger than 4 GiB; exclude files in .dockerignore",
+        ));
+    }
+    Ok(())
+}
+
+/// Returns the name of the directory's Dockerfile.
+pub(crate) fn find_dockerfile(directory: &Path) -> Option<&'static str> {
+    ["Dockerfile", "dockerfile", "Containerfile"].into_iter().find(|name| directory.join(name).is_file())
+}
+
+/// Joins a path that the source itself names. It may not lead outside `root`, even through a link.
+pub(crate) fn confine(root: &Path, relative: impl AsRef<Path>) -> io::Result<PathBuf> {
+    let path = root.join(relative);
+    if !path.canonicalize().map_err(at(&path))?.starts_with(root.canonicalize()?) {
+        return Err(io::Error::other(format!("{} leads outside the source directory", path.display())));
+    }
+    Ok(path.components().collect())
+}
+
+/// Reads a text file as UTF-8, or as UTF-16 if it starts with that byte order mark.
+pub(crate) fn read_text(path: &Path) -> io::Result<String> {
+    let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
+        String::from_utf16_lossy(&bytes.as_chunks().0.iter().copied().map(unit).collect::<Vec<_>>())
+    };
+    Ok(match &fs::read(path).map_err(at(path))?[..] {
+        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
+        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
+        bytes => String::from_utf8_lossy(bytes).into_owned(),
+    })
+}
+
+impl Context {
+    /// Applies `DOCKERFILE.dockerignore` if it exists, and otherwise the ignore file of the context.
+    pub fn for_dockerfile(root: &Path, dockerfile: &Path) -> io::Result<Self> {
+        let candidates = [
+            dockerfile.with_added_extension("dockerignore"),
+            root.join(".dockerignore"),
+            root.join(".containerignore"),
+        ];
+        let rules = candidates.iter().find(|file| file.is_file()).map(|file| read_rules(file, Ignore::parse));
+        Self::scan(root, &rules.transpose()?.unwrap_or_default())
+    }
+
+    /// Leaves out version control data and the matches of `.slugignore`. A working directory also
+    /// loses the matches of `.gitignore`; a clean checkout has only files that were committed.
+    pub fn for_buildpack(root: &Path, is_checkout: bool) -> io::Result<Self> {
+        let mut rules = Ignore::default();
+        let files = [".gitignore", ".slugignore"].into_iter().skip(usize::from(is_checkout));
+        for file in files.map(|name| root.join(name)).filter(|file| file.is_file()) {
+            rules.extend(read_rules(&file, Ignore::parse_unanchored)?);
+        }
+        rules.extend(Ignore::parse_unanchored(".git\n.hg").expect("constant patterns"));
+        Self::scan(root, &rules)
+    }
+
+    fn scan(root: &Path, rules: &Ignore) -> io::Result<Self> {
+        let mut context = Self { root: root.to_owned(), entries: Vec::new(), size_bytes: 0 };
+        let mut pending = vec![PathBuf::new()];
+        while let Some(directory) = pending.pop() {
+            let host = root.join(&directory);
+            let entries = match fs::read_dir(&host) {
+                // An excluded directory, such as the data of a local database, need not be readable.
+                Err(_) if rules.excludes(&directory) => continue,
+                entries => entries.map_err(at(&host))?,
+            };
+            for entry in entries {
+                let entry = entry?;
+                let (path, kind) = (directory.join(entry.file_name()), entry.file_type()?);
+                let is_included = !rules.excludes(&path);
+                if kind.is_dir() && (is_included || rules.may_include_below(&path)) {
+                    pending.push(path.clone());
+                }
+                if is_included && (kind.is_dir() || kind.is_file() || kind.is_symlink()) {
+                    let metadata = entry.metadata().map_err(at(&entry.path()))?;
+                    context.size_bytes += if kind.is_file() { metadata.len() } else { 0 };
+                    context.entries.push((path, metadata));
+                    check_context_size(context.size_bytes)?;
+                }
+            }
+        }
+        Ok(context)
+    }
+
+    /// Writes a tar archive. Symbolic links are stored, never followed.
+    pub fn write_tar(&self, output: &mut dyn Write) -> io::Result<()> {
+        let mut archive = tar::Builder::new(output);
+        for (name, metadata) in &self.entries {
+            let path = self.root.join(name);
+            let mut header = tar::Header::new_gnu();
+            header.set_metadata(metadata);
+            header.set_mode(metadata.mode() & 0o7777);
+            if metadata.is_symlink() {
+                archive.append_link(&mut header, name, fs::read_link(&path)?)?;
+            } else if metadata.is_dir() {
+                archive.append_data(&mut header, name, io::empty())?;
+            } else {
+                let mut content = File::open(&path).map_err(at(&path))?.take(metadata.len());
+                archive.append_data(&mut header, name, &mut content)?;
+                if content.limit() > 0 {
+                    return Err(io::Error::other(format!("{} changed during the upload", path.display())));
+                }
+            }
+        }
+        archive.finish()
+    }
+}
+
+fn read_rules(file: &Path, parse: fn(&str) -> Result<Ignore, String>) -> io::Result<Ignore> {
+    // The error quotes the line, so it is withheld when a link could have led to any file.
+    let describe = |problem| if file.is_symlink() { " invalid pattern".to_owned() } else { problem };
+    parse(&read_text(file)?)
+        .map_err(|problem| io::Error::other(format!("{}:{}", file.display(), describe(problem))))
+}
+
+fn at(path: &Path) -> impl Fn(io::Error) -> io::Error {
+    move |error| io::Error::other(format!("could not read {}: {error}", path.display()))
+}

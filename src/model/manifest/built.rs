@@ -1,0 +1,82 @@
+//! Applies the labels of an image built by nodectl to a release: its Procfile and its source revision.
+
+use super::{PROCESS_OF_RELEASE, PROCESSES_MAX, Resolved, release};
+use crate::model::app::{AppSpec, ProcessSpec};
+use crate::model::ids::ProcessName;
+use crate::model::project::main_process;
+use std::collections::BTreeMap;
+
+/// A JSON object of process names and their commands.
+pub(crate) const PROCESSES_LABEL: &str = "nodectl.processes";
+pub(crate) const REVISION_LABEL: &str = "nodectl.revision";
+const REVISION_VARIABLE: &str = "NODECTL_REVISION";
+
+/// The source revision of a release; empty if unknown.
+pub(crate) fn revision(spec: &AppSpec) -> &str {
+    spec.processes.values().find_map(|process| process.env.get(REVISION_VARIABLE)).map_or("", String::as_str)
+}
+
+impl Resolved {
+    /// Adds the image's processes and revision. Commands in the manifest take precedence.
+    pub(crate) fn with_labels(mut self, labels: &BTreeMap<String, String>) -> Result<Self, String> {
+        if let Some(json) = labels.get(PROCESSES_LABEL) {
+            self.add_processes(
+                serde_json::from_str(json)
+                    .map_err(|error| format!("invalid image label {PROCESSES_LABEL}: {error}"))?,
+            )?;
+        }
+        if let Some(revision) = labels.get(REVISION_LABEL).filter(|revision| !revision.is_empty()) {
+            for process in self.spec.processes.values_mut() {
+                process.env.insert(REVISION_VARIABLE.into(), revision.clone());
+            }
+        }
+        Ok(self)
+    }
+
+    fn add_processes(&mut self, mut commands: BTreeMap<String, Vec<String>>) -> Result<(), String> {
+        if commands.len() > PROCESSES_MAX {
+            return Err(format!("the Procfile has more than {PROCESSES_MAX} processes"));
+        }
+        let parse = |name: &str| ProcessName::new(name).map_err(|error| error.to_string());
+        let release_command = commands.remove(PROCESS_OF_RELEASE);
+        let spec = &mut self.spec;
+        for (name, command) in commands {
+            let port = (name == "web").then_some(super::resolve::DEFAULT_PORT);
+            let process = spec
+                .processes
+                .entry(parse(&name)?)
+                .or_insert_with(|| ProcessSpec { port, ..ProcessSpec::default() });
+            if !has_command(process) {
+                process.command = Some(command);
+                // Procfile apps do not expect to be PID 1, which ignores SIGTERM by default.
+                process.container.init = true;
+                self.notes.push(format!("{name}: command from the Procfile or buildpack"));
+            }
+        }
+        // An app without a manifest is assumed to have `web`, but its Procfile may list only workers.
+        let web = parse("web")?;
+        let is_routed = !spec.routes.is_empty() || !spec.tcp.is_empty();
+        if spec.processes.len() > 1
+            && !is_routed
+            && spec.processes.get(&web).is_some_and(|web| !has_command(web))
+        {
+            spec.processes.remove(&web);
+            self.notes.retain(|note| !note.starts_with("web: "));
+        }
+        if let Some((name, _)) = spec.processes.iter().find(|(_, process)| !has_command(process)) {
+            return Err(format!(
+                "process {name} has no command: add `{name}: COMMAND` to a file named Procfile"
+            ));
+        }
+        let main = main_process(spec).or_else(|| spec.processes.keys().next());
+        if let Some((main, command)) = main.zip(release_command) {
+            let process = release::of_main(&spec.processes[main], command);
+            spec.processes.entry(parse(PROCESS_OF_RELEASE)?).or_insert(process);
+        }
+        Ok(())
+    }
+}
+
+fn has_command(process: &ProcessSpec) -> bool {
+    process.command.is_some() || process.container.entrypoint.is_some()
+}

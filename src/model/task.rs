@@ -1,0 +1,136 @@
+//! Tasks: work that runs to completion on one server, such as a one-off command or a build.
+//!
+//! The server that runs a task writes its record twice, before the start and after the end. No
+//! leader holds any state for it, so elections do not affect it. Records are settings under `task/`.
+
+use super::ClusterState;
+use super::ids::NodeId;
+use super::node::NodeStatus;
+use super::settings::SettingChange;
+use serde::{Deserialize, Serialize};
+
+const KEY_PREFIX: &str = "task/";
+/// Finished tasks kept of each kind.
+const HISTORY_LENGTH: usize = 100;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Task {
+    pub id: String,
+    pub tenant: String,
+    pub kind: Kind,
+    /// The app, or the repository name of the built image.
+    pub owner: String,
+    pub node: u128,
+    /// Digest of the image that is run, or that was built.
+    pub image: String,
+    pub command: Vec<String>,
+    pub revision: String,
+    pub limits: Limits,
+    pub retries: u32,
+    pub created_by: String,
+    pub created_at_ms: u64,
+    pub state: State,
+    pub attempts: u32,
+    pub exit_status: Option<i32>,
+    pub message: String,
+    pub finished_at_ms: Option<u64>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Kind {
+    #[default]
+    Run,
+    Build,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum State {
+    #[default]
+    Running,
+    Succeeded,
+    Failed,
+    Cancelled,
+    TimedOut,
+    /// The server went away before it recorded a result.
+    Lost,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Limits {
+    pub cpu_max_milli: Option<u64>,
+    pub memory_bytes: u64,
+    pub disk_bytes: u64,
+    /// Covers all attempts.
+    pub timeout: std::time::Duration,
+}
+
+impl Kind {
+    pub fn name(self) -> &'static str {
+        match self {
+            Kind::Run => "run",
+            Kind::Build => "build",
+        }
+    }
+}
+
+impl State {
+    pub fn name(self) -> &'static str {
+        match self {
+            State::Running => "running",
+            State::Succeeded => "succeeded",
+            State::Failed => "failed",
+            State::Cancelled => "cancelled",
+            State::TimedOut => "timed_out",
+            State::Lost => "lost",
+        }
+    }
+}
+
+impl Task {
+    pub fn node(&self) -> NodeId {
+        NodeId(self.node)
+    }
+
+    /// The memory held back from other tasks. The limit of a build is a ceiling that few builds reach.
+    pub fn reserved_bytes(&self) -> u64 {
+        if self.kind == Kind::Build { 0 } else { self.limits.memory_bytes }
+    }
+
+    /// The change that stores this record.
+    pub fn write(&self) -> SettingChange {
+        SettingChange::json(key(&self.id), self)
+    }
+
+    /// A task on a server that is down counts as lost, until that server returns and records a result.
+    pub fn observed_state(&self, cluster: &ClusterState) -> State {
+        let is_up = cluster.nodes.get(&self.node()).is_some_and(|node| node.status == NodeStatus::Up);
+        if self.state == State::Running && !is_up { State::Lost } else { self.state }
+    }
+}
+
+impl ClusterState {
+    pub(crate) fn task(&self, id: &str) -> Option<Task> {
+        self.setting(&key(id))?.json()
+    }
+
+    /// All recorded tasks, newest first.
+    pub(crate) fn tasks(&self) -> Vec<Task> {
+        let mut tasks: Vec<Task> =
+            self.settings_under(KEY_PREFIX).filter_map(|(_, record)| record.json()).collect();
+        tasks.sort_by_key(|task| std::cmp::Reverse(task.created_at_ms));
+        tasks
+    }
+
+    /// The changes that add a task and drop the oldest finished ones of its kind.
+    pub(crate) fn plan_new_task(&self, task: &Task) -> Vec<SettingChange> {
+        let is_history = |old: &Task| old.kind == task.kind && old.observed_state(self) != State::Running;
+        let expired = self.tasks().into_iter().filter(is_history).skip(HISTORY_LENGTH - 1);
+        expired.map(|old| SettingChange::remove(key(&old.id))).chain([task.write().if_version(0)]).collect()
+    }
+}
+
+fn key(id: &str) -> String {
+    format!("{KEY_PREFIX}{id}")
+}

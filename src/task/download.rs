@@ -1,0 +1,90 @@
+//! Downloads for `ADD URL`. The node makes the request, so it refuses the addresses that its
+//! firewall hides from containers: its own, and those of cloud metadata services.
+
+use crate::build::executor::{Failure, Result, fail};
+use reqwest::{Response, Url};
+use std::io::Write;
+use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::path::Path;
+use std::time::Duration;
+
+const REDIRECTS_MAX: usize = 10;
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Writes to `file` with blocking calls, so it must run on the build's own thread.
+pub(super) async fn download(url: &str, file: &Path, max_bytes: u64) -> Result<()> {
+    let mut response = follow_redirects(Url::parse(url).map_err(failure)?).await?;
+    if !response.status().is_success() {
+        fail!("the server answered {}", response.status());
+    }
+    let (mut file, mut size_bytes) = (std::fs::File::create_new(file)?, 0);
+    while let Some(chunk) = response.chunk().await.map_err(failure)? {
+        size_bytes += chunk.len() as u64;
+        if size_bytes > max_bytes {
+            fail!("the file exceeds the disk limit; raise it with --disk");
+        }
+        file.write_all(&chunk)?;
+    }
+    Ok(())
+}
+
+async fn follow_redirects(mut url: Url) -> Result<Response> {
+    for _ in 0..=REDIRECTS_MAX {
+        let response = get(&url).await?;
+        match response.headers().get(http::header::LOCATION).and_then(|value| value.to_str().ok()) {
+            Some(location) if response.status().is_redirection() => {
+                url = url.join(location).map_err(failure)?
+            }
+            _ => return Ok(response),
+        }
+    }
+    fail!("more than {REDIRECTS_MAX} redirects")
+}
+
+async fn get(url: &Url) -> Result<Response> {
+    let host = url.host_str().unwrap_or_default();
+    let addresses: Vec<_> =
+        resolve(host).await?.into_iter().map(|ip| SocketAddr::new(ip.to_canonical(), 0)).collect();
+    // Binding succeeds only for this machine's own addresses.
+    if addresses.iter().any(|address| is_reserved(address.ip()) || UdpSocket::bind(address).is_ok()) {
+        fail!("{host} is the build server itself or a link-local address, which builds may not access");
+    }
+    // An error means that a provider is installed already.
+    let _ = rustls::crypto::ring::default_provider().install_default();
+    let client = reqwest::Client::builder()
+        .user_agent(concat!("nodectl/", env!("CARGO_PKG_VERSION")))
+        .redirect(reqwest::redirect::Policy::none())
+        .resolve_to_addrs(host, &addresses)
+        .connect_timeout(IDLE_TIMEOUT)
+        .read_timeout(IDLE_TIMEOUT);
+    client
+        .build()
+        .map_err(failure)?
+        .get(url.clone())
+        .send()
+        .await
+        .map_err(|error| failure(error.without_url()))
+}
+
+async fn resolve(host: &str) -> Result<Vec<IpAddr>> {
+    if let Ok(ip) = host.trim_matches(['[', ']']).parse() {
+        return Ok(vec![ip]);
+    }
+    let resolver =
+        hickory_resolver::TokioResolver::builder_tokio().map_err(failure)?.build().map_err(failure)?;
+    Ok(resolver.lookup_ip(host).await.map_err(failure)?.iter().collect())
+}
+
+fn is_reserved(ip: IpAddr) -> bool {
+    match ip {
+        IpAddr::V4(ip) => {
+            ip.is_loopback() || ip.is_link_local() || crate::runtime::network::METADATA.contains(&ip)
+        }
+        // Containers have no IPv6, and some clouds serve metadata from a unique local address.
+        IpAddr::V6(ip) => ip.is_loopback() || ip.is_unicast_link_local() || ip.is_unique_local(),
+    }
+}
+
+fn failure(error: impl std::error::Error) -> Failure {
+    Failure::of(&error)
+}

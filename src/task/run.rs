@@ -1,0 +1,118 @@
+//! One-off commands: a fresh container with the image, config and secrets of a release.
+
+use super::sandbox::Sandbox;
+use super::{Input, Runner, Session};
+use crate::build::executor::{Failure, Result};
+use crate::model::app::Release;
+use crate::model::ids::{InstanceId, ProcessName};
+use crate::model::instance::{Cause, Desired, Instance, Observed};
+use crate::model::project::Assignment;
+use crate::model::task::Task;
+use crate::model::time::Timestamp;
+use crate::proto::v1::{ExecEof, ExecStart, exec_input};
+use futures_util::{StreamExt, stream};
+use std::sync::Arc;
+use std::time::Duration;
+
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(60);
+
+pub(crate) struct Run {
+    pub release: Arc<Release>,
+    /// Supplies the environment and container settings. It must exist in the release.
+    pub process: ProcessName,
+    pub exec: ExecStart,
+    pub entrypoint: Option<String>,
+}
+
+impl Runner {
+    /// Runs the command until it succeeds or has no retries left, and notes the result in `task`.
+    pub(crate) async fn run(
+        &self,
+        run: &Run,
+        session: &Session,
+        mut input: Input,
+        task: &mut Task,
+    ) -> Result<()> {
+        let assignment = run.assignment(task);
+        let mut launch =
+            session.interruptible(self.containers.prepare_task(&assignment)).await?.map_err(Failure)?;
+        let _pin = self.images.pin(&run.release.image)?;
+        launch.hostname = format!("run-{}", task.id);
+        let size = run.exec.size.map_or((24, 80), |size| (size.rows as u16, size.columns as u16));
+        if run.exec.terminal {
+            session.append_to_log(b"[terminal sessions are not recorded]\n");
+            session.log_to(None);
+        }
+        let sandbox = Sandbox {
+            runner: self,
+            session,
+            terminal: run.exec.terminal.then_some(size),
+            is_offline: false,
+            disk_bytes: session.limits.disk_bytes,
+            secrets: &[],
+            keep_layer: None,
+        };
+        let mut delay = Duration::from_secs(1);
+        loop {
+            let exit = sandbox.execute(launch.clone(), &mut input).await?;
+            let was_interrupted = exit.status == 128 + libc::SIGINT;
+            if exit.status == 0 || was_interrupted || task.attempts > task.retries {
+                task.exit_status = Some(exit.status);
+                task.message = exit.reason.unwrap_or_default();
+                return Ok(());
+            }
+            session
+                .log(&format!(
+                    "attempt {} exited with status {}; retrying in {delay:?}",
+                    task.attempts, exit.status
+                ))
+                .await;
+            session.interruptible(tokio::time::sleep(delay)).await?;
+            delay = RETRY_DELAY_MAX.min(delay * 2);
+            task.attempts += 1;
+            // Standard input cannot be replayed.
+            input = stream::iter([exec_input::Input::Eof(ExecEof {})]).chain(input).boxed();
+        }
+    }
+}
+
+impl Run {
+    /// Describes the task as an instance, so that the agent prepares it exactly like one.
+    fn assignment(&self, task: &Task) -> Assignment {
+        let mut release = Release::clone(&self.release);
+        let process =
+            Arc::make_mut(&mut release.spec).processes.get_mut(&self.process).expect("checked by the caller");
+        // A volume belongs to one instance, which may be writing to it.
+        process.mounts.retain(|mount| mount.volume().is_none());
+        process.placement.exclusive = false;
+        process.secrets.retain(|name, _| !self.exec.env.contains_key(name));
+        process.env.extend(self.exec.env.clone());
+        process.env.insert("NODECTL_TASK".into(), task.id.clone());
+        if !self.exec.command.is_empty() || self.entrypoint.is_some() {
+            process.command = Some(self.exec.command.clone());
+        }
+        let given = |text: &String| (!text.is_empty()).then(|| text.clone());
+        let options = &mut process.container;
+        options.user = given(&self.exec.user).or(options.user.take());
+        options.working_dir = given(&self.exec.working_dir).or(options.working_dir.take());
+        if let Some(program) = &self.entrypoint {
+            options.entrypoint = Some(given(program).into_iter().collect());
+        }
+        let instance = Instance {
+            id: InstanceId(0),
+            app: release.app.clone(),
+            process: self.process.clone(),
+            slot: 0,
+            release: release.number,
+            generation: 0,
+            node: task.node(),
+            desired: Desired::Run,
+            created_at: Timestamp::from_unix_ms(task.created_at_ms),
+            cause: Cause { index: 0, reason: String::new() },
+            superseded: false,
+            observed: Observed::default(),
+            modified: 0,
+        };
+        Assignment::new(Arc::new(instance), Arc::new(release), &[], 0)
+    }
+}

@@ -1,0 +1,223 @@
+//! Executes one command in a fresh container, under the limits of its task.
+//!
+//! The container's first process only idles and reaps. The command is started with exec, which gives
+//! it standard input and a terminal, and keeps its raw output out of the runtime's log files.
+
+use super::redact::Redactor;
+use super::{Input, Runner, Session, blocking};
+use crate::build::executor::{Failure, Result, fail};
+use crate::build::layer::disk_usage;
+use crate::model::resources::Bytes;
+use crate::model::secret::SecretValue;
+use crate::proto::v1::exec_input::Input as Message;
+use crate::proto::v1::task_event::Event;
+use crate::runtime::exec::client::Output;
+use crate::runtime::{self, Container, ExecSession, ExecSpec, Launch, MountSource, Stop};
+use futures_util::StreamExt;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+const DISK_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// Free space kept for the Raft log and the apps.
+const DISK_RESERVE_BYTES: u64 = 1_000_000_000;
+
+pub(super) struct Sandbox<'a> {
+    pub runner: &'a Runner,
+    pub session: &'a Session,
+    /// Rows and columns.
+    pub terminal: Option<(u16, u16)>,
+    pub is_offline: bool,
+    pub disk_bytes: u64,
+    /// Values to mask in the output.
+    pub secrets: &'a [SecretValue],
+    /// Receives the writable layer if the command succeeds.
+    pub keep_layer: Option<&'a Path>,
+}
+
+pub(super) struct Exit {
+    pub status: i32,
+    /// The cause, where the status alone does not tell it.
+    pub reason: Option<String>,
+    /// The host id of the container's root.
+    pub id_base: u32,
+}
+
+impl Sandbox<'_> {
+    /// Runs the command of `launch` and removes the container.
+    ///
+    /// # Cancel safety
+    /// Must be polled to completion. Cancel the session to end it early.
+    pub async fn execute(&self, mut launch: Launch, input: &mut Input) -> Result<Exit> {
+        let command = runtime::launch::args(&launch.image, launch.command.as_deref())
+            .map_err(|error| Failure::of(&error))?;
+        let (limits, stop) = (self.session.limits, launch.stop);
+        launch.resources.memory_bytes = Some(limits.memory_bytes);
+        launch.resources.cpu_max_milli = limits.cpu_max_milli.and_then(|milli| milli.try_into().ok());
+        // Ends the container even if this process is killed and never restarts.
+        launch.options.idle_for = Some(limits.timeout + stop.grace);
+        let started = self.runner.containers.start_task(launch).await;
+        let (container, _delays_shutdown) =
+            started.map_err(|cause| Failure(cause).at("could not start the container"))?;
+        let exit = self.execute_in(&container, command, stop, input).await;
+        if let Err(error) = container.remove().await {
+            tracing::warn!(%error, "could not remove a task's container");
+        }
+        exit
+    }
+
+    async fn execute_in(
+        &self,
+        container: &Container,
+        command: Vec<String>,
+        stop: Stop,
+        input: &mut Input,
+    ) -> Result<Exit> {
+        let id_base = container.id_base().unwrap_or(0);
+        if self.is_offline {
+            container.disconnect().await.map_err(Failure)?;
+        }
+        let quota = DiskQuota::new(container, self.disk_bytes).await?;
+        let mut process = match container
+            .exec(ExecSpec { command, terminal: self.terminal, ..ExecSpec::default() })
+            .await
+        {
+            Err(runtime::Error::Command { why, exit_status, .. }) => {
+                return Ok(Exit {
+                    status: exit_status.into(),
+                    reason: Some(format!("the image {why}")),
+                    id_base,
+                });
+            }
+            other => other.map_err(|error| Failure::of(&error))?,
+        };
+        let stdout = self.copy_output(process.take_stdout(), Event::Stdout);
+        let stderr = self.copy_output(process.take_stderr(), Event::Stderr);
+        let supervise = async {
+            let status = tokio::select! {
+                status = self.session.interruptible(forward_input(&mut process, input)) => status,
+                Err(failure) = quota.watch() => Err(failure),
+            };
+            if status.is_err() && self.session.interruption().is_some() {
+                let _ = process.signal(stop.signal.unwrap_or(libc::SIGTERM)).await;
+                let _ = tokio::time::timeout(stop.grace, process.wait()).await;
+            }
+            let had_oom_kill = container.stats().oom_kills > 0;
+            // Ends background processes, which closes the output pipes.
+            (status, matches!(container.kill().await, runtime::Exit::OutOfMemory { .. }) || had_oom_kill)
+        };
+        let ((status, had_oom_kill), (), ()) = tokio::join!(supervise, stdout, stderr);
+        let status = status?;
+        if let Some(layer) = self.keep_layer.filter(|_| status == 0) {
+            quota.check().await?;
+            std::fs::rename(container.writable_layer(), layer)?;
+        }
+        let limit = Bytes(self.session.limits.memory_bytes);
+        let reason = (had_oom_kill && status != 0)
+            .then(|| format!("out of memory (limit {limit}); raise it with --memory"));
+        Ok(Exit { status, reason, id_base })
+    }
+
+    async fn copy_output(&self, pipe: Option<Output>, stream: fn(bytes::Bytes) -> Event) {
+        let Some(mut pipe) = pipe else { return };
+        let mut redactor = Redactor::new(self.secrets);
+        let mut buffer = vec![0; 32 << 10];
+        loop {
+            let count = pipe.read(&mut buffer).await.unwrap_or(0);
+            let safe = redactor.push(&buffer[..count]);
+            if !safe.is_empty() {
+                self.session.write(safe.into(), stream).await;
+            }
+            if count == 0 {
+                return;
+            }
+        }
+    }
+}
+
+/// Passes the client's input to the process until it exits, and returns its status.
+async fn forward_input(process: &mut ExecSession, input: &mut Input) -> i32 {
+    let mut stdin = process.take_stdin();
+    loop {
+        let message = tokio::select! {
+            status = process.wait() => return status,
+            message = input.next() => message,
+        };
+        match (message, &mut stdin) {
+            (Some(Message::Stdin(data)), Some(pipe)) => tokio::select! {
+                status = process.wait() => return status,
+                _ = pipe.write_all(&data) => {}
+            },
+            (Some(Message::Eof(_)), _) => stdin = None,
+            (Some(Message::Signal(number @ 1..=64)), _) => _ = process.signal(number).await,
+            (Some(Message::Resize(size)), _) => _ = process.resize(size.rows as u16, size.columns as u16),
+            (Some(_), _) => {}
+            (None, _) => {
+                drop(stdin);
+                return process.wait().await;
+            }
+        }
+    }
+}
+
+/// Limits disk use by polling, since project quotas need a specially prepared file system.
+struct DiskQuota {
+    directories: Vec<PathBuf>,
+    max_bytes: u64,
+    reserve_bytes: u64,
+}
+
+impl DiskQuota {
+    async fn new(container: &Container, allowed_bytes: u64) -> Result<Self> {
+        let volumes = container.mounts().iter().filter_map(|mount| match &mount.source {
+            MountSource::Volume { folder } => Some(folder.clone()),
+            _ => None,
+        });
+        let directories: Vec<_> = volumes.chain([container.writable_layer()]).collect();
+        // On a disk that is already nearly full, a task may use half of the remainder.
+        let reserve_bytes = DISK_RESERVE_BYTES.min(free_bytes(&directories[0])? / 2);
+        let max_bytes = used_bytes(directories.clone()).await?.saturating_add(allowed_bytes);
+        Ok(Self { directories, max_bytes, reserve_bytes })
+    }
+
+    /// Returns only when a limit is exceeded.
+    async fn watch(&self) -> Result<()> {
+        let mut next_scan = Instant::now();
+        loop {
+            tokio::time::sleep(DISK_CHECK_INTERVAL).await;
+            if free_bytes(&self.directories[0])? < self.reserve_bytes {
+                fail!(
+                    "the server's disk is almost full; free space with `nodectl build prune` or `nodectl image gc`"
+                );
+            }
+            let now = Instant::now();
+            if now >= next_scan {
+                self.check().await?;
+                // Keeps scans of large trees to a twentieth of one core.
+                next_scan = now + now.elapsed() * 20;
+            }
+        }
+    }
+
+    async fn check(&self) -> Result<()> {
+        if used_bytes(self.directories.clone()).await? > self.max_bytes {
+            fail!("the command exceeded the disk limit; raise it with --disk");
+        }
+        Ok(())
+    }
+}
+
+async fn used_bytes(directories: Vec<PathBuf>) -> Result<u64> {
+    blocking(move || Ok(directories.iter().map(|path| disk_usage(path)).fold(0, u64::saturating_add))).await
+}
+
+fn free_bytes(path: &Path) -> std::io::Result<u64> {
+    let stats = rustix::fs::statvfs(path)?;
+    Ok(stats.f_bavail.saturating_mul(stats.f_frsize))
+}
+
+/// The space that a build may fill on the file system of `path`.
+pub(super) fn usable_bytes(path: &Path) -> Result<u64> {
+    let free = free_bytes(path)?;
+    Ok(free - DISK_RESERVE_BYTES.min(free / 2))
+}
