@@ -16,7 +16,8 @@ pub fn member(options: MemberOptions) -> ExitCode {
             let is_there = node::is_enrolled(&options.data_dir);
             if is_there {
                 eprintln!(
-                    "this machine has a cluster already and starts as its node; `nodectl token create` says how others join"
+                    "this machine is already in a cluster; starting its node. To add \
+                     nodes, run `nodectl token create`"
                 );
             }
             !no_tokens && !is_there
@@ -26,7 +27,9 @@ pub fn member(options: MemberOptions) -> ExitCode {
             if node::is_enrolled(&options.data_dir) {
                 match node::is_of_cluster(&options.data_dir, token) {
                     Ok(true) => {
-                        eprintln!("this node has joined that cluster before: it starts as what it was")
+                        eprintln!(
+                            "this node has already joined the cluster; starting it in its existing role"
+                        )
                     }
                     Ok(false) => return cli::ended(Err(is_of_another(&options.data_dir))),
                     Err(error) => return cli::ended(Err(error)),
@@ -80,8 +83,8 @@ pub fn member(options: MemberOptions) -> ExitCode {
 fn is_of_another(data_dir: &Path) -> anyhow::Error {
     let dir = data_dir.display();
     anyhow::anyhow!(
-        "the node in {dir} is of another cluster than this token: take it out there, with `nodectl leave`, and move {dir} \
-         away; or choose another folder with --data-dir"
+        "the node in {dir} belongs to a different cluster than this token: run `nodectl \
+         leave` and move {dir} away, or choose another directory with --data-dir"
     )
 }
 

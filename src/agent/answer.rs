@@ -29,7 +29,7 @@ impl Answer {
     /// people. The header wins where it says more than the status: who is in maintenance may say so with
     /// a 503. What it says in other words than these four is the app's own affair.
     pub fn of_http(asked: &str, status: u16, server_status: Option<&str>) -> Answer {
-        let says = |what: &str| format!("{asked} says that it is {what}");
+        let says = |what: &str| format!("{asked} reports that it is {what}");
         let is_good = (200..400).contains(&status);
         match server_status.map(|text| text.trim().to_ascii_uppercase()).as_deref() {
             Some("MAINTENANCE") => Answer::Maintenance(says("in maintenance")),
@@ -47,7 +47,7 @@ mod tests {
 
     #[test]
     fn a_server_status_says_more_than_the_status_of_the_answer() {
-        let says = |what: &str| format!("GET / says that it is {what}");
+        let says = |what: &str| format!("GET / reports that it is {what}");
         for (status, header, expected) in [
             (200, None, Answer::Well),
             (302, Some("OK"), Answer::Well),

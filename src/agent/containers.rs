@@ -169,7 +169,7 @@ impl Host {
             if let Ok(Err(error)) = renewed
                 && container.state() == State::Running
             {
-                tracing::warn!(%error, container = container.key(), "it is killed: it has no deadline to be held to");
+                tracing::warn!(%error, container = container.key(), "killing an exclusive container that has no lease deadline");
                 container.kill().await;
             }
         });
@@ -205,7 +205,7 @@ impl Host {
     fn claim_volumes(&self, assignment: &Assignment) -> Result<(Vec<runtime::Mount>, Mounting), String> {
         let mut guard = Mounting { folders: Vec::new(), mounting: self.mounting.clone() };
         let mut mounts = Vec::new();
-        let process = assignment.process().ok_or("its release does not know its process")?;
+        let process = assignment.process().ok_or("its process is not defined in its release")?;
         for mount in &process.mounts {
             let source = match &mount.source {
                 Source::Host { path } => runtime::MountSource::Host { path: path.into() },
@@ -294,7 +294,7 @@ impl Host {
     }
 
     async fn launch(&self, assignment: &Assignment, attempt: u32) -> Result<(Launch, Mounting), String> {
-        let process = assignment.process().ok_or("its release does not know its process")?.clone();
+        let process = assignment.process().ok_or("its process is not defined in its release")?.clone();
         let digest = &assignment.release.image;
         let _kept = match &self.source {
             Some(source) if !self.images.contains(digest) => Some(tokio::select! {
@@ -312,7 +312,7 @@ impl Host {
         let (image, layers) =
             unpacked.await.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
         if !image.platform.runs_here() {
-            return Err(format!("its image is for {}, which this machine does not run", image.platform));
+            return Err(format!("its image is for {}, which this node cannot run", image.platform));
         }
         let (host, of) = (self.clone(), assignment.clone());
         let claimed = tokio::task::spawn_blocking(move || host.claim_volumes(&of)).await;
@@ -424,8 +424,9 @@ fn environment(
         env.extend(plain.clone());
         for (variable, secret) in secrets.iter().filter(|(name, _)| !is_hidden(process, secrets, name)) {
             let text = value(given, secret)?.as_variable();
-            let text = text
-                .ok_or_else(|| format!("its secret {} is no text: it cannot be {variable}", secret.name))?;
+            let text = text.ok_or_else(|| {
+                format!("secret {} is not text and cannot be used as variable {variable}", secret.name)
+            })?;
             env.insert(variable.clone(), text.to_owned());
         }
     }
@@ -447,7 +448,9 @@ fn is_hidden(process: &ProcessSpec, secrets: &BTreeMap<String, SecretRef>, name:
 
 fn value<'a>(given: &'a Given, secret: &SecretRef) -> Result<&'a SecretValue, String> {
     let value = given.get(&(secret.name.clone(), secret.version));
-    value.ok_or_else(|| format!("its secret {} (version {}) is not here", secret.name, secret.version))
+    value.ok_or_else(|| {
+        format!("secret {} (version {}) is not available on this node", secret.name, secret.version)
+    })
 }
 
 /// The folder of its secrets, if it has any as files.
@@ -473,12 +476,12 @@ fn secret_files(process: &ProcessSpec, given: &Given) -> Result<Option<runtime::
 
 async fn remove(container: &Container) {
     if let Err(error) = container.remove().await {
-        tracing::warn!(%error, container = container.key(), "something of a container is left");
+        tracing::warn!(%error, container = container.key(), "could not fully clean up a container");
     }
 }
 
 /// Follows `killed: `.
-const UNCONFIRMED: &str = "it is exclusive, and no server confirmed for 15 s that no other copy runs";
+const UNCONFIRMED: &str = "its exclusive lease expired: no server renewed it for 15 s";
 
 fn exit_of(exit: runtime::Exit) -> Exit {
     match exit {
@@ -571,7 +574,7 @@ impl Containers for Host {
                 let container = self.get(instance, attempt).map(|watched| watched.container);
                 let Some(container) = container.filter(|container| container.state() == State::Running)
                 else {
-                    return Answer::Failed("it does not run".into());
+                    return Answer::Failed("it is not running".into());
                 };
                 let spec = ExecSpec { command: command.clone(), ..ExecSpec::default() };
                 super::ask::command(&container, spec, timeout).await

@@ -59,7 +59,7 @@ impl Leases {
         let mut words = self.watch();
         match tokio::time::timeout(patience, words.wait_for(is_fresh)).await {
             Ok(Ok(known)) => Ok(known.asked_at),
-            _ => Err("it is exclusive, and no server confirms that no other copy runs".into()),
+            _ => Err("waiting for a server to grant its exclusive lease".into()),
         }
     }
 }

@@ -125,7 +125,7 @@ impl Reporter {
                 continue;
             }
             while let Err(error) = sink.report(reports.clone()).await {
-                tracing::debug!(%error, "reports wait for the cluster");
+                tracing::debug!(%error, "could not send status reports; retrying");
                 tokio::time::sleep(RETRY_EVERY).await;
             }
             self.queue().carried();

@@ -289,15 +289,15 @@ async fn keep_attempt(file: PathBuf, instance: InstanceId, attempt: u32) -> Resu
         file.parent().map_or(Ok(()), |folder| std::fs::File::open(folder)?.sync_all())
     };
     let kept = tokio::task::spawn_blocking(keep).await.map_err(|error| error.to_string())?;
-    kept.map_err(|error| format!("its node could not note that it begins: {error}"))
+    kept.map_err(|error| format!("its node could not record the start: {error}"))
 }
 
 /// What to say of the file now, if that is not what was said last.
 fn transition(was_failing: &mut bool, fails: bool) -> Option<&'static str> {
     let before = std::mem::replace(was_failing, fails);
     match (before, fails) {
-        (false, true) => Some("could not remember the view that was acted on; tried again with each change"),
-        (true, false) => Some("the view that was acted on is remembered again"),
+        (false, true) => Some("could not persist the applied state version; retrying on the next change"),
+        (true, false) => Some("persisted the applied state version after earlier failures"),
         _ => None,
     }
 }

@@ -179,7 +179,7 @@ impl Track {
                 // started anew under a higher one.
                 State::Preparing | State::Up => {
                     if self.state == State::Up {
-                        self.kill("the cluster has heard of a later attempt".into());
+                        self.kill("superseded by a later attempt".into());
                     }
                     return;
                 }
@@ -266,7 +266,7 @@ impl Track {
         self.attempt = self.attempt.max(self.heard_attempt);
         self.last_exit = Some(Exit::ShimLost);
         self.failures = 1;
-        self.message = "it was not running any more when its node came up, and is not run twice".into();
+        self.message = "it was not running when its node came up, and will not be rerun".into();
         self.finish();
         true
     }

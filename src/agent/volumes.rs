@@ -64,7 +64,7 @@ pub async fn keep(host: Host, mut views: watch::Receiver<Assignments>) {
         let failing = !matches!(tidied, Ok(Ok(())));
         if failing && !was_failing {
             let error = tidied.map_or_else(|error| error.to_string(), |tidied| format!("{tidied:?}"));
-            tracing::warn!(error, "volumes that were removed are not gone yet; tried again");
+            tracing::warn!(error, "could not delete removed volumes; retrying");
         }
         was_failing = failing;
         let changed = tokio::time::timeout(AGAIN, views.changed()).await;

@@ -85,7 +85,7 @@ const STRANGER: &str = "nodectl-stranger";
 
 fn stranger() -> Status {
     let mut status = Status::unauthenticated(
-        "this needs a certificate of the cluster: log in first, with `nodectl login ADDR --token …`",
+        "a cluster certificate is required: log in with `nodectl login ADDR --token …`",
     );
     status.metadata_mut().insert(STRANGER, tonic::metadata::MetadataValue::from_static("1"));
     status

@@ -85,7 +85,7 @@ fn node_of<T>(request: &Request<T>) -> Result<NodeId, Fault> {
         .and_then(Caller::identity)
         .filter(|who| who.role.is_node())
         .map(|who| NodeId(who.id))
-        .ok_or_else(|| Fault::Denied("only nodes may say this".into()))
+        .ok_or_else(|| Fault::Denied("only nodes may call this method".into()))
 }
 
 #[tonic::async_trait]
@@ -102,7 +102,7 @@ impl v1::agents_server::Agents for Api {
         let state = self.view(false).await?.state;
         check_session(&state, node, session_of(&request))?;
         if !state.nodes.contains_key(&node) {
-            return Err(Fault::Denied("this node is not of this cluster any more".into()).into());
+            return Err(Fault::Denied("this node is no longer a member of the cluster".into()).into());
         }
         // Who asks is known by its certificate: what it runs is for this key to open.
         let key = <[u8; 32]>::try_from(&request.get_ref().sealing_key[..]).ok();
@@ -126,7 +126,7 @@ impl v1::agents_server::Agents for Api {
             Ok(sums) if sums.is_empty() => {}
             Ok(sums) => self.heartbeats.counted(node, sums),
             // It lives, which matters more.
-            Err(error) => tracing::debug!(%error, %node, "what its proxy counted means nothing here"),
+            Err(error) => tracing::debug!(%error, %node, "invalid request counts from the node's proxy"),
         }
         let leader = self.store.leader();
         let leader_node = leader
@@ -152,17 +152,18 @@ impl v1::agents_server::Agents for Api {
             let action = Action::NewIncarnation { node };
             let reply = self.store.propose("node", action).await.map_err(Fault::from)?;
             let crate::model::command::Reply::Joined { raft_id, .. } = reply else {
-                return Err(Fault::Internal("the store answered with something else".into()).into());
+                return Err(Fault::Internal("unexpected reply from the store".into()).into());
             };
             return Ok(Response::new(v1::RegisterReply { raft_id: raft_id.map(|id| id.0) }));
         }
-        let facts = message.facts.ok_or_else(|| Fault::Invalid("facts are missing".into()))?;
+        let facts = message.facts.ok_or_else(|| Fault::Invalid("node facts are missing".into()))?;
         let mut facts = NodeFacts::try_from(facts).map_err(|error| Fault::Invalid(error.to_string()))?;
         // It speaks for itself alone, and what it is was decided when it joined.
         let view = self.view(false).await?;
         check_session(&view.state, node, session)?;
         let known = view.state.nodes.get(&node);
-        let known = known.ok_or_else(|| Fault::Denied("this node is not of this cluster any more".into()))?;
+        let known =
+            known.ok_or_else(|| Fault::Denied("this node is no longer a member of the cluster".into()))?;
         facts.id = node;
         facts.raft_id = known.raft_id;
         facts.witness = known.witness;
@@ -235,7 +236,7 @@ impl v1::agents_server::Agents for Api {
 
     async fn ages(&self, _request: Request<v1::AgesRequest>) -> Result<Response<v1::AgesReply>, Status> {
         if !self.store.leader().is_this {
-            return Err(Fault::Unavailable("this server does not lead".into()).into());
+            return Err(Fault::Unavailable("this server is not the leader".into()).into());
         }
         let age_ms = self.heartbeats.ages().into_iter().map(|(node, age)| (node.to_string(), age)).collect();
         Ok(Response::new(v1::AgesReply { age_ms }))

@@ -132,7 +132,7 @@ impl v1::apps_server::Apps for Api {
         let request = request.into_inner();
         let tenant = tenant(&request.tenant)?;
         if request.counts.is_empty() {
-            return Err(Fault::Invalid("say how many of which process, such as web=3".into()).into());
+            return Err(Fault::Invalid("specify a process and a count, such as web=3".into()).into());
         }
         let name = target::app_name(&request.app)?;
         let mut counts = std::collections::BTreeMap::new();
@@ -162,7 +162,13 @@ impl v1::apps_server::Apps for Api {
         let action = Action::Scale { app: app.clone(), counts };
         if !request.waits {
             let state = self.view(false).await?.state;
-            capacity::check_room(&state, &app, &action, "with --yes they wait for a place").await?;
+            capacity::check_room(
+                &state,
+                &app,
+                &action,
+                "use --yes to leave them pending until there is capacity",
+            )
+            .await?;
         }
         Ok(self.change(action).await?.map(|reply| v1::ChangeReply { notes, ..reply }))
     }

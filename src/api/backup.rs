@@ -66,7 +66,8 @@ impl Api {
         let view = self.view(false).await?;
         let to = view.state.recovery_key.ok_or_else(|| {
             Fault::Conflict(
-                "this cluster has no recovery key to seal a backup to: make one with `nodectl backup --new-key`"
+                "this cluster has no recovery key to encrypt a backup with: create one \
+                 with `nodectl backup --new-key`"
                     .into(),
             )
         })?;
@@ -149,7 +150,7 @@ impl Api {
             return Err(alone());
         }
         let key = <[u8; 32]>::try_from(&request.key[..]);
-        let key = key.map_err(|_| Fault::Invalid("a recovery key's public half has 32 bytes".into()))?;
+        let key = key.map_err(|_| Fault::Invalid("the public recovery key must be 32 bytes".into()))?;
         let before = self.view(false).await?.state.recovery_key;
         self.store.propose(&self.by(), Action::SetRecoveryKey { key }).await?;
         Ok(v1::SetRecoveryKeyReply { replaced: before.is_some_and(|before| before != key) })
@@ -167,7 +168,8 @@ fn write_section(body: &mut dyn Write, name: &str, content: pipe::Chunks) -> io:
 
 fn alone() -> Fault {
     Fault::Conflict(
-        "this node runs alone (`nodectl dev`) and has no keys to back up: stop it and copy its data folder, or run a cluster with `nodectl init`"
+        "a standalone node (`nodectl dev`) does not support backups: stop it and copy its \
+         data directory, or create a cluster with `nodectl init`"
             .into(),
     )
 }

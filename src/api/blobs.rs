@@ -93,7 +93,7 @@ impl Blobs {
         let bring = self.keeper.keep(image, &[], Keeping::default());
         match tokio::time::timeout(FETCHED_WITHIN, bring).await {
             Ok(brought) => Ok(brought.map_err(Fault::from)?),
-            Err(_) => Err(Status::unavailable("it is fetching the image itself: ask again")),
+            Err(_) => Err(Status::unavailable("it is still fetching the image: try again")),
         }
     }
 }
@@ -133,7 +133,7 @@ impl v1::blobs_server::Blobs for Blobs {
         let v1::FetchRequest { digest, offset } = request.into_inner();
         let digest = digest_of(&digest)?;
         if self.permitted(&caller, vec![digest.clone()]).await?.is_empty() {
-            let text = format!("{caller} may not fetch {digest}: none of its instances is made of it");
+            let text = format!("{caller} may not fetch {digest}: none of its instances uses it");
             return Err(Fault::Denied(text).into());
         }
         let is_worker = caller.identity().is_some_and(|who| who.role == Role::Worker);
@@ -145,7 +145,9 @@ impl v1::blobs_server::Blobs for Blobs {
         }
         let place = tokio::time::timeout(PLACE_WITHIN, self.places.clone().acquire_owned()).await;
         let Ok(Ok(place)) = place else {
-            return Err(Status::unavailable("it is busy with others' blobs: ask again, or another node"));
+            return Err(Status::unavailable(
+                "it is busy with other transfers: try again or use another node",
+            ));
         };
         let images = self.images.clone();
         let reader = blocking(move || images.read_blob_from(&digest, offset)).await?;
@@ -157,7 +159,7 @@ impl v1::blobs_server::Blobs for Blobs {
                 Some(Ok(Some(data))) => Some((Ok(v1::BlobChunk { data }), Some(told))),
                 Some(Ok(None)) => None,
                 Some(Err(status)) => Some((Err(status), None)),
-                None => Some((Err(Status::aborted("nothing was taken for too long")), None)),
+                None => Some((Err(Status::aborted("timed out waiting for the receiver")), None)),
             }
         }))))
     }
@@ -179,7 +181,9 @@ impl v1::blobs_server::Blobs for Blobs {
                     Err(_) => Some((Ok(so_far(&bytes)), Some(task))),
                     Ok(Ok(Ok(()))) => None,
                     Ok(Ok(Err(error))) => Some((Err(Fault::from(error).into()), None)),
-                    Ok(Err(error)) => Some((Err(Status::internal(format!("it broke down: {error}"))), None)),
+                    Ok(Err(error)) => {
+                        Some((Err(Status::internal(format!("the transfer failed: {error}"))), None))
+                    }
                 }
             }
         }))))
@@ -210,7 +214,7 @@ async fn send(mut reader: images::BlobReader, tell: mpsc::Sender<Piece>, place: 
                 Ok(Some(bytes).filter(|bytes| !bytes.is_empty()).map(bytes::Bytes::from))
             }
             Ok((Err(error), _)) => {
-                tracing::warn!(%error, "a blob could not be given to another node");
+                tracing::warn!(%error, "could not send a blob to another node");
                 let _ = tokio::time::timeout(TAKEN_WITHIN, tell.send(Err(status(&error)))).await;
                 return;
             }
@@ -235,7 +239,7 @@ async fn blocking<T: Send + 'static>(
 
 fn status(error: &images::Error) -> Status {
     match error {
-        images::Error::NotFound(_) => Status::not_found("it does not have it"),
+        images::Error::NotFound(_) => Status::not_found("blob not found"),
         images::Error::Refused { reason, .. } => Status::out_of_range(reason.clone()),
         images::Error::Damaged { reason, .. } => Status::data_loss(format!("its copy is damaged: {reason}")),
         other => Status::internal(other.to_string()),

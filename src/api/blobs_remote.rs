@@ -142,7 +142,7 @@ type Piece = Result<Option<Bytes>, String>;
 
 /// Passes chunks on until the end, which is `None`, or until nobody wants them.
 async fn receive(mut client: BlobsClient<Channel>, request: v1::FetchRequest, tell: mpsc::Sender<Piece>) {
-    let silent = || Err(format!("nothing came for {} seconds", SILENCE.as_secs()));
+    let silent = || Err(format!("no data received for {} seconds", SILENCE.as_secs()));
     let mut chunks = match tokio::time::timeout(SILENCE, client.fetch(request)).await {
         Ok(Ok(chunks)) => chunks.into_inner(),
         Ok(Err(status)) => return drop(tell.send(Err(said(&status))).await),

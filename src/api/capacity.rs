@@ -48,9 +48,9 @@ pub(super) fn check_count(
     let disk =
         if need.disk_bytes > 0 { format!(", {} of disk", Bytes(need.disk_bytes)) } else { String::new() };
     Err(Fault::Conflict(format!(
-        "{count} of {key}/{name} can't run here: at {} of CPU, {} of memory{disk} each, the nodes that \
-         take it have room for {room}, were they empty; ask for fewer or smaller ones, or add a node \
-         (`nodectl node ls`)",
+        "{count} of {key}/{name} can't run here: at {} of CPU, {} of memory{disk} each, \
+         the eligible nodes have room for {room} even when empty; request fewer or smaller instances, or \
+         add a node (`nodectl node ls`)",
         Cpu(need.cpu_milli),
         Bytes(need.memory_bytes),
     )))

@@ -92,8 +92,9 @@ impl Api {
             && let Some(running) = state.app(app).filter(|app| app.deployment.is_some())
         {
             return Err(Fault::Conflict(format!(
-                "app {app} is being deployed (v{}), and its config is as it was: wait for it (`nodectl status {app} --watch`), \
-                 note the change with --no-deploy, or take over with --force",
+                "app {app} is being deployed (v{}), so its config was not changed: wait \
+                 for it (`nodectl status {app} --watch`), save the change with --no-deploy, or supersede \
+                 the rollout with --force",
                 running.target.unwrap_or_default()
             )));
         }
@@ -149,15 +150,15 @@ fn wanted(
                 Some(near) => format!("did you mean {near}?"),
                 None => "see `nodectl config show --origin`".to_owned(),
             };
-            return Err(Fault::NotFound(format!("the config of {key} sets no {name}: {hint}")));
+            return Err(Fault::NotFound(format!("{name} is not set in the config of {key}: {hint}")));
         }
         if values.insert(name.clone(), None).is_some() {
-            return Err(Fault::Invalid(format!("{name} is to be set and unset")));
+            return Err(Fault::Invalid(format!("{name} cannot be both set and unset")));
         }
     }
     // A set without variables can be made: a manifest may name it before it has any.
     if values.is_empty() && matches!(key.owner, Owner::App(_)) {
-        return Err(Fault::Invalid("say what to change, such as LOG_LEVEL=debug".into()));
+        return Err(Fault::Invalid("specify a change, such as LOG_LEVEL=debug".into()));
     }
     Ok(values)
 }
@@ -191,7 +192,7 @@ fn key_of(key: Option<v1::ConfigKey>) -> Result<ConfigKey, Fault> {
     let owner = match key.owner {
         Some(v1::config_key::Owner::App(app)) => Owner::App(target::app_name(&app)?),
         Some(v1::config_key::Owner::Set(set)) => Owner::Set(set_name(&set)?),
-        None => return Err(Fault::Invalid("say whose config: an app's, or a set's".into())),
+        None => return Err(Fault::Invalid("specify an app or a config set".into())),
     };
     Ok(ConfigKey { tenant, owner })
 }
@@ -211,7 +212,7 @@ fn check_there(state: &ClusterState, key: &ConfigKey) -> Result<(), Fault> {
             let hint = match nearest(set.as_str(), state.config_sets(&key.tenant).map(ConfigSetName::as_str))
             {
                 Some(near) => format!("did you mean {near}?"),
-                None => format!("`nodectl config set --set {set} KEY=VALUE` makes it"),
+                None => format!("create it with `nodectl config set --set {set} KEY=VALUE`"),
             };
             Err(Fault::NotFound(format!("there is no config set {set}: {hint}")))
         }
@@ -243,18 +244,18 @@ fn show_app(state: &ClusterState, key: &ConfigKey) -> Result<v1::ShowConfigReply
     let spec = release.map_or_else(AppSpec::default, |release| AppSpec::clone(&release.spec));
     let configured = state.configure(&app, &spec).map_err(|missing| {
         Fault::Conflict(format!(
-            "app {app} names the {missing}, which is not there: make it, or deploy another manifest"
+            "app {app} uses the {missing}, which does not exist: create it, or deploy another manifest"
         ))
     })?;
     let mut notes: Vec<String> = configured.overrides.iter().map(ToString::to_string).collect();
     let stays =
         |name: &String| configured.spec.env.contains_key(name) || configured.spec.secrets.contains_key(name);
     let gone = spec.env.keys().chain(spec.secrets.keys()).filter(|name| !stays(name));
-    notes.extend(gone.map(|name| format!("{name}: gone with the next release")));
+    notes.extend(gone.map(|name| format!("{name}: removed in the next release")));
     for (process, own) in &spec.processes {
         let names: Vec<&str> = own.env.keys().map(String::as_str).collect();
         if !names.is_empty() {
-            notes.push(format!("[process.{process}] sets for itself: {}", names.join(", ")));
+            notes.push(format!("[process.{process}] overrides: {}", names.join(", ")));
         }
     }
     let value = |(variable, value): (&String, &String)| v1::ConfigValue {

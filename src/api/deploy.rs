@@ -53,7 +53,7 @@ impl Api {
                     .unwrap_or_default(),
             }),
             Reply::Done | Reply::Unchanged | Reply::Forgotten | Reply::Joined { .. } => {
-                Err(Fault::Internal("the store answered a deploy with no release".into()))
+                Err(Fault::Internal("the store returned no release for the deploy".into()))
             }
         }
     }
@@ -190,7 +190,8 @@ fn check_not_leaving(state: &ClusterState, key: &AppKey) -> Result<(), Fault> {
         count => format!(", and {count} instances are still stopping"),
     };
     Err(Fault::Conflict(format!(
-        "app {key} is being removed{left}: deploy it anew once it is gone (`nodectl app rm {key}` waits for that)"
+        "app {key} is being removed{left}: deploy it again once it is gone (`nodectl app \
+         rm {key}` waits for that)"
     )))
 }
 
@@ -217,14 +218,15 @@ impl Wish {
                 let image = match (&image_override, &manifest.image, &manifest.build) {
                     (Some(given), own, _) => {
                         if let Some(own) = own.as_ref().filter(|own| *own != given) {
-                            notes.push(format!("image {given} in place of the manifest's {own}"));
+                            notes.push(format!("image {given} overrides the manifest's {own}"));
                         }
                         given.clone()
                     }
                     (None, Some(own), _) => own.clone(),
                     (None, None, Some(build)) => {
                         return Err(Fault::Invalid(format!(
-                            "{file} builds its image from the folder {:?}: build it first and give its name; `nodectl deploy` does both",
+                            "{file} builds its image from the directory {:?}: build it \
+                             first and give its name; `nodectl deploy` does both",
                             build.folder
                         )));
                     }
@@ -240,7 +242,7 @@ impl Wish {
             Source::Image(v1::ImageSource { image, app, port }) => {
                 let image = image_override.unwrap_or(image);
                 if image.is_empty() {
-                    return Err(Fault::Invalid("no image is named: see `nodectl image ls`".into()));
+                    return Err(Fault::Invalid("no image specified: see `nodectl image ls`".into()));
                 }
                 let port = match port {
                     Some(port) => {
@@ -296,8 +298,9 @@ fn own_env(spec: &AppSpec) -> Vec<String> {
     }
     let processes = spec.processes.iter().flat_map(|(name, process)| {
         let said_twice = process.env.keys().filter(|variable| spec.env.contains_key(*variable));
-        said_twice
-            .map(move |variable| format!("{variable}: [process.{name}] env over {}", spec.origin(variable)))
+        said_twice.map(move |variable| {
+            format!("{variable}: [process.{name}] env overrides {}", spec.origin(variable))
+        })
     });
     processes.collect()
 }
@@ -309,9 +312,7 @@ fn app_of_image(image: &str) -> Result<AppName, Fault> {
     let last = last.split(':').next().unwrap_or_default();
     let label = last.to_ascii_lowercase().replace(['_', '.'], "-");
     AppName::new(&label).map_err(|_| {
-        Fault::Invalid(format!(
-            "no app's name can be made of the image's, {image:?}: name the app with --name"
-        ))
+        Fault::Invalid(format!("cannot derive an app name from image {image:?}: set one with --name"))
     })
 }
 
@@ -322,7 +323,7 @@ fn no_image<'a>(name: &str, known: impl Iterator<Item = &'a str> + Clone) -> Fau
     // By the repository alone: `nope:latest` and `site:latest` have more than half in common.
     near.extend(known.filter(|other| nearest(asked, [repository(other)]).is_some()).take(3));
     let hint = if near.is_empty() {
-        "`nodectl image ls` lists what there is, `nodectl image load FILE` brings one in".to_owned()
+        "list images with `nodectl image ls`, or import one with `nodectl image load FILE`".to_owned()
     } else {
         let near: Vec<&str> = near.into_iter().take(5).collect();
         format!("did you mean {}? `nodectl image ls` lists all", near.join(" or "))

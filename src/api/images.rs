@@ -126,7 +126,7 @@ impl v1::images_server::Images for Api {
     async fn gc(&self, request: Request<v1::GcRequest>) -> Result<Response<v1::GcReply>, Status> {
         // Held until the end: no image can be named while what is unnamed is being freed.
         let Ok(_alone) = self.naming.try_write() else {
-            let text = "an image is being loaded or deployed: collect again when that is done";
+            let text = "an image is being loaded or deployed: try again when that is done";
             return Err(Fault::Conflict(text.into()).into());
         };
         if !request.get_ref().dry_run {
@@ -298,10 +298,11 @@ impl Api {
 const CHUNK_WITHIN: Duration = Duration::from_secs(300);
 
 async fn next(chunks: &mut Chunks) -> Result<Option<Chunk>, Fault> {
-    let broke_off = |status: Status| Fault::Invalid(format!("the upload broke off: {}", status.message()));
+    let broke_off =
+        |status: Status| Fault::Invalid(format!("the upload was interrupted: {}", status.message()));
     match tokio::time::timeout(CHUNK_WITHIN, chunks.next()).await {
         Ok(chunk) => chunk.transpose().map_err(broke_off),
-        Err(_) => Err(Fault::Invalid("the upload stalled: nothing came for five minutes".into())),
+        Err(_) => Err(Fault::Invalid("the upload stalled: no data received for five minutes".into())),
     }
 }
 
@@ -351,7 +352,7 @@ impl Import {
                 result = &mut this.task => {
                     let bytes = this.steps.borrow().bytes;
                     let result = result.unwrap_or_else(|error| {
-                        Err(Fault::Internal(format!("the import broke down, see the node's log: {error}")))
+                        Err(Fault::Internal(format!("the import failed, see the node's log: {error}")))
                     });
                     return Some((result.map(|brought| done(brought, bytes)), None));
                 }

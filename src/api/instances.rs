@@ -36,9 +36,9 @@ impl v1::instances_server::Instances for Api {
             Ok(Some(Ok(v1::ExecInput { input: Some(Input::Start(start)) }))) => start,
             Ok(Some(Err(status))) => return Err(status),
             Ok(_) => {
-                return Err(Fault::Invalid("the first message of an exec says what to start".into()).into());
+                return Err(Fault::Invalid("the first exec message must be a start request".into()).into());
             }
-            Err(_) => return Err(Fault::Invalid("nothing was said to start".into()).into()),
+            Err(_) => return Err(Fault::Invalid("no start request was received".into()).into()),
         };
         let (ExecSession { input, output }, chosen) = self.start(start).await?;
         let pump = AbortOnDropHandle::new(tokio::spawn(pump(inputs, input)));
@@ -69,14 +69,14 @@ impl Api {
         let tenant = tenant(&start.tenant)?;
         let target = target::parse(&start.target)?;
         if start.command.first().is_none_or(String::is_empty) {
-            return Err(Fault::Invalid(format!("no command is given: nodectl exec {target} -- COMMAND")));
+            return Err(Fault::Invalid(format!("no command specified: nodectl exec {target} -- COMMAND")));
         }
         let texts = || start.command.iter().chain(start.env.keys()).chain(start.env.values());
         if texts().any(|text| text.contains('\0')) {
             return Err(Fault::Invalid("a command and its environment cannot have NUL characters".into()));
         }
         if let Some(name) = start.env.keys().find(|name| name.is_empty() || name.contains('=')) {
-            return Err(Fault::Invalid(format!("{name:?} is no name for a variable")));
+            return Err(Fault::Invalid(format!("invalid variable name {name:?}")));
         }
         let view = self.view_of_here().await?;
         let (instance, is_only) = choose(&view.state, &tenant, &target)?;
@@ -111,16 +111,16 @@ fn choose(
     }
     Err(Fault::Conflict(match instances.first() {
         Some(instance) if target.slot.is_some() => {
-            format!("{target} does not run now: it is {}; see `nodectl status {target}`", phase(instance))
+            format!("{target} is not running: it is {}; see `nodectl status {target}`", phase(instance))
         }
-        _ => format!("no instance of {target} runs: see `nodectl status {}`", target.app),
+        _ => format!("no instance of {target} is running: see `nodectl status {}`", target.app),
     }))
 }
 
 fn phase(instance: &Instance) -> &'static str {
     match instance.observed.phase {
         _ if instance.desired == Desired::Stop => "being stopped",
-        Phase::Pending => "not yet taken up by its node",
+        Phase::Pending => "not yet acknowledged by its node",
         Phase::Preparing => "being prepared",
         Phase::Starting | Phase::Running => "running",
         Phase::Backoff => "waiting to be started again",
@@ -178,7 +178,7 @@ async fn forward(session: Option<Session>) -> Option<(Result<v1::ExecOutput, Fau
         Some(host::ExecOutput::Stderr(data)) => (Output::Stderr(data), Some((output, pump))),
         Some(host::ExecOutput::Exit(status)) => (Output::ExitStatus(status), None),
         Some(host::ExecOutput::Failed(why)) => return Some((Err(Fault::Internal(why)), None)),
-        None => return Some((Err(Fault::Internal("the command's session broke off".into())), None)),
+        None => return Some((Err(Fault::Internal("the exec session was interrupted".into())), None)),
     };
     Some((Ok(v1::ExecOutput { output: Some(message) }), next))
 }

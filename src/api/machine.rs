@@ -127,7 +127,7 @@ impl v1::machine_server::Machine for Machine {
         use v1::machine_exec_input::Input;
         let mut inputs = request.into_inner();
         let Some(v1::MachineExecInput { input: Some(Input::Start(start)) }) = inputs.message().await? else {
-            return Err(Fault::Invalid("the first message of an exec says what to start".into()).into());
+            return Err(Fault::Invalid("the first exec message must be a start request".into()).into());
         };
         let what = start.what.unwrap_or_default();
         let request = ExecRequest {

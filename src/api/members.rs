@@ -40,7 +40,8 @@ impl Api {
     fn gatekeeper(&self) -> Result<&Gatekeeper, Fault> {
         self.gatekeeper.as_ref().ok_or_else(|| {
             Fault::Conflict(
-                "this node is a cluster of its own (`nodectl dev`): start one that others can join with `nodectl init`"
+                "this is a standalone node (`nodectl dev`): create a cluster that others \
+                 can join with `nodectl init`"
                     .into(),
             )
         })
@@ -55,7 +56,7 @@ impl Api {
             return Ok(());
         }
         Err(Fault::Denied(
-            "the token is not known here, or was revoked: make another with `nodectl token create`".into(),
+            "the token is unknown or was revoked: create another with `nodectl token create`".into(),
         ))
     }
 
@@ -68,12 +69,12 @@ impl Api {
         // the same node.
         let hash = hash_of_secret(&message.certificate_request);
         let id = NodeId(u128::from_be_bytes(*hash.first_chunk().expect("it has 32 bytes")));
-        let mut facts = message.facts.ok_or_else(|| Fault::Invalid("facts are missing".into()))?;
+        let mut facts = message.facts.ok_or_else(|| Fault::Invalid("node facts are missing".into()))?;
         facts.id = id.to_string();
         facts.raft_id = None;
         let mut facts = NodeFacts::try_from(facts).map_err(|error| Fault::Invalid(error.to_string()))?;
         let wish = v1::Wish::try_from(message.wish)
-            .map_err(|_| Fault::Invalid("wish is not known here".into()))?
+            .map_err(|_| Fault::Invalid("unknown role in field `wish`".into()))?
             .into();
         // Before a use of the token is taken: a request that can't be answered costs none.
         let identity = Identity { cluster: self.cluster_id(), role: Role::Worker, id: id.0 };
@@ -90,7 +91,7 @@ impl Api {
             may_rename: message.may_rename,
         };
         let Reply::Joined { node, raft_id } = self.store.propose("join", action).await? else {
-            return Err(Fault::Internal("the store answered a join with something else".into()));
+            return Err(Fault::Internal("unexpected reply from the store to a join".into()));
         };
         let role = if raft_id.is_some() { Role::Server } else { Role::Worker };
         let identity = Identity { role, ..identity };
@@ -100,8 +101,9 @@ impl Api {
             .map_err(|error| Fault::Internal(error.to_string()))?;
         let state = self.store.view().state;
         let known = state.nodes.get(&node);
-        let known =
-            known.ok_or_else(|| Fault::Internal("it was let in, and is not known here yet".into()))?;
+        let known = known.ok_or_else(|| {
+            Fault::Internal("the join was accepted but has not reached this server yet".into())
+        })?;
         let warning = if message.is_listening { self.check_joiner(&state, known).await } else { None };
         let keys =
             raft_id.is_some().then(|| (gate.authority.key_der().to_vec(), gate.cluster_key.0.to_vec()));
@@ -150,7 +152,9 @@ impl Api {
         let state = self.view(false).await?.state;
         let who = peer.identity;
         if !is_member(&state, &who) {
-            return Err(Fault::Denied("you are not of this cluster any more: join or log in again".into()));
+            return Err(Fault::Denied(
+                "you are no longer a member of the cluster: join or log in again".into(),
+            ));
         }
         let (role, life) = match who.role {
             Role::Operator if message.proxy => {
@@ -180,9 +184,7 @@ impl Api {
         let kind = crate::proto::convert::members::token_kind(message.kind, "kind")
             .map_err(|error| Fault::Invalid(error.to_string()))?;
         if message.uses == Some(0) {
-            return Err(Fault::Invalid(
-                "a token of no uses lets nobody in: leave --uses out, or say 1".into(),
-            ));
+            return Err(Fault::Invalid("--uses must be at least 1; omit it for unlimited uses".into()));
         }
         let of_kind = match kind {
             TokenKind::Server => Kind::Server,

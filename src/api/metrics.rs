@@ -31,10 +31,10 @@ impl Api {
             response
         };
         if !matches!(request.method, Method::GET | Method::HEAD) {
-            return plain(StatusCode::METHOD_NOT_ALLOWED, "metrics are read with GET\n".into());
+            return plain(StatusCode::METHOD_NOT_ALLOWED, "method not allowed: use GET\n".into());
         }
         if self.authenticate(request, TokenKind::Metrics).await.is_none() {
-            let why = "show a token for metrics: make one with `nodectl token create --kind metrics`\n";
+            let why = "a metrics token is required: create one with `nodectl token create --kind metrics`\n";
             let mut refused = plain(StatusCode::UNAUTHORIZED, why.into());
             refused.headers_mut().insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
             return refused;

@@ -377,9 +377,9 @@ pub async fn serve_unix(
 /// Why the API cannot be served.
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
-    #[error("could not make the folder for uploads, {path}")]
+    #[error("could not create the upload directory {path}")]
     UploadDir { path: PathBuf, source: std::io::Error },
-    #[error("the API's server failed")]
+    #[error("the API server failed")]
     Transport(#[source] tonic::transport::Error),
 }
 
@@ -389,5 +389,5 @@ fn tenant(name: &str) -> Result<TenantName, Fault> {
     if name.is_empty() || name == default.as_str() {
         return Ok(default);
     }
-    Err(Fault::Invalid(format!("tenants are not supported yet: leave the tenant {name:?} out")))
+    Err(Fault::Invalid(format!("tenants are not supported yet: omit the tenant {name:?}")))
 }

@@ -32,7 +32,7 @@ impl v1::nodes_server::Nodes for Api {
     ) -> Result<Response<v1::SetNodeModeReply>, Status> {
         let request = request.into_inner();
         if request.cordoned.is_none() && request.draining.is_none() {
-            return Err(Fault::Invalid("say what to set: cordoned or draining".into()).into());
+            return Err(Fault::Invalid("specify cordoned or draining".into()).into());
         }
         let view = self.view(false).await?;
         let node = find(&view.state, &request.node)?.id;
@@ -60,19 +60,19 @@ impl v1::nodes_server::Nodes for Api {
         let request = request.into_inner();
         if request.set.is_empty() && request.remove.is_empty() {
             return Err(
-                Fault::Invalid("say what to label it with: disk=ssd, or disk- to remove".into()).into()
+                Fault::Invalid("specify a label: disk=ssd to set it, or disk- to remove it".into()).into()
             );
         }
         for key in request.set.keys() {
             let problem = match Attribute::parse(key) {
                 Ok(Attribute::Label(_)) => continue,
-                Ok(_) => "is what every node has already: choose another key".to_owned(),
+                Ok(_) => "is a built-in node attribute: choose another key".to_owned(),
                 Err(problem) => problem,
             };
             return Err(Fault::Invalid(format!("{key:?} {problem}")).into());
         }
         if request.set.len() > 64 {
-            return Err(Fault::Invalid("a node has up to 64 labels".into()).into());
+            return Err(Fault::Invalid("a node can have at most 64 labels".into()).into());
         }
         let view = self.view(false).await?;
         let node = find(&view.state, &request.node)?.id;

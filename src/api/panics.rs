@@ -43,9 +43,9 @@ where
         let call = AssertUnwindSafe(self.inner.call(request)).catch_unwind();
         Box::pin(async move {
             call.await.unwrap_or_else(|_| {
-                tracing::error!("a call of the API panicked");
+                tracing::error!("an API call panicked");
                 let status =
-                    Status::internal("a fault in nodectl itself: see the node's log, and please report it");
+                    Status::internal("internal error in nodectl: see the node's log, and please report it");
                 Ok(status.into_http())
             })
         })

@@ -81,7 +81,7 @@ async fn next(following: Option<Following>) -> Option<(Result<v1::Projection, Fa
             if told.last.is_none() {
                 continue;
             }
-            let gone = Fault::Denied("this node is not of this cluster any more".into());
+            let gone = Fault::Denied("this node is no longer a member of the cluster".into());
             return Some((Err(gone), None));
         }
         if let Some(part) = told.part(common) {
@@ -174,7 +174,7 @@ impl Told {
             match boxes.vault.open(state, id, *version) {
                 Ok(value) => drop(values.insert((id.clone(), *version), value)),
                 // What needs it is not started, and says so.
-                Err(error) => tracing::warn!(%error, "a secret is not given to a worker"),
+                Err(error) => tracing::warn!(%error, "could not send a secret to a worker"),
             }
         }
         let to = BoxTo { key: boxes.key, cluster: state.cluster_id, node: self.node };

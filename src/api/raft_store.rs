@@ -22,7 +22,8 @@ impl Store for Handle {
             ProposeError::NoLeader { leader } => StoreError::NoLeader(self.no_leader(leader)),
             ProposeError::NoQuorum { missing } => StoreError::NoLeader(self.no_quorum(&missing)),
             ProposeError::TooLarge { size_bytes, limit_bytes } => StoreError::TooLarge(format!(
-                "this is {} long as it is stored, and at most {} fit: keep large files in the image, not in the manifest",
+                "the change is {} when stored, and the limit is {}: keep large files in \
+                 the image, not in the manifest",
                 Bytes(size_bytes),
                 Bytes(limit_bytes)
             )),

@@ -29,7 +29,8 @@ impl Api {
             Some(number) => (ReleaseNumber(number), Vec::new()),
             None => {
                 let number = state.served_before(&app.key).ok_or_else(|| nothing_before(&state, app))?;
-                let what = if app.serving == Some(number) { "what serves" } else { "what served before" };
+                let what =
+                    if app.serving == Some(number) { "the current release" } else { "the previous release" };
                 (number, vec![format!("v{number} ({what})")])
             }
         };
@@ -38,14 +39,15 @@ impl Api {
         let is_settled = app.serving == Some(number) && app.target == Some(number);
         if is_settled && app.deployment.is_none() && !app.stopped {
             return Err(Fault::Conflict(format!(
-                "v{number} is what serves: name another (`nodectl releases {0}`), or `nodectl restart {0}` for fresh instances",
+                "v{number} is already the current release: choose another (`nodectl \
+                 releases {0}`), or run `nodectl restart {0}` to replace its instances",
                 app.key
             )));
         }
         // Before anything is stopped: whether somebody still has what it needs.
         self.host.image(&release.image).await.map_err(|error| {
             Fault::Conflict(format!(
-                "the image of v{number} ({}, {}) is not to be had: {error}; load it again, or deploy another",
+                "the image of v{number} ({}, {}) is unavailable: {error}; load it again, or deploy another",
                 release.image_name, release.image
             ))
         })?;
@@ -66,7 +68,7 @@ impl Api {
                 inside: show::tcp_names(app, &release.spec),
             }),
             Reply::Done | Reply::Unchanged | Reply::Forgotten | Reply::Joined { .. } => {
-                Err(Fault::Internal("the store answered a rollback with no release".into()))
+                Err(Fault::Internal("the store returned no release for the rollback".into()))
             }
         }
     }
@@ -81,7 +83,7 @@ impl Api {
         let from = match request.from {
             Some(number) => ReleaseNumber(number),
             None => app.serving.or(app.target).ok_or_else(|| {
-                Fault::Conflict(format!("nothing of app {} serves: name two releases", app.key))
+                Fault::Conflict(format!("app {} has no serving release: specify two releases", app.key))
             })?,
         };
         let (from, to) = (release(&state, app, from)?, release(&state, app, ReleaseNumber(request.to))?);
@@ -100,8 +102,8 @@ fn release<'a>(state: &'a ClusterState, app: &App, number: ReleaseNumber) -> Res
     state.release(&app.key, number).ok_or_else(|| {
         let kept: Vec<u64> = state.releases_of(&app.key).map(|release| release.number.0).collect();
         let kept = match (kept.first(), kept.last()) {
-            (Some(first), Some(last)) if first < last => format!("those from v{first} to v{last} are kept"),
-            (Some(only), _) => format!("there is v{only}"),
+            (Some(first), Some(last)) if first < last => format!("v{first} to v{last} are available"),
+            (Some(only), _) => format!("only v{only} is available"),
             (None, _) => "it has none yet".to_owned(),
         };
         Fault::NotFound(format!(
@@ -115,15 +117,15 @@ fn nothing_before(state: &ClusterState, app: &App) -> Fault {
     let key = &app.key;
     if app.deployment.is_some() {
         return Fault::Conflict(format!(
-            "app {key} has served no other release before: `nodectl abort {key}` ends the rollout that runs"
+            "app {key} has no previous release: cancel the current rollout with `nodectl abort {key}`"
         ));
     }
     let others = state.releases_of(key).filter(|release| Some(release.number) != app.serving).count();
     let hint = match others {
         0 => "it has only this release".to_owned(),
-        _ => format!("name one: `nodectl releases {key}` lists them"),
+        _ => format!("choose one from `nodectl releases {key}`"),
     };
-    Fault::Conflict(format!("app {key} has served no other release before: {hint}"))
+    Fault::Conflict(format!("app {key} has no previous release: {hint}"))
 }
 
 /// Of the requests, beside what serves.

@@ -27,10 +27,10 @@ impl Roll {
             if !touched.iter().any(|key| key.app.as_str() == name) {
                 let names: Vec<&str> = touched.iter().map(|key| key.app.as_str()).collect();
                 let hint = match names.is_empty() {
-                    true => "no app has".to_owned(),
-                    false => format!("these have: {}", names.join(", ")),
+                    true => "no app does".to_owned(),
+                    false => format!("it is used by {}", names.join(", ")),
                 };
-                return Err(Fault::Invalid(format!("app {name} has nothing of {what}: {hint}")));
+                return Err(Fault::Invalid(format!("app {name} does not use {what}: {hint}")));
             }
         }
         Ok(Self { deploy, only, dry_run, force })
@@ -39,7 +39,7 @@ impl Roll {
     /// Whether the app's next release has a place; one that it can't have for another reason is told of later.
     pub async fn check_room(&self, after: &ClusterState, key: &AppKey) -> Result<(), Fault> {
         let Ok(next) = next(after, key, self.force) else { return Ok(()) };
-        let hint = "--no-deploy notes it for the next deploy";
+        let hint = "--no-deploy saves it for the next deploy";
         capacity::check_room(after, key, &next.action, hint).await
     }
 
@@ -57,21 +57,24 @@ struct Next {
 /// What the app's next release would be, or why there is none to make.
 fn next(state: &ClusterState, key: &AppKey, force: bool) -> Result<Next, What> {
     let skipped = |why: &str| What::Skipped(why.to_owned());
-    let app = state.app(key).filter(|app| !app.removing).ok_or_else(|| skipped("is gone, or about to"))?;
+    let app = state
+        .app(key)
+        .filter(|app| !app.removing)
+        .ok_or_else(|| skipped("was removed or is being removed"))?;
     let current = target::base_of(state, app).cloned();
-    let current = current.ok_or_else(|| skipped("has no release: its next deploy takes it"))?;
+    let current = current.ok_or_else(|| skipped("has no release: the change applies to its next deploy"))?;
     let configured = state
         .configure(key, &current.spec)
-        .map_err(|missing| What::Refused(format!("names the {missing}, which is not there")))?;
+        .map_err(|missing| What::Refused(format!("uses the {missing}, which does not exist")))?;
     let hash = content_hash(&current.image, &configured.spec);
     if hash == current.hash {
-        return Err(What::Skipped(format!("stays as it is: nothing of v{} changes", current.number)));
+        return Err(What::Skipped(format!("is unchanged: v{} is not affected", current.number)));
     }
     if app.stopped {
-        return Err(skipped("is stopped: its next deploy takes it"));
+        return Err(skipped("is stopped: the change applies to its next deploy"));
     }
     if app.deployment.is_some() && !force {
-        let why = "is being deployed: deploy it once that is over, or take over with --deploy --force";
+        let why = "is being deployed: deploy it afterwards, or supersede the rollout with --deploy --force";
         return Err(What::Refused(why.into()));
     }
     let action = Action::Deploy {
@@ -99,7 +102,7 @@ impl Api {
         let mut rolled = Vec::new();
         for key in touched {
             let what = match () {
-                () if !roll.is_chosen(key) => What::Skipped("was not chosen".into()),
+                () if !roll.is_chosen(key) => What::Skipped("was not selected".into()),
                 () if roll.dry_run || !roll.deploy => match next(after, key, roll.force) {
                     Ok(_) => What::Pending(true),
                     Err(what) => what,
@@ -126,7 +129,7 @@ impl Api {
             if let Action::Deploy { spec, .. } = &next.action
                 && let Err(why) = self.check_secret_variables(&state, &key.tenant, spec)
             {
-                return Ok(What::Refused(format!("cannot have it: {why}")));
+                return Ok(What::Refused(format!("cannot use it: {why}")));
             }
             match self.store.propose(&self.by(), next.action.clone()).await {
                 Ok(Reply::Deployed { release, deployment, reused }) => {
@@ -140,7 +143,7 @@ impl Api {
                         reused,
                     }));
                 }
-                Ok(_) => return Err(Fault::Internal("the store answered a deploy with no release".into())),
+                Ok(_) => return Err(Fault::Internal("the store returned no release for the deploy".into())),
                 Err(error) if tries < MERGE_TRIES && self.has_moved(&next.action, &error) => tries += 1,
                 Err(super::StoreError::Rejected(refused)) => {
                     return Ok(What::Refused(format!("was refused: {refused}")));

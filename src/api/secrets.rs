@@ -83,7 +83,7 @@ impl Api {
             1..=VALUE_BYTES_MAX => {}
             long => {
                 return Err(Fault::Invalid(format!(
-                    "the value of secret {id} has {long} bytes; it has at most {VALUE_BYTES_MAX}"
+                    "the value of secret {id} is {long} bytes; the limit is {VALUE_BYTES_MAX}"
                 )));
             }
         }
@@ -162,7 +162,7 @@ impl Api {
         let state = self.view(false).await?.state;
         check_is_made(&state)?;
         if state.data_key().is_none() {
-            return Err(Fault::Conflict("there is no secret yet, and no key to replace".into()));
+            return Err(Fault::Conflict("there are no secrets yet, so there is no key to rotate".into()));
         }
         let has_broken_off = state.sealed_values().any(|sealed| sealed.data_key != state.data_key);
         let new = if has_broken_off {
@@ -178,7 +178,7 @@ impl Api {
         loop {
             let state = self.view(false).await?.state;
             let Some(key) = state.data_key().filter(|key| key.id == new) else {
-                return Err(Fault::Conflict("the key of secrets was replaced again meanwhile".into()));
+                return Err(Fault::Conflict("the secrets key was rotated concurrently".into()));
             };
             let mut items = Vec::new();
             let mut bytes = 0;
@@ -219,7 +219,8 @@ impl Api {
             };
             if let Some(problem) = problem {
                 return Err(Fault::Invalid(format!(
-                    "the secret {id} cannot be the variable {variable}: {problem}; give it as a file, with secrets = [{:?}] below [process.NAME]",
+                    "secret {id} cannot be used as variable {variable}: {problem}; mount \
+                     it as a file with secrets = [{:?}] under [process.NAME]",
                     id.to_string()
                 )));
             }
@@ -231,14 +232,16 @@ impl Api {
 /// What is sealed is bound to its cluster, which has no name until its first command is applied.
 fn check_is_made(state: &ClusterState) -> Result<(), Fault> {
     match state.cluster_id {
-        0 => Err(Fault::Unavailable("the cluster is still being made: try again in a moment".into())),
+        0 => Err(Fault::Unavailable("the cluster is still initializing: try again in a moment".into())),
         _ => Ok(()),
     }
 }
 
 fn broken(error: Error) -> Fault {
     Fault::Internal(match error {
-        Error::Changed(_) => format!("{error}; set each such secret anew, with `nodectl secret set NAME`"),
+        Error::Changed(_) => {
+            format!("{error}; set each affected secret again with `nodectl secret set NAME`")
+        }
         Error::Missing(..) | Error::OtherNode => error.to_string(),
     })
 }

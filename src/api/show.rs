@@ -88,9 +88,7 @@ pub(super) fn fit<M: prost::Message>(
     if reply.encoded_len() <= crate::proto::STATUS_BYTES_MAX {
         return Ok(reply);
     }
-    Err(Fault::TooLarge(
-        "this is more than one answer can hold: ask for one app, or one process, at a time".into(),
-    ))
+    Err(Fault::TooLarge("the response is too large: request one app or process at a time".into()))
 }
 
 /// The running deployment, else the last that ended.
@@ -162,7 +160,7 @@ fn problems(
             if missing > 0 {
                 let key = &app.key;
                 problems.push(format!(
-                    "{missing} of {wanted} {key}/{name} have no place yet: see `nodectl why {key}/{name}`"
+                    "{missing} of {wanted} {key}/{name} are not placed yet: see `nodectl why {key}/{name}`"
                 ));
             }
         }
@@ -199,8 +197,8 @@ fn instance_problem(state: &ClusterState, instance: &Instance) -> Option<String>
             Some(format!("{name} {reason}{times}: see `nodectl logs {name}`"))
         }
         Phase::Running if seen.message.is_empty() => None,
-        Phase::Running if seen.ready => Some(format!("{name} serves, but {}", seen.message)),
-        Phase::Running => Some(format!("{name} runs but is not ready: {}", seen.message)),
+        Phase::Running if seen.ready => Some(format!("{name} is serving, but {}", seen.message)),
+        Phase::Running => Some(format!("{name} is running but not ready: {}", seen.message)),
         _ => None,
     }
 }

@@ -34,7 +34,7 @@ impl Api {
         }
         if what.is_empty() {
             return Err(Fault::Invalid(
-                "say what would happen: --lose node-3, --lose zone-b, --add 3x8GB".into(),
+                "specify a scenario: --lose node-3, --lose zone-b, --add 3x8GB".into(),
             ));
         }
         let voters = self.store.voters();

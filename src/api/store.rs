@@ -59,7 +59,7 @@ pub enum StoreError {
     NoLeader(String),
     #[error("{0}")]
     TooLarge(String),
-    #[error("this node is shutting down: ask again when it is back, or ask another")]
+    #[error("this node is shutting down: retry when it is back, or use another node")]
     ShuttingDown,
     /// The node's own fault: its disk, its log.
     #[error("{0}")]

@@ -37,7 +37,7 @@ pub(super) fn no_app(state: &ClusterState, tenant: &TenantName, name: &AppName) 
     let names = state.apps.keys().filter(|key| key.tenant == *tenant).map(|key| key.app.as_str());
     let hint = match nearest(name.as_str(), names) {
         Some(near) => format!("did you mean {near}?"),
-        None if state.apps.is_empty() => "there are none yet; `nodectl deploy` makes one".into(),
+        None if state.apps.is_empty() => "no apps exist yet; create one with `nodectl deploy`".into(),
         None => "see `nodectl app ls`".into(),
     };
     Fault::NotFound(format!("there is no app {name}: {hint}"))
@@ -96,8 +96,11 @@ pub(super) fn instances(
             .map(|i| i.slot)
             .collect();
         let slots: Vec<String> = slots.iter().map(u32::to_string).collect();
-        let has =
-            if slots.is_empty() { "none runs".into() } else { format!("there is {}", slots.join(", ")) };
+        let has = if slots.is_empty() {
+            "none is running".into()
+        } else {
+            format!("there is {}", slots.join(", "))
+        };
         return Err(Fault::NotFound(format!(
             "there is no instance {target}: {has}; see `nodectl status {}`",
             target.app

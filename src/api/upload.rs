@@ -75,7 +75,7 @@ impl Upload {
         self.bytes += data.len() as u64;
         if self.bytes > UPLOAD_BYTES_MAX {
             return Err(Fault::TooLarge(format!(
-                "the archive is larger than {}, the most that is taken",
+                "the archive exceeds the size limit of {}",
                 crate::model::resources::Bytes(UPLOAD_BYTES_MAX)
             )));
         }

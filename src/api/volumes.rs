@@ -44,7 +44,7 @@ impl v1::volumes_server::Volumes for Api {
         let asked = records.iter().map(|record| async {
             let mut view = shown(&view.state, record);
             let down = || match view.node.as_str() {
-                "" => HostError::Unable("its node is not of the cluster any more".into()),
+                "" => HostError::Unable("its node is no longer in the cluster".into()),
                 node => HostError::Unable(format!("node {node} is down")),
             };
             let usage = match view.node_is_up {
@@ -86,7 +86,7 @@ impl Wanted {
     pub fn read(text: &str) -> Result<Self, Fault> {
         let bad = || {
             Fault::Invalid(format!(
-                "{text:?} names no volume: write APP/NAME or APP/NAME.SLOT, as in shop/data.1"
+                "invalid volume {text:?}: use APP/NAME or APP/NAME.SLOT, such as shop/data.1"
             ))
         };
         let (app, rest) = text.split_once('/').ok_or_else(bad)?;

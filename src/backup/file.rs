@@ -29,15 +29,15 @@ type Opening = AeadCtxR<ChaCha20Poly1305, HkdfSha256, X25519HkdfSha256>;
 /// Why a backup is of no use.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    #[error("this is no backup of a cluster")]
+    #[error("this file is not a nodectl backup")]
     NoBackup,
-    #[error("this backup is of a newer nodectl ({0}): restore it with that version")]
+    #[error("this backup was written by a newer nodectl ({0}): restore it with that version")]
     Newer(String),
     #[error("the backup is damaged: {0}")]
     Damaged(&'static str),
-    #[error("the backup is sealed to another recovery key")]
+    #[error("the backup was encrypted with a different recovery key")]
     OtherKey,
-    #[error("the recovery key does not open the backup: the file was changed")]
+    #[error("could not decrypt the backup: the file was modified")]
     Changed,
     #[error("could not read the backup")]
     Io(#[from] io::Error),
@@ -130,18 +130,18 @@ impl<R: Read> Sealed<R> {
         from.read_exact(&mut magic).map_err(|_| Error::NoBackup)?;
         if magic != MAGIC {
             return Err(match magic.starts_with(b"nodectl-backup ") {
-                true => Error::Newer("its format is not known here".into()),
+                true => Error::Newer("unknown format".into()),
                 false => Error::NoBackup,
             });
         }
-        let length = length(&mut from)?.ok_or(Error::Damaged("it ends in its header"))?;
+        let length = length(&mut from)?.ok_or(Error::Damaged("its header is truncated"))?;
         if length > HEADER_BYTES_MAX {
             return Err(Error::Damaged("its header is too long"));
         }
         let mut header = vec![0; length];
-        from.read_exact(&mut header).map_err(|_| Error::Damaged("it ends in its header"))?;
+        from.read_exact(&mut header).map_err(|_| Error::Damaged("its header is truncated"))?;
         let header = v1::BackupHeader::decode(&header[..]);
-        let header = header.map_err(|_| Error::Damaged("its header makes no sense"))?;
+        let header = header.map_err(|_| Error::Damaged("its header is invalid"))?;
         Ok(Self { from, header })
     }
 
@@ -153,7 +153,7 @@ impl<R: Read> Sealed<R> {
             return Err(Error::OtherKey);
         }
         let start = <X25519HkdfSha256 as Kem>::EncappedKey::from_bytes(&header.encapsulated_key);
-        let start = start.map_err(|_| Error::Damaged("its header makes no sense"))?;
+        let start = start.map_err(|_| Error::Damaged("its header is invalid"))?;
         let bound = v1::BackupHeader { encapsulated_key: bytes::Bytes::new(), ..header.clone() };
         let context = hpke::setup_receiver(&OpModeR::Base, &key.0, &start, &bound.encode_to_vec());
         let context = context.map_err(|_| Error::Changed)?;
@@ -174,18 +174,18 @@ fn read_keys<R: Read>(body: &mut OpeningReader<R>) -> Result<v1::BackupKeys, Err
         }
     }
     if length > KEYS_BYTES_MAX {
-        return Err(Error::Damaged("its keys make no sense"));
+        return Err(Error::Damaged("its keys are invalid"));
     }
     let mut keys = vec![0; length];
     body.read_exact(&mut keys).map_err(unsealed)?;
-    v1::BackupKeys::decode(&keys[..]).map_err(|_| Error::Damaged("its keys make no sense"))
+    v1::BackupKeys::decode(&keys[..]).map_err(|_| Error::Damaged("its keys are invalid"))
 }
 
 /// The reader's own errors, out of their disguise.
 fn unsealed(error: io::Error) -> Error {
     match error.kind() {
         io::ErrorKind::InvalidData => Error::Changed,
-        io::ErrorKind::UnexpectedEof => Error::Damaged("it is cut short"),
+        io::ErrorKind::UnexpectedEof => Error::Damaged("it is truncated"),
         _ => Error::Io(error),
     }
 }
@@ -222,7 +222,7 @@ impl<R: Read> OpeningReader<R> {
             return Err(io::ErrorKind::UnexpectedEof.into());
         };
         if length > PIECE_BYTES + TAG_BYTES {
-            return Err(invalid("a piece of the backup is too long"));
+            return Err(invalid("a chunk of the backup is too long"));
         }
         let mut sealed = vec![0; length];
         self.from.read_exact(&mut sealed)?;
@@ -234,10 +234,10 @@ impl<R: Read> OpeningReader<R> {
             self.is_last = true;
             self.context.open(&sealed, LAST).map_err(|_| error)
         });
-        self.held = opened.map_err(|_| invalid("a piece of the backup was changed"))?;
+        self.held = opened.map_err(|_| invalid("a chunk of the backup was modified"))?;
         self.at = 0;
         if self.is_last && self.from.read(&mut [0])? != 0 {
-            return Err(invalid("the backup goes on after its end"));
+            return Err(invalid("the backup has trailing data"));
         }
         Ok(())
     }

@@ -20,9 +20,9 @@ pub struct Recipient(pub [u8; 32]);
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum KeyError {
-    #[error("this is no recovery key: one starts with {PREFIX}")]
+    #[error("invalid recovery key: it must start with {PREFIX}")]
     NoKey,
-    #[error("this recovery key was not copied whole, or mistyped")]
+    #[error("the recovery key is incomplete or mistyped")]
     Mistyped,
 }
 

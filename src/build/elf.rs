@@ -45,10 +45,10 @@ fn interpreter(path: &Path) -> Result<Option<PathBuf>, Error> {
     let mut file = File::open(path).map_err(io)?;
     let mut header = [0; 64];
     if file.read_exact(&mut header).is_err() || !header.starts_with(b"\x7fELF") {
-        return Err(not("it is no program"));
+        return Err(not("it is not an executable"));
     }
     if header[4] != 2 || header[5] != 1 {
-        return Err(not("it is no 64-bit little-endian program"));
+        return Err(not("it is not a 64-bit little-endian executable"));
     }
     let number = |at: usize| u16::from_le_bytes([header[at], header[at + 1]]);
     let (entry_bytes, entries) = (u64::from(number(54)), u64::from(number(56)));

@@ -41,7 +41,7 @@ const ETAG_ATTRIBUTE: &str = "user.nodectl.etag";
 /// Why a folder did not become an image.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    #[error("{} is no folder; give a folder with an index.html", .0.display())]
+    #[error("{} is not a directory; specify a directory with an index.html", .0.display())]
     NotAFolder(PathBuf),
     #[error("{} has no index.html; a static site needs one at its top", .0.display())]
     NoIndex(PathBuf),

@@ -75,8 +75,8 @@ fn kind(root: &File, folder: &Path, path: &Path) -> Result<ItemKind, Error> {
         Ok(ItemKind::File)
     } else if kind.is_symlink() {
         check_link(root, path).map_err(|errno| match errno {
-            Errno::XDEV => not("it is a symbolic link out of the folder; copy what it leads to"),
-            Errno::NOENT => not("it is a symbolic link that leads nowhere"),
+            Errno::XDEV => not("it is a symbolic link out of the directory; copy its target instead"),
+            Errno::NOENT => not("it is a dangling symbolic link"),
             Errno::LOOP => not("it is a loop of symbolic links"),
             other => io("follow", &full)(other.into()),
         })?;

@@ -106,14 +106,14 @@ fn what_is_no_site_is_refused_with_its_reason_and_leaves_nothing() {
     let before = shop.store.usage().unwrap();
     symlink("/etc/passwd", shop.path("site/link")).unwrap();
     assert!(
-        shop.refusal().contains("link cannot be part of a site: it is a symbolic link out of the folder")
+        shop.refusal().contains("link cannot be part of a site: it is a symbolic link out of the directory")
     );
     fs::remove_file(shop.path("site/link")).unwrap();
     symlink("../server", shop.path("site/link")).unwrap();
-    assert!(shop.refusal().contains("out of the folder"));
+    assert!(shop.refusal().contains("out of the directory"));
     fs::remove_file(shop.path("site/link")).unwrap();
     symlink("nowhere", shop.path("site/link")).unwrap();
-    assert!(shop.refusal().contains("leads nowhere"));
+    assert!(shop.refusal().contains("dangling symbolic link"));
     fs::remove_file(shop.path("site/link")).unwrap();
     let socket = std::os::unix::net::UnixListener::bind(shop.path("site/socket")).unwrap();
     assert!(shop.refusal().contains("neither a file"));
@@ -122,11 +122,11 @@ fn what_is_no_site_is_refused_with_its_reason_and_leaves_nothing() {
     fs::write(shop.path("server"), program(3)).unwrap();
     assert!(shop.refusal().contains("list the libraries"));
     fs::write(shop.path("server"), "#!/bin/sh").unwrap();
-    assert!(shop.refusal().contains("no program"));
+    assert!(shop.refusal().contains("not an executable"));
     fs::remove_file(shop.path("site/index.html")).unwrap();
     assert!(shop.refusal().contains("has no index.html"));
     let nothing = static_site(&shop.store, &shop.path("none"), &shop.path("server"), &Limits::default());
-    assert!(nothing.unwrap_err().to_string().contains("no folder"));
+    assert!(nothing.unwrap_err().to_string().contains("not a directory"));
     assert_eq!(shop.store.usage().unwrap(), before);
 }
 

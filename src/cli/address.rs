@@ -50,7 +50,8 @@ enum Parsed {
 }
 
 fn parse(text: &str) -> Result<Parsed, Failure> {
-    let hint = "give a node's socket, unix:///var/lib/nodectl/api.sock, or a server of the cluster you are logged in to, https://10.0.0.1:7400";
+    let hint = "use a node's socket (unix:///var/lib/nodectl/api.sock) or a server you are logged in \
+     to (https://10.0.0.1:7400)";
     if let Some(bare) = text.strip_prefix("https://") {
         let bare = bare.trim_end_matches('/');
         return bare
@@ -62,10 +63,10 @@ fn parse(text: &str) -> Result<Parsed, Failure> {
             });
     }
     let Some(path) = text.strip_prefix("unix://") else {
-        return Err(Failure::usage(format!("{text:?} is not the address of a node")).hint(hint));
+        return Err(Failure::usage(format!("invalid node address {text:?}")).hint(hint));
     };
     if path.is_empty() || path.ends_with('/') {
-        return Err(Failure::usage(format!("the address {text:?} names no socket")).hint(hint));
+        return Err(Failure::usage(format!("address {text:?} has no socket path")).hint(hint));
     }
     Ok(Parsed::Socket(PathBuf::from(path)))
 }
@@ -87,13 +88,9 @@ pub fn default_data_dir() -> anyhow::Result<PathBuf> {
     }
     match absolute("HOME") {
         Some(home) => Ok(home.join(".local/share/nodectl")),
-        None => Err(Failure::new(
-            "there is no home folder to find the node's data folder in: HOME is not set",
-        )
-        .hint(
-            "set it, or name the folder: `nodectl dev --data-dir DIR`, and NODECTL_ADDR=unix://DIR/api.sock",
-        )
-        .into()),
+        None => Err(Failure::new("could not find the data directory: HOME is not set")
+            .hint("set HOME, or use `nodectl dev --data-dir DIR` and NODECTL_ADDR=unix://DIR/api.sock")
+            .into()),
     }
 }
 

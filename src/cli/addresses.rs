@@ -60,14 +60,14 @@ pub fn held(options: &AddressOptions, held: &AddressesHeld) -> anyhow::Result<()
         return out.json(held);
     }
     out.line(&held.node)?;
-    out.line(format!("  the others reach it at  {}", held.advertise))?;
-    out.line(format!("  it listens on           {}, for proxies on {}", held.listen, held.hop))?;
-    out.line(format!("  its proxy serves on     {}", held.http))?;
+    out.line(format!("  advertise address  {}", held.advertise))?;
+    out.line(format!("  listen address     {} (proxy-to-proxy: {})", held.listen, held.hop))?;
+    out.line(format!("  HTTP address       {}", held.http))?;
     if let Some(https) = held.https.address(held.http, HttpsListen::PORT) {
         out.line(format!("  and HTTPS on            {https}"))?;
     }
     match held.servers.as_slice() {
-        [] => out.line("  it knows no other server"),
-        servers => out.line(format!("  it looks for servers at {}", servers.join(", "))),
+        [] => out.line("  no other known servers"),
+        servers => out.line(format!("  known servers      {}", servers.join(", "))),
     }
 }

@@ -38,10 +38,10 @@ pub async fn remove(args: AppRmArguments, client: Client) -> anyhow::Result<Exit
         if out.is_json() {
             out.json(&change)?;
         } else if reply.changed {
-            out.line(format!("removing {app}: its instances stop, then it is forgotten"))?;
+            out.line(format!("removing {app} once its instances have stopped"))?;
             out.next(format!("nodectl status {app} --watch"));
         } else {
-            out.line(format!("{app} is being removed already"))?;
+            out.line(format!("{app} is already being removed"))?;
         }
         return Ok(ExitCode::SUCCESS);
     }
@@ -52,7 +52,7 @@ pub async fn remove(args: AppRmArguments, client: Client) -> anyhow::Result<Exit
     };
     bar.finish_and_clear();
     let Some(gone) = gone else {
-        say(Tone::Warn, &format!("\nthe removal of {app} goes on without you"));
+        say(Tone::Warn, &format!("\nremoval of {app} continues in the background"));
         return Ok(ExitCode::from(INTERRUPTED));
     };
     gone?;
@@ -64,7 +64,7 @@ pub async fn remove(args: AppRmArguments, client: Client) -> anyhow::Result<Exit
         match kept.as_slice() {
             [] => out.next("nodectl image gc"),
             names => {
-                out.note(format!("its data stays, and a new {app} finds it: {}", names.join(", ")));
+                out.note(format!("volumes kept (reused if {app} is deployed again): {}", names.join(", ")));
                 out.next(format!("nodectl volume ls {app}, or nodectl image gc"));
             }
         }
@@ -119,12 +119,12 @@ async fn watch_once(
         }
         if told != status.problems {
             told.clone_from(&status.problems);
-            told.iter().for_each(|problem| bar.suspend(|| say(Tone::Warn, &format!("it waits: {problem}"))));
+            told.iter().for_each(|problem| bar.suspend(|| say(Tone::Warn, &format!("waiting: {problem}"))));
         }
         bar.set_message(match status.instances.len() {
             0 => format!("removing {app}"),
-            1 => format!("removing {app}: 1 instance stops"),
-            count => format!("removing {app}: {count} instances stop"),
+            1 => format!("removing {app}: stopping 1 instance"),
+            count => format!("removing {app}: stopping {count} instances"),
         });
     }
     Err(Status::unavailable("the watch ended early").into())

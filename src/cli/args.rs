@@ -14,21 +14,21 @@ use super::target::{Target, parse_app, parse_target};
 use clap::{Args, Parser, Subcommand};
 
 const FIRST_MINUTE: &str = "\
-The first minute:
-  nodectl dev ./public             start a node here and serve that folder; keep it running
-  nodectl status                   in a second terminal: what runs, and where it answers
-  nodectl image load app.tar       bring an image (docker save, or an OCI layout)
+Getting started:
+  nodectl dev ./public             start a local node and serve a directory; leave it running
+  nodectl status                   in a second terminal: list apps and their URLs
+  nodectl image load app.tar       import an image (docker save or OCI layout)
   nodectl deploy --image app       run it behind the proxy
-  nodectl logs -f -a app           read what it writes
+  nodectl logs -f -a app           follow its logs
 
-Targets: shop (an app), shop/web (a process), shop/web.3 (an instance). Without one, the app
-of ./nodectl.toml. `nodectl help VERB` has an example for each verb.";
+Targets: shop (an app), shop/web (a process), shop/web.3 (an instance). The default is the app
+in ./nodectl.toml. Run `nodectl help COMMAND` for options and examples.";
 
 /// Run web applications on your own machines: scheduler, containers and proxy in one binary.
 #[derive(Parser, Debug)]
 #[command(name = "nodectl", version, max_term_width = 100, after_help = FIRST_MINUTE, after_long_help = FIRST_MINUTE)]
 pub struct Arguments {
-    /// Where the node's API is: unix:///PATH [default: the socket of the default data folder]
+    /// API address: unix:///PATH or https://IP:PORT [default: your login or the local node]
     #[arg(long, global = true, env = "NODECTL_ADDR", hide_env_values = true, value_name = "ADDR")]
     pub addr: Option<String>,
     #[command(subcommand)]
@@ -37,11 +37,11 @@ pub struct Arguments {
 
 #[derive(Subcommand, Debug)]
 pub enum Verb {
-    /// Start a node here, in the foreground, and serve a folder from it
+    /// Run a local development node in the foreground and serve a directory
     #[command(after_help = "Examples:\n  nodectl dev ./public --http 127.0.0.1:8080\n  \
         nodectl dev --nodes 5 --zones 3     five nodes on this machine; then: nodectl help chaos")]
     Dev(DevArguments),
-    /// Harm the nodes of `nodectl dev --nodes`, and see what your app makes of it
+    /// Inject faults into a `nodectl dev --nodes` cluster
     #[command(
         subcommand,
         after_help = "Examples:\n  nodectl chaos kill leader\n  nodectl chaos partition zone-a\n  \
@@ -49,30 +49,30 @@ pub enum Verb {
         Targets: a node (node-1), a zone (zone-a), or leader."
     )]
     Chaos(ChaosVerb),
-    /// Make a cluster on this machine, in the foreground, and say how others join
+    /// Create a cluster and run its first node in the foreground
     #[command(after_help = "Example:\n  nodectl init --zone a")]
     Init(InitArguments),
-    /// Make this machine a node of a cluster, in the foreground
+    /// Join this machine to a cluster and run its node in the foreground
     #[command(after_help = "Example:\n  nodectl join 10.0.0.1 --token nodectl1-server-… --zone b")]
     Join(JoinArguments),
-    /// Move everything off a node and take it out of the cluster
+    /// Drain a node and remove it from the cluster
     #[command(after_help = "Example:\n  nodectl leave")]
     Leave(LeaveArguments),
-    /// Command a cluster from this machine
+    /// Log in to a cluster from this machine
     #[command(after_help = "Example:\n  nodectl login 10.0.0.1 --token nodectl1-operator-…")]
     Login(LoginArguments),
-    /// The cluster's state and keys as one file, sealed to its recovery key
+    /// Write an encrypted backup of the cluster's state and keys
     #[command(after_help = "Examples:\n  nodectl backup shop-2026-11.nodectl-backup\n  \
         nodectl backup - | ssh vault 'cat > today.nodectl-backup'\n  nodectl backup --new-key")]
     Backup(super::backup::BackupArguments),
-    /// Go on from a backup, on this machine and in the foreground; the former nodes are out
+    /// Restore a cluster from a backup and run this machine as its only node
     #[command(
         after_help = "Example:\n  nodectl restore today.nodectl-backup --zone a --recovery-key-file key.txt"
     )]
     Restore(super::backup::RestoreArguments),
-    /// Go on from one stopped server where most of them are lost; says first what it would do
-    #[command(after_help = "Examples:\n  nodectl recover          what this server holds\n  \
-        nodectl recover --yes    go on from it, without the others")]
+    /// Recover from quorum loss using one stopped server (dry run without --yes)
+    #[command(after_help = "Examples:\n  nodectl recover          preview recovery from this server\n  \
+     nodectl recover --yes    make it the only server")]
     Recover(super::backup::RecoverArguments),
     /// Check whether this machine can run a node
     #[command(
@@ -84,77 +84,77 @@ pub enum Verb {
         after_help = "Examples:\n  nodectl upgrade ./nodectl\n  nodectl upgrade ./nodectl --node node-4"
     )]
     Upgrade(super::upgrade::UpgradeArguments),
-    /// What lets nodes and people into the cluster
+    /// Manage join, login and metrics tokens
     #[command(subcommand)]
     Token(TokenVerb),
-    /// Release an app: a folder, a manifest, or an image
+    /// Deploy an app from a directory, a manifest or an image
     #[command(
-        long_about = "Release an app and follow its rollout until it is over.\n\n\
-        DIR with a nodectl.toml is deployed by it; DIR with an index.html becomes an image that serves it. \
-        Without DIR, -f or --image it is the current folder. Ctrl-C leaves the rollout running.",
-        after_help = "Examples:\n  nodectl deploy                          by ./nodectl.toml\n  \
-        nodectl deploy ./public --name shop     a static site\n  \
-        nodectl deploy --image shop:1.4 --port 8080"
+        long_about = "Deploy an app and follow its rollout to the end.\n\nIf DIR has a nodectl.toml, \
+         that manifest is deployed; if it has an index.html, it is served as a static site. Without DIR, \
+         -f or --image, the current directory is used. Ctrl-C leaves the rollout running.",
+        after_help = "Examples:\n  nodectl deploy                          use ./nodectl.toml\n  \
+         nodectl deploy ./public --name shop     a static site\n  \
+         nodectl deploy --image shop:1.4 --port 8080"
     )]
     Deploy(DeployArguments),
-    /// What `deploy` would change, and where the instances would be; changes nothing
-    #[command(
-        after_help = "Examples:\n  nodectl plan\n  nodectl plan -f shop.toml\n  nodectl plan --image shop:1.5\n  \
-        nodectl plan v3 v5          what differs between two releases\n  nodectl plan v3             between what serves and v3"
-    )]
+    /// Preview the changes and placements of a deploy
+    #[command(after_help = "Examples:\n  nodectl plan\n  nodectl plan -f shop.toml\n  \
+         nodectl plan --image shop:1.5\n  nodectl plan v3 v5          compare two releases\n  \
+         nodectl plan v3             compare the current release with v3")]
     Plan(super::plan::PlanArguments),
-    /// The releases of an app: what they are, who made them, what became of them
+    /// List an app's releases
     #[command(after_help = "Example:\n  nodectl releases shop")]
     Releases(super::releases::ReleasesArguments),
-    /// Go back to a release that is kept; nothing is built or fetched for it
+    /// Roll back to an earlier release
     #[command(
-        long_about = "Go back to a release that is kept, and follow the rollout until it is over. Image, manifest \
-        and config are that release's own.",
-        after_help = "Examples:\n  nodectl rollback            to what served before\n  nodectl rollback v3 -a shop"
+        long_about = "Roll back to an earlier release and follow the rollout to the end. The release's \
+         original image, manifest and config are used; nothing is rebuilt.",
+        after_help = "Examples:\n  nodectl rollback            to the previous release\n  nodectl rollback v3 -a shop"
     )]
     Rollback(super::releases::RollbackArguments),
-    /// Stop a running rollout and go back to what served before
+    /// Cancel a rollout and return to the previous release
     #[command(after_help = "Example:\n  nodectl abort shop")]
     Abort(TargetOnly),
-    /// Give a release on trial the place of what served before
+    /// Promote a canary or blue-green release to receive all traffic
     #[command(
-        long_about = "Give a release on trial (strategy canary or bluegreen) the place of what served before, as soon \
-        as all of it is ready. It no longer waits for a judge.",
+        long_about = "Promote a canary or blue-green release to receive all traffic as soon as its \
+         instances are ready, skipping the rest of the canary analysis.",
         after_help = "Example:\n  nodectl promote shop"
     )]
     Promote(TargetOnly),
-    /// Hold a running rollout as it is, its deadline too
+    /// Pause a rollout and its deadline
     #[command(after_help = "Example:\n  nodectl pause shop")]
     Pause(TargetOnly),
-    /// Let a paused rollout go on
+    /// Resume a paused rollout
     #[command(after_help = "Example:\n  nodectl resume shop")]
     Resume(TargetOnly),
-    /// Divide an app's requests between its releases, or show how they are divided
+    /// Show or set the traffic split between releases
     #[command(
-        long_about = "Divide an app's requests between any of its releases. Each gets exactly its part, and instances for \
-        it; a larger part comes once these are ready. It holds until the next deploy or rollback, or until one \
-        release has it all. While a canary is on trial, it changes its weight.",
-        after_help = "Examples:\n  nodectl traffic                    how they are divided\n  \
-        nodectl traffic v12=90 v13=10\n  nodectl traffic v13=100 -a shop"
+        long_about = "Split an app's traffic between its releases by weight. A release's share \
+         increases once it has enough ready instances. The split lasts until the next deploy or \
+         rollback, or until one release has all traffic. During a canary deployment, this sets the \
+         canary's weight.",
+        after_help = "Examples:\n  nodectl traffic                    show the current split\n  \
+         nodectl traffic v12=90 v13=10\n  nodectl traffic v13=100 -a shop"
     )]
     Traffic(super::traffic::TrafficArguments),
-    /// What runs, where, and what is wrong
+    /// Show the status of apps and instances
     #[command(
         visible_alias = "ps",
-        after_help = "Examples:\n  nodectl status            the app of ./nodectl.toml, else every app\n  \
-        nodectl status shop/web --watch"
+        after_help = "Examples:\n  nodectl status            the app in ./nodectl.toml, or all apps\n  \
+         nodectl status shop/web --watch"
     )]
     Status(StatusArguments),
-    /// What instances write to standard output and standard error
-    #[command(
-        after_help = "Examples:\n  nodectl logs -f shop\n  nodectl logs shop/web.1 --since 5m --timestamps\n  \
-        nodectl logs --tail 50 --previous     also what crashed attempts wrote"
-    )]
+    /// Show the logs of instances
+    #[command(after_help = "Examples:\n  nodectl logs -f shop\n  \
+         nodectl logs shop/web.1 --since 5m --timestamps\n  \
+         nodectl logs --tail 50 --previous     include crashed attempts")]
     Logs(LogsArguments),
     /// Run a command inside an instance
     #[command(
-        long_about = "Run a command inside an instance, confined as the instance is. Its exit status \
-        becomes nodectl's.\n\nWith an app or a process as target, the first ready instance is used.",
+        long_about = "Run a command inside an instance, with the same isolation as the instance. \
+         nodectl exits with the command's status.\n\nIf the target is an app or a process, the first \
+         ready instance is used.",
         after_help = "Examples:\n  nodectl exec -it shop/web.1 sh\n  nodectl exec shop -- ls -l /\n  \
         echo hello | nodectl exec -i shop/web -- cat"
     )]
@@ -172,29 +172,29 @@ pub enum Verb {
         after_help = "Examples:\n  nodectl build . -t shop:1.4\n  nodectl build --target test --build-arg DEBUG=1"
     )]
     Build(super::build::BuildArguments),
-    /// Set how many instances of a process run
+    /// Set the number of instances of a process
     #[command(
-        long_about = "Set how many instances of a process run. It holds over later deploys, until \
-        `deploy --reset-scale`.",
+        long_about = "Set the number of instances of a process. The count persists across deploys until \
+         `deploy --reset-scale`.",
         after_help = "Example:\n  nodectl scale web=5 worker=2 -a shop"
     )]
     Scale(ScaleArguments),
-    /// Replace instances by fresh ones of the same release
+    /// Replace instances with new ones of the same release
     #[command(after_help = "Example:\n  nodectl restart shop/web")]
     Restart(TargetOnly),
-    /// Stop every instance of an app and keep the app
+    /// Stop all instances of an app without removing it
     #[command(after_help = "Example:\n  nodectl stop shop")]
     Stop(TargetOnly),
-    /// Start an app that was stopped
+    /// Start a stopped app
     #[command(after_help = "Example:\n  nodectl start shop")]
     Start(TargetOnly),
-    /// List apps, remove one
+    /// List and remove apps
     #[command(subcommand)]
     App(AppVerb),
-    /// The variables of an app, and of sets that apps share
+    /// Manage environment variables and shared config sets
     #[command(subcommand)]
     Config(super::config::ConfigVerb),
-    /// Values that nobody is shown: passwords, keys
+    /// Manage secrets such as passwords and keys
     #[command(subcommand)]
     Secret(super::secret::SecretVerb),
     /// Manage HTTPS certificates
@@ -203,24 +203,24 @@ pub enum Verb {
     /// Configure the cluster domain, trusted proxies and ACME
     #[command(subcommand)]
     Ingress(super::ingress::IngressVerb),
-    /// The data of instances: what lies where, and its end
+    /// List, inspect and delete volumes
     #[command(subcommand)]
     Volume(VolumeVerb),
     /// List routing rules, or explain where a URL goes
     #[command(subcommand)]
     Route(super::route::RouteVerb),
-    /// What happened, oldest first
+    /// List events, oldest first
     #[command(
         after_help = "Examples:\n  nodectl events -f\n  nodectl events --after 1200 -o json     resume after index 1200"
     )]
     Events(EventsArguments),
-    /// List nodes, take one out of use
+    /// List, drain, label and remove nodes
     #[command(subcommand)]
     Node(NodeVerb),
-    /// The cluster as a whole
+    /// Inspect the cluster
     #[command(subcommand)]
     Cluster(ClusterVerb),
-    /// What would move, and what would have no place, if nodes were lost or added
+    /// Simulate losing or adding nodes
     #[command(
         after_help = "Examples:\n  nodectl simulate --lose node-3\n  nodectl simulate --lose zone-b\n  \
         nodectl simulate --lose node-3 --add 2x8GB"
@@ -231,16 +231,16 @@ pub enum Verb {
         after_help = "Examples:\n  nodectl rebalance --dry-run\n  nodectl rebalance\n  nodectl rebalance --auto off"
     )]
     Rebalance(super::rebalance::RebalanceArguments),
-    /// What a node counts, as a page for Prometheus; docs/metrics.md says what is in it
+    /// Print a node's Prometheus metrics
     #[command(after_help = "Examples:\n  nodectl metrics\n  nodectl metrics node-2")]
     Metrics(MetricsArguments),
-    /// Bring images in, list them, free their space
+    /// Manage container images
     #[command(subcommand)]
     Image(ImageVerb),
     /// Log in to image registries, and set mirrors and private CAs
     #[command(subcommand)]
     Registry(super::registry::RegistryVerb),
-    /// Why a thing is as it is, and what would change it
+    /// Explain the state of an app, instance or node
     #[command(
         after_help = "Examples:\n  nodectl why shop\n  nodectl why shop/web.3\n  nodectl why node-1     a node, by its name"
     )]
@@ -248,32 +248,32 @@ pub enum Verb {
     /// Convert a Docker Compose file to manifests
     #[command(subcommand)]
     Import(super::compose::ImportVerb),
-    /// Run the node as a service of this machine
+    /// Install the node as a systemd service
     #[command(subcommand)]
     Service(ServiceVerb),
-    /// Run containers from OCI bundles, as podman and others ask for it
+    /// Run OCI bundles with a runc-compatible command line
     #[command(
         disable_help_flag = true,
-        long_about = "Run containers from OCI bundles: this node's runtime with runc's verbs and flags, for tools \
-        that bring their own images, networks and logs. `nodectl oci --help` lists the verbs.\n\nThis binary under \
-        the name nodectl-oci does the same without the word `oci`.",
+        long_about = "Run OCI bundles with runc's commands and flags, for tools such as podman that \
+         manage their own images, networks and logs. `nodectl oci --help` lists the \
+         commands.\n\nInvoking this binary as nodectl-oci is the same as `nodectl oci`.",
         after_help = "Examples:\n  ln -s $(command -v nodectl) /usr/local/bin/nodectl-oci\n  \
         podman --runtime /usr/local/bin/nodectl-oci run --rm -it debian\n  \
         nodectl oci run --bundle ./bundle one"
     )]
     Oci(OciArguments),
-    /// Completions for a shell
+    /// Generate shell completions
     #[command(after_help = "Examples:\n  nodectl completions bash > /etc/bash_completion.d/nodectl\n  \
         source <(nodectl completions zsh)")]
     Completions(CompletionsArguments),
-    /// Versions of this program and of the node
+    /// Show the client and node versions
     #[command(after_help = "Example:\n  nodectl version -o json")]
     Version(OutputOnly),
 }
 
 #[derive(Args, Debug, Clone, Copy, Default)]
 pub struct OutputArguments {
-    /// Tables for people, or JSON with stable field names
+    /// Output format; JSON field names are stable
     #[arg(short = 'o', long = "output", value_enum, default_value_t = Format::Human, value_name = "FORMAT", hide_default_value = true)]
     pub format: Format,
 }
@@ -281,10 +281,10 @@ pub struct OutputArguments {
 /// An app, process or instance: named, or taken from `-a` or ./nodectl.toml.
 #[derive(Args, Debug, Clone)]
 pub struct TargetArguments {
-    /// APP, APP/PROCESS or APP/PROCESS.N [default: the app of ./nodectl.toml]
+    /// APP, APP/PROCESS or APP/PROCESS.N [default: the app in ./nodectl.toml]
     #[arg(value_parser = parse_target)]
     pub target: Option<Target>,
-    /// The app, in place of a target
+    /// App name (alternative to TARGET)
     #[arg(short, long, value_parser = parse_app, conflicts_with = "target")]
     pub app: Option<String>,
 }
@@ -305,7 +305,7 @@ pub struct OutputOnly {
 
 #[derive(Args, Debug)]
 pub struct ReadArguments {
-    /// Answer from the node's own state without asking the leader
+    /// Read the node's local state, which may be stale, without contacting the leader
     #[arg(long)]
     pub stale: bool,
     #[command(flatten)]

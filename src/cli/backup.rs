@@ -19,10 +19,10 @@ use std::sync::Arc;
 
 #[derive(Args, Debug)]
 pub struct BackupArguments {
-    /// Where it goes; `-` is standard output
+    /// Output file, or - for standard output
     #[arg(value_hint = ValueHint::FilePath, required_unless_present = "new_key")]
     pub file: Option<PathBuf>,
-    /// Replace a file that is there
+    /// Overwrite an existing file
     #[arg(long)]
     pub force: bool,
     /// Include named images and those of current releases
@@ -31,7 +31,7 @@ pub struct BackupArguments {
     /// Include the files of all volumes; stop an app first for a consistent copy of its data
     #[arg(long, conflicts_with = "new_key")]
     pub with_volumes: bool,
-    /// Make no backup, but a new recovery key, which is shown: later backups are sealed to it
+    /// Generate and print a new recovery key for future backups, without taking a backup
     #[arg(long, conflicts_with_all = ["file", "force"])]
     pub new_key: bool,
     #[command(flatten)]
@@ -40,10 +40,10 @@ pub struct BackupArguments {
 
 #[derive(Args, Debug)]
 pub struct RestoreArguments {
-    /// What `nodectl backup` wrote, or a server kept in its data folder's `backups`
+    /// File from `nodectl backup`, or from `backups` in a server's data directory
     #[arg(value_hint = ValueHint::FilePath)]
     pub file: PathBuf,
-    /// A file with what `nodectl init` showed; `-` is standard input
+    /// File containing the recovery key from `nodectl init`, or - for standard input
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     pub recovery_key_file: PathBuf,
     #[command(flatten)]
@@ -52,10 +52,10 @@ pub struct RestoreArguments {
 
 #[derive(Args, Debug)]
 pub struct RecoverArguments {
-    /// Of the server that goes on [default: as of `nodectl init`]
+    /// Data directory of the surviving server [default: same as `nodectl init`]
     #[arg(long, value_name = "DIR", value_hint = ValueHint::DirPath)]
     pub data_dir: Option<PathBuf>,
-    /// Do it; otherwise it is only said what would be done
+    /// Perform the recovery instead of a dry run
     #[arg(long)]
     pub yes: bool,
     #[command(flatten)]
@@ -83,10 +83,10 @@ async fn new_key(out: &Out, client: Client) -> anyhow::Result<()> {
     }
     out.line(key.to_text())?;
     out.note(
-        "shown this once; it alone opens the backups made from now on, so keep it where the cluster is not",
+        "this key is shown only once and is required to restore new backups; store it outside the cluster",
     );
     if replaced {
-        out.note("backups made before need the key from before");
+        out.note("earlier backups still need the previous key");
     }
     Ok(())
 }
@@ -100,11 +100,14 @@ async fn backup(
 ) -> anyhow::Result<()> {
     let is_stdout = file == Path::new("-");
     if is_stdout && out.is_terminal {
-        return Err(Failure::usage("a backup is no text: name a file, or redirect the output").into());
+        return Err(Failure::usage(
+            "cannot write a backup to a terminal: specify a file or redirect the output",
+        )
+        .into());
     }
     if !is_stdout && !force && file.exists() {
-        let what = format!("{} is there already", file.display());
-        return Err(Failure::new(what).hint("name another file, or replace it with --force").into());
+        let what = format!("{} already exists", file.display());
+        return Err(Failure::new(what).hint("choose another file, or overwrite it with --force").into());
     }
     let mut pieces =
         client.cluster().await?.backup(request(contents)).await.map_err(from_status)?.into_inner();
@@ -167,13 +170,13 @@ async fn backup(
         header.index
     ))?;
     out.note(match (header.with_images, header.with_volumes) {
-        (false, false) => "images and the data of volumes are not in it",
+        (false, false) => "the backup does not include images or volume data",
         (true, false) => "it includes images, but not the data of volumes",
         (false, true) => "it includes the data of volumes, but not images",
         (true, true) => "it includes images and the data of volumes",
     });
     out.next(format!(
-        "nodectl restore {} --recovery-key-file FILE on an empty machine, when it is needed",
+        "to restore, run nodectl restore {} --recovery-key-file FILE on an empty machine",
         file.display()
     ));
     Ok(())
@@ -276,37 +279,39 @@ pub fn held(options: RecoverOptions, data_dir: &Path, held: &Held) -> anyhow::Re
     let open = held.last_index.saturating_sub(held.committed_index);
     if open > 0 {
         out.line(format!(
-            "kept: the last {open} entries, of which this server does not know that a majority had them; \
-             they may never have been acknowledged"
+            "keeping the last {open} log entries, which are not known to be committed and \
+             may never have been acknowledged"
         ))?;
     }
     if others.is_empty() {
-        out.line("it is the only voter: it needs no recovery, `nodectl node run` starts it")?;
+        out.line("this server is the only voter and needs no recovery; start it with `nodectl node run`")?;
         return Ok(());
     }
     let lost = if options.yes { "lost" } else { "would be lost" };
     out.line(format!(
-        "{lost}: what the others have acknowledged after index {}, if this server was not told of it",
+        "{lost}: any writes that the other servers acknowledged after index {}",
         held.last_index
     ))?;
     if !held.volumes_out.is_empty() {
-        let out_there = if options.yes { "out" } else { "would be out" };
-        out.line(format!("{out_there}: the data of these volumes, with the nodes that it is on"))?;
+        let out_there = if options.yes { "out" } else { "would be removed" };
+        out.line(format!("{out_there}: the data of these volumes, along with their nodes"))?;
         for (volume, node) in &held.volumes_out {
             out.line(format!("  {volume} on {node}"))?;
         }
     }
     if options.yes {
-        out.line(format!("{} is now the only server; its former store lies beside the new one", held.node))?;
+        out.line(format!("{} is now the only server; its old store is kept next to the new one", held.node))?;
         out.next(format!("nodectl node run --data-dir {}", data_dir.display()));
         out.note(
-            "the other servers are out, with what they ran: move their data folders away and join them anew",
+            "the other servers and their instances were removed: move their data \
+             directories away and join them again",
         );
     } else {
-        out.note("nothing was written. ask the same of every server that is left; go on with the highest term, and of those the highest index");
         out.note(
-            "first make sure that the others do not run: together they might go on as the cluster they were",
+            "dry run: nothing was written. Run this on every surviving server and recover the \
+         one with the highest term, then the highest index",
         );
+        out.note("stop the other servers first, or they could regain quorum and run as a second cluster");
         out.next(format!("nodectl recover --data-dir {} --yes", data_dir.display()));
     }
     Ok(())

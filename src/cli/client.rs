@@ -122,7 +122,7 @@ async fn by_socket(socket: PathBuf, named: bool) -> anyhow::Result<Channel> {
         .http2_keep_alive_interval(Duration::from_secs(20))
         .keep_alive_timeout(Duration::from_secs(20));
     endpoint.connect_with_connector(connector).await.map_err(|error| {
-        Failure::new(format!("could not speak with the node: {}", root_cause(&error))).into()
+        Failure::new(format!("could not communicate with the node: {}", root_cause(&error))).into()
     })
 }
 
@@ -130,7 +130,7 @@ async fn by_socket(socket: PathBuf, named: bool) -> anyhow::Result<Channel> {
 async fn by_mesh(addresses: Vec<String>, login: &Login) -> anyhow::Result<Channel> {
     let channel =
         crate::mesh::channel_to_any(addresses.clone(), &login.credentials).await.map_err(|error| {
-            Failure::new(format!("no server of the cluster answers: {error}")).hint(format!(
+            Failure::new(format!("could not reach any server: {error}")).hint(format!(
                 "tried {}; if they moved, or your login was revoked: nodectl login ADDR --token …",
                 addresses.join(", ")
             ))
@@ -200,16 +200,16 @@ fn unreachable(socket: &Path, named: bool, error: &io::Error) -> anyhow::Error {
     let at = socket.display();
     match error.kind() {
         io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused => {
-            let failure = Failure::new(format!("no node answers at unix://{at}"));
+            let failure = Failure::new(format!("no node is listening at unix://{at}"));
             if named {
                 failure.hint(
-                    "is it running with that data folder? start one: `nodectl dev --data-dir DIR` in another terminal\n\
-                     or, if it is a worker, which has no socket: `nodectl login ADDR --token …`",
+                    "start a node in another terminal: `nodectl dev --data-dir DIR`\nor, \
+                     on a worker (workers have no socket): `nodectl login ADDR --token …`",
                 )
             } else {
-                let mut hint = "start one in another terminal: `nodectl dev`\n\
-                                or command a cluster from here: `nodectl login ADDR --token …` (also on a worker)\n\
-                                or, if it runs with another data folder: NODECTL_ADDR=unix://DIR/api.sock"
+                let mut hint = "start one in another terminal: `nodectl dev`\nor log in to a cluster \
+                 (required on a worker): `nodectl login ADDR --token …`\nor, if it uses another data \
+                 directory: NODECTL_ADDR=unix://DIR/api.sock"
                     .to_owned();
                 if !rustix::process::geteuid().is_root() {
                     hint.push_str("\nor, if root started it: run this with sudo");
@@ -218,11 +218,11 @@ fn unreachable(socket: &Path, named: bool, error: &io::Error) -> anyhow::Error {
             }
         }
         io::ErrorKind::PermissionDenied => {
-            Failure::new(format!("the node's socket unix://{at} is not open to this user"))
+            Failure::new(format!("permission denied on the node's socket unix://{at}"))
                 .hint("run as the user that started the node (with sudo, if that was root)")
         }
         _ => Failure::new(format!("could not connect to unix://{at}: {error}"))
-            .hint("is that the socket of a node? it is called api.sock, in the node's data folder"),
+            .hint("check the path: the socket is api.sock in the node's data directory"),
     }
     .into()
 }

@@ -43,7 +43,7 @@ pub async fn status(args: OutputOnly, client: Client) -> anyhow::Result<()> {
     line("cluster", reply.cluster_id)?;
     line(
         "leader",
-        leader.unwrap_or_else(|| out.paint.paint(Tone::Bad, "none: changes wait for an election")),
+        leader.unwrap_or_else(|| out.paint.paint(Tone::Bad, "none: writes are blocked until one is elected")),
     )?;
     line("index", format!("{} (term {})", reply.index, reply.term))?;
     line("apps", reply.apps.to_string())?;
@@ -95,14 +95,14 @@ fn survives(out: &Out, what: &str, survival: &Survival) -> String {
         let without = &short.without;
         why.push(match (missing.memory_bytes, missing.cpu_milli) {
             (0, 0) => format!(
-                "not all of {without} could run elsewhere: `nodectl simulate --lose {without}` says why"
+                "some instances on {without} could not be rescheduled: see `nodectl simulate --lose {without}`"
             ),
             (0, cpus) => format!("short {} cpu without {without}", when::cpus(cpus)),
             (bytes, _) => format!("short {} without {without}", when::bytes(bytes)),
         });
     }
     if let Some(needed) = survival.quorum_needs.first() {
-        why.push(format!("no majority of servers without {needed}"));
+        why.push(format!("no quorum without {needed}"));
     }
     format!("{what} {} ({})", out.paint.paint(Tone::Bad, "✘"), why.join(", "))
 }
@@ -134,8 +134,8 @@ pub async fn simulate(args: SimulateArguments, client: Client) -> anyhow::Result
         return out.json(&views::Simulation::new(&reply));
     }
     if reply.without_quorum {
-        let text = "too few servers would be left to decide anything: all that is left goes on, and nothing moves \
-                    until enough are back (or `nodectl recover` makes do without). Then:";
+        let text = "the cluster would lose quorum: surviving instances keep running, but nothing is \
+         rescheduled until enough servers return or you run `nodectl recover`. After that:";
         out.line(out.paint.paint(Tone::Bad, text))?;
     }
     let mut table = Table::new(&["INSTANCE", "FROM", "TO"]);
@@ -162,24 +162,27 @@ pub async fn simulate(args: SimulateArguments, client: Client) -> anyhow::Result
         out.line(out.paint.paint(Tone::Warn, &text))?;
     }
     for line in &reply.unplaced {
-        out.line(out.paint.paint(Tone::Bad, &format!("no place: {line}")))?;
+        out.line(out.paint.paint(Tone::Bad, &format!("unschedulable: {line}")))?;
     }
     if reply.unplaced.is_empty() {
-        out.line(out.paint.paint(Tone::Good, "everything would have a place"))?;
+        out.line(out.paint.paint(Tone::Good, "all instances would be placed"))?;
     }
     for line in &reply.unplaced_before {
-        out.line(format!("no place already now: {line}"))?;
+        out.line(format!("already unschedulable: {line}"))?;
     }
     if !reply.settles {
-        out.note("it did not come to rest: this is as far as it was followed");
+        out.note("the simulation did not converge; these results are partial");
     }
     Ok(())
 }
 
 /// `3x8GB`, `3x8GB,4cpu`, `2x16GB@b`.
 fn added(text: &str) -> Result<AddNodes, Failure> {
-    let wrong =
-        || Failure::usage(format!("{text:?} says no nodes: 3x8GB, 3x8GB,4cpu, or 3x8GB@b for a zone"));
+    let wrong = || {
+        Failure::usage(format!(
+            "invalid node specification {text:?}: use 3x8GB, 3x8GB,4cpu, or 3x8GB@b for a zone"
+        ))
+    };
     let (what, zone) = text.split_once('@').unwrap_or((text, ""));
     let (count, each) = what.split_once('x').ok_or_else(wrong)?;
     let (memory, cpu) = each.split_once(',').unwrap_or((each, ""));

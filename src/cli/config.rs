@@ -21,12 +21,12 @@ use std::process::ExitCode;
 
 #[derive(Subcommand, Debug)]
 pub enum ConfigVerb {
-    /// Set variables: of an app, which is then rolled out, or of a shared set
+    /// Set variables in an app (and roll it out) or in a shared config set
     #[command(
-        long_about = "Set variables of an app or of a shared set.\n\n\
-        A change of an app is released and rolled out at once; --no-deploy leaves that to its next deploy. A \
-        change of a set says which apps it concerns; --deploy rolls them out, --only chooses among them.\n\n\
-        What wins: sets in the manifest's order < [env] < the app's own config < env of a process.",
+        long_about = "Set variables in an app or in a shared config set.\n\nA change to an app is \
+         rolled out immediately, unless --no-deploy is given. A change to a config set lists the \
+         affected apps; --deploy rolls them out and --only selects among them.\n\nPrecedence, lowest \
+         first: config sets in manifest order, [env], the app's config, the process's env.",
         after_help = "Examples:\n  nodectl config set LOG_LEVEL=debug\n  nodectl config set LOG_LEVEL=debug -a shop --no-deploy\n  \
         nodectl config set --set common SENTRY=https://… --dry-run\n  \
         nodectl config set --set common SENTRY=https://… --deploy --only shop"
@@ -38,19 +38,19 @@ pub enum ConfigVerb {
     /// Print the value of one variable
     #[command(after_help = "Example:\n  nodectl config get DATABASE_URL -a shop")]
     Get(values::GetArguments),
-    /// Unset variables: of an app, which is then rolled out, or of a shared set
+    /// Unset variables in an app (and roll it out) or in a shared config set
     #[command(after_help = "Example:\n  nodectl config unset LOG_LEVEL -a shop")]
     Unset(UnsetArguments),
-    /// The variables that an app's next release has, or what a set says
+    /// Show the variables of an app's next release or of a config set
     #[command(after_help = "Examples:\n  nodectl config show --origin\n  nodectl config show --set common")]
     Show(ShowArguments),
-    /// The last changes, newest first
+    /// List recent changes, newest first
     #[command(after_help = "Example:\n  nodectl config history --set common")]
     History(WhoseOnly),
-    /// The shared sets, and which apps name them
+    /// List config sets and the apps that use them
     #[command(after_help = "Example:\n  nodectl config ls -o json")]
     Ls(ListArguments),
-    /// Remove a shared set that no app names
+    /// Remove an unused config set
     #[command(after_help = "Example:\n  nodectl config rm old-common")]
     Rm(RemoveArguments),
 }
@@ -58,17 +58,17 @@ pub enum ConfigVerb {
 /// Whose config: an app's, or a set's.
 #[derive(Args, Debug, Clone)]
 pub struct Whose {
-    /// The app [default: that of ./nodectl.toml]
+    /// App name [default: the app in ./nodectl.toml]
     #[arg(short, long, value_parser = parse_app)]
     app: Option<String>,
-    /// A set that apps share, by `config = ["NAME"]` in their manifests
+    /// Shared config set, which apps use with `config = ["NAME"]` in their manifests
     #[arg(long, value_name = "NAME", value_parser = parse_set, conflicts_with = "app")]
     set: Option<String>,
 }
 
 #[derive(Args, Debug)]
 pub struct SetArguments {
-    /// Variables and their values; none makes an empty set
+    /// Variables to set; omit to create an empty config set
     #[arg(value_name = "KEY=VALUE", value_parser = parse_pair, required_unless_present = "set")]
     pairs: Vec<(String, String)>,
     #[command(flatten)]
@@ -77,7 +77,7 @@ pub struct SetArguments {
 
 #[derive(Args, Debug)]
 pub struct UnsetArguments {
-    /// Variables
+    /// Variables to unset
     #[arg(value_name = "KEY", required = true)]
     variables: Vec<String>,
     #[command(flatten)]
@@ -90,7 +90,7 @@ pub struct ChangeArguments {
     whose: Whose,
     #[command(flatten)]
     roll: RollArguments,
-    /// Of an app: leave the release to its next deploy
+    /// Save an app's change for its next deploy without rolling it out
     #[arg(long, conflicts_with_all = ["deploy", "set"])]
     no_deploy: bool,
     #[command(flatten)]
@@ -101,7 +101,7 @@ pub struct ChangeArguments {
 pub struct ShowArguments {
     #[command(flatten)]
     whose: Whose,
-    /// Where each variable comes from
+    /// Show the source of each variable
     #[arg(long)]
     origin: bool,
     #[command(flatten)]
@@ -213,13 +213,13 @@ async fn change(
     }
     say_changed(&out, &reply, asked.dry_run, &whose)?;
     let how = match args.whose.set {
-        Some(_) => format!("nodectl config set {whose} --deploy, once more, or deploy each app"),
+        Some(_) => format!("run nodectl config set {whose} --deploy again, or deploy each app"),
         None => "nodectl deploy".to_owned(),
     };
     let ended = roll::show(&out, &client, &reply.apps, &asked, &how).await?;
     if args.whose.set.is_none() && reply.changed && ended == ExitCode::FAILURE {
-        out.note("what was changed stays, and the next deploy takes it");
-        out.next(format!("nodectl config history {whose}, for what it was before"));
+        out.note("the change is saved and applies to the next deploy");
+        out.next(format!("nodectl config history {whose} lists earlier changes"));
     }
     Ok(ended)
 }
@@ -229,15 +229,15 @@ fn say_changed(out: &Out, reply: &ChangeConfigReply, dry_run: bool, whose: &str)
         ([], false) if reply.number <= 1 && whose.starts_with("--set") => {
             "the set has no variables yet".to_owned()
         }
-        ([], _) => "it was so already".to_owned(),
+        ([], _) => "already up to date".to_owned(),
         (names, true) => format!("would change {}", names.join(", ")),
         (names, false) => format!("changed {}", names.join(", ")),
     };
     out.line(changed)?;
     if reply.apps.is_empty() {
         out.note(match whose.strip_prefix("--set ") {
-            Some(set) => format!("no app names it yet: config = [\"{set}\"] in a manifest"),
-            None => "the app is not there yet: its first deploy takes it".to_owned(),
+            Some(set) => format!("no app uses it yet: add config = [\"{set}\"] to a manifest"),
+            None => "the app does not exist yet; this applies to its first deploy".to_owned(),
         });
     }
     reply.notes.iter().for_each(|note| out.note(note));
@@ -303,11 +303,11 @@ async fn show(args: ShowArguments, client: Client) -> anyhow::Result<()> {
     let pending: Vec<&str> =
         reply.values.iter().filter(|value| value.pending).map(|value| value.variable.as_str()).collect();
     if let (Some(release), false) = (reply.release, pending.is_empty()) {
-        out.note(format!("not in v{release}, the next release has it: {}", pending.join(", ")));
+        out.note(format!("not in v{release}, pending for the next release: {}", pending.join(", ")));
     }
     match (whose.starts_with("--set"), reply.used_by.is_empty()) {
-        (true, true) => out.note("no app names it"),
-        (true, false) => out.note(format!("named by {}", reply.used_by.join(", "))),
+        (true, true) => out.note("no app uses it"),
+        (true, false) => out.note(format!("used by {}", reply.used_by.join(", "))),
         (false, _) => {}
     }
     Ok(())

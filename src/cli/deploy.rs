@@ -108,7 +108,7 @@ pub(super) async fn request_of(
     }
     if let (Source::Manifest { file_name, .. }, Some(_)) = (&source, &args.name) {
         return Err(Failure::usage(format!(
-            "--name is for folders and images: {file_name} names the app itself"
+            "--name cannot be used with a manifest: {file_name} sets the app name"
         ))
         .into());
     }
@@ -133,7 +133,7 @@ fn find(args: &WhatArguments, notes: &mut Vec<String>) -> anyhow::Result<Source>
     }
     let by_default = args.dir.is_none();
     let instead =
-        "name a folder, a manifest (-f FILE) or an image (--image NAME; `nodectl image ls` lists them)";
+        "specify a directory, a manifest (-f FILE) or an image (--image NAME; see `nodectl image ls`)";
     match check_folder(&folder, instead)? {
         Holds::Manifest if by_default => {
             notes.push(format!("manifest ./{MANIFEST}"));
@@ -146,7 +146,7 @@ fn find(args: &WhatArguments, notes: &mut Vec<String>) -> anyhow::Result<Source>
                 notes.push("served as a static site; --dockerfile or --buildpack builds it instead".into());
             }
             if by_default {
-                notes.push("this folder, by its index.html".to_owned());
+                notes.push("this directory (found index.html)".to_owned());
             }
             Ok(Source::Site { folder })
         }
@@ -168,11 +168,11 @@ pub enum Holds {
 /// There is no such folder, or neither is in it.
 pub fn check_folder(folder: &Path, instead: &str) -> anyhow::Result<Holds> {
     let shown =
-        if folder == Path::new(".") { "this folder".to_owned() } else { folder.display().to_string() };
+        if folder == Path::new(".") { "this directory".to_owned() } else { folder.display().to_string() };
     if folder.is_file() {
         return Err(Failure::usage(format!("{shown} is a file"))
             .hint(format!(
-                "a manifest: nodectl deploy -f {shown}\nan archive of an image: nodectl image load {shown}"
+                "for a manifest: nodectl deploy -f {shown}\nfor an image archive: nodectl image load {shown}"
             ))
             .into());
     }
@@ -186,7 +186,7 @@ pub fn check_folder(folder: &Path, instead: &str) -> anyhow::Result<Holds> {
         return Ok(Holds::Code);
     }
     if !folder.exists() {
-        return Err(Failure::usage(format!("there is no folder {shown}")).into());
+        return Err(Failure::usage(format!("directory {shown} not found")).into());
     }
     Err(Failure::usage(format!(
         "nothing to deploy: {shown} has no {MANIFEST}, index.html, Dockerfile or Procfile"
@@ -278,11 +278,11 @@ fn app_of(folder: &Path, notes: &mut Vec<String>) -> anyhow::Result<String> {
         .map_err(|error| Failure::new(format!("could not read {}: {error}", folder.display())))?;
     let name = real.file_name().and_then(|name| label_from(&name.to_string_lossy()));
     let Some(name) = name else {
-        return Err(Failure::usage(format!("{} gives no name for the app", real.display()))
-            .hint("name it: --name APP")
+        return Err(Failure::usage(format!("cannot derive an app name from {}", real.display()))
+            .hint("set one with --name APP")
             .into());
     };
-    notes.push(format!("app {name} (the folder's name; --name gives another)"));
+    notes.push(format!("app {name} (from the directory name; override with --name)"));
     Ok(name)
 }
 
@@ -298,7 +298,7 @@ async fn build_site(
     let mut images = client.images().await?;
     let site = Folder::scan(folder, Choice::Site)?;
     if !site.left_out.is_empty() {
-        notes.push(format!("left out {}", some_of(&site.left_out)));
+        notes.push(format!("skipped {}", some_of(&site.left_out)));
     }
     let bar = TransferBar::new(out, Some(site.total_bytes));
     let (chunks, sending) = spawn_upload(move |writer| site.write_tar(writer)).split();
@@ -318,7 +318,7 @@ async fn build_site(
     notes.extend(built.notes);
     match built.images.into_iter().next() {
         Some(image) => Ok(image.digest),
-        None => Err(Failure::new("the node built no image out of the folder").into()),
+        None => Err(Failure::new("the node did not build an image from the directory").into()),
     }
 }
 

@@ -61,8 +61,8 @@ pub fn finish(
     if !done {
         let before = match (old.are_untouched(progress), Old::serve(progress)) {
             (true, _) => "untouched",
-            (false, true) => "serves again",
-            (false, false) => "is started again",
+            (false, true) => "is serving again",
+            (false, false) => "is restarting",
         };
         return Err(failure(rollout, &deployment, failed, &log_tail, before).into());
     }
@@ -99,7 +99,7 @@ fn failure(
     // What served before is the newer rollout's business then.
     if status == Ok(DeploymentStatus::Cancelled) && deployment.message.starts_with("superseded") {
         return Failure::new(format!("v{} was {}", deployment.release, plain(&deployment.message)))
-            .hint(format!("that rollout goes on: nodectl status {} --watch", rollout.app));
+            .hint(format!("that rollout continues: nodectl status {} --watch", rollout.app));
     }
     let outcome = if status == Ok(DeploymentStatus::Cancelled) { "cancelled" } else { "failed" };
     let serves = match deployment.previous {

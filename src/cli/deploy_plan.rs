@@ -36,19 +36,20 @@ pub fn confirm(out: &Out, plan: &PlanReply) -> anyhow::Result<()> {
             [] => Ok(()),
             unplaced => Err(Failure::new(format!("not deployed: {}", plain(&unplaced.join("; "))))
                 .hint(
-                    "nothing was changed; ask for less, or make room (`nodectl why`, `nodectl node ls`).\n\
-                     --yes deploys all the same, and waits for a place until the deadline",
+                    "nothing was changed; request fewer resources or add capacity \
+                     (`nodectl why`, `nodectl node ls`).\n--yes deploys anyway and waits for capacity \
+                     until the deadline",
                 )
                 .into()),
         };
     }
     for line in &plan.unplaced {
-        say(Tone::Bad, &format!("no place: {}", plain(line)));
+        say(Tone::Bad, &format!("unschedulable: {}", plain(line)));
     }
     if !gone.is_empty() {
-        say(Tone::Warn, &format!("this takes away {}", plain(&gone.join(", "))));
+        say(Tone::Warn, &format!("this removes {}", plain(&gone.join(", "))));
     }
-    if ask("deploy it all the same? [y/N] ")? {
+    if ask("deploy anyway? [y/N] ")? {
         return Ok(());
     }
     Err(Failure::new("nothing was changed").into())

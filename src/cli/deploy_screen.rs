@@ -230,9 +230,9 @@ fn stage_text(deployment: &Deployment) -> Option<String> {
     let judged = deployment.judgement.as_ref().map(|judgement| judgement.reason.as_str());
     let judged = judged.filter(|reason| !reason.is_empty()).map(|reason| format!(" ({})", plain(reason)));
     match (Stage::try_from(deployment.stage), deployment.previous) {
-        (Ok(Stage::Preparing), _) => deployment.command.map(|_| "the release command runs first".to_owned()),
-        (Ok(Stage::Trial), Some(previous)) => Some(format!("v{release} is tried beside v{previous}")),
-        (Ok(Stage::Trial), None) => Some(format!("v{release} is tried")),
+        (Ok(Stage::Preparing), _) => deployment.command.map(|_| "running the release command".to_owned()),
+        (Ok(Stage::Trial), Some(previous)) => Some(format!("evaluating v{release} alongside v{previous}")),
+        (Ok(Stage::Trial), None) => Some(format!("evaluating v{release}")),
         // Only what was tried was judged.
         (Ok(Stage::Rollout), _) => judged.map(|judged| format!("v{release} has passed{judged}")),
         (Err(_), _) => None,
@@ -286,12 +286,12 @@ mod tests {
         let mut told = Told::default();
         let release = |phase, exit| vec![instance(1, "release", phase, false, exit)];
         let first = progress(Stage::Preparing, release(Phase::Running, None));
-        assert_eq!(told.tell(&first), ["the release command runs first"]);
+        assert_eq!(told.tell(&first), ["running the release command"]);
         assert!(told.tell(&first).is_empty());
         let done = progress(Stage::Preparing, release(Phase::Stopped, Some(0)));
         assert_eq!(told.tell(&done), ["  the release command is done"]);
         let trial = |phase, ready, exit| progress(Stage::Trial, vec![instance(2, "web", phase, ready, exit)]);
-        assert_eq!(told.tell(&trial(Phase::Starting, false, None)), ["v3 is tried beside v2"]);
+        assert_eq!(told.tell(&trial(Phase::Starting, false, None)), ["evaluating v3 alongside v2"]);
         let ended = "  web.1 on node-2 (zone-b) exited with status 7 (attempt 1)";
         assert_eq!(told.tell(&trial(Phase::Backoff, false, Some(7))), [ended]);
         assert_eq!(told.tell(&trial(Phase::Running, true, Some(7))), ["  web.1 is ready on node-2 (zone-b)"]);

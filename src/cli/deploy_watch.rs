@@ -47,7 +47,10 @@ pub async fn follow(
         Some(progress) => finish(out, rollout, &progress?, &watch.old),
         None => {
             let app = &rollout.app;
-            say(Tone::Warn, &format!("\nthe rollout of {app} v{} goes on without you", rollout.release));
+            say(
+                Tone::Warn,
+                &format!("\nthe rollout of {app} v{} continues in the background", rollout.release),
+            );
             say(
                 Tone::Plain,
                 &format!("  follow it: nodectl status {app} --watch\n  cancel it: nodectl abort {app}"),
@@ -88,9 +91,12 @@ impl<'a> Watch<'a> {
                 Err(error) => error,
             };
             if when::now_ms() > self.give_up_at_ms {
-                return Err(Failure::new(format!("lost sight of the rollout of {}", self.rollout.app))
-                    .hint(format!("nodectl status {}", self.rollout.app))
-                    .into());
+                return Err(Failure::new(format!(
+                    "could not keep watching the rollout of {}",
+                    self.rollout.app
+                ))
+                .hint(format!("nodectl status {}", self.rollout.app))
+                .into());
             }
             self.screen.notice(follow::LOST);
             self.backoff.wait(lost).await?;

@@ -25,7 +25,7 @@ pub async fn is_up(
         let args = DeployArguments::of_folder(dir);
         let code = deploy::run(args, Client::new(Some(address.clone())), false).await?;
         if code != ExitCode::SUCCESS {
-            eprintln!("the node goes on without it; Ctrl-C ends it");
+            eprintln!("the node is still running; press Ctrl-C to stop it");
         }
     }
     println!("ready: apps answer at http://APP.localhost:{}/, Ctrl-C stops the node", http.port());

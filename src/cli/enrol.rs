@@ -126,7 +126,7 @@ pub(super) fn member(args: MemberArguments, how: How) -> anyhow::Result<MemberOp
         None => LIFE,
     };
     if certificate_life < SHORTEST_LIFE {
-        return Err(Failure::usage("--certificate-life is at least 10 s").into());
+        return Err(Failure::usage("--certificate-life must be at least 10s").into());
     }
     let data_dir = std::path::absolute(data_dir)?;
     if args.service {
@@ -177,10 +177,8 @@ pub(super) fn address_with(text: &str, port: u16) -> anyhow::Result<SocketAddr> 
     }
     match bare.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>() {
         Ok(ip) => Ok(SocketAddr::new(ip, port)),
-        Err(_) => Err(Failure::usage(format!("{text:?} is not an address of a node"))
-            .hint(
-                "give its IP address, with a port if it is not 7400: 10.0.0.1, 10.0.0.1:7400, [fd00::1]:7400",
-            )
+        Err(_) => Err(Failure::usage(format!("invalid node address {text:?}"))
+            .hint("use an IP address, with a port if it is not 7400: 10.0.0.1, 10.0.0.1:7400, [fd00::1]:7400")
             .into()),
     }
 }
@@ -217,8 +215,8 @@ pub async fn is_up(up: MemberUp) -> anyhow::Result<()> {
             "  (without `backup --with-images --with-volumes`, load the images again and see `nodectl help volume adopt`)"
         );
         println!(
-            "  (the nodes that it had before are not of it any more: stop any that still runs, or what must never run \
-             twice does so)"
+            "  (all previous nodes were removed from the cluster: stop any that are still \
+             running, or exclusive processes may run twice)"
         );
     }
     println!(
@@ -240,17 +238,17 @@ pub(super) async fn print_join_commands(
     let mut tokens = client.tokens().await?;
     let mut lines = Vec::new();
     let kinds = [
-        ("more servers, up to five, then workers:", TokenKind::Server, "join"),
-        ("workers only:", TokenKind::Worker, "join"),
-        ("yourself, from any machine:", TokenKind::Operator, "login"),
+        ("add a server (or a worker, once there are five servers):", TokenKind::Server, "join"),
+        ("add a worker:", TokenKind::Worker, "join"),
+        ("log in from any machine:", TokenKind::Operator, "login"),
     ];
     for (what, kind, verb) in kinds {
         let message = v1::CreateTokenRequest { kind: kind.into(), lifetime_s: None, uses: None };
         let made = tokens.create(request(message)).await.map_err(from_status)?.into_inner();
         lines.push(format!("  {what}\n    nodectl {verb} {address} --token {}", made.token));
     }
-    let what = if is_restored { "the cluster goes on from the backup" } else { "a new cluster" };
-    println!("{what}. to it come\n{}", lines.join("\n"));
-    println!("  (these tokens are good for 24 hours; `nodectl token create` makes more)");
+    let what = if is_restored { "restored the cluster from the backup" } else { "created a new cluster" };
+    println!("{what}. Next steps:\n{}", lines.join("\n"));
+    println!("  (these tokens expire in 24 hours; create more with `nodectl token create`)");
     Ok(())
 }

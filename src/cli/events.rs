@@ -26,7 +26,7 @@ pub fn parse_position(text: &str) -> Result<Position, String> {
     };
     match (index, sub) {
         (Some(index), Some(sub)) => Ok(Position { index, sub }),
-        _ => Err("give an event's index, as in 1200, or index and sub, as in 1200.1".to_owned()),
+        _ => Err("expected an event position such as 1200 or 1200.1".to_owned()),
     }
 }
 
@@ -34,7 +34,7 @@ pub async fn run(args: EventsArguments, client: Client) -> anyhow::Result<()> {
     let out = Out::new(args.output);
     let chosen = if args.all { None } else { target::choose_optional(&args.target)? };
     if let Some(note) = chosen.as_ref().and_then(|chosen| chosen.note.as_ref()) {
-        out.note(format!("{note}; every event: nodectl events -A"));
+        out.note(format!("{note}; for all events: nodectl events -A"));
     }
     let target = chosen.map(|chosen| chosen.target.to_string()).unwrap_or_default();
     out.note_age(args.stale);
@@ -75,7 +75,7 @@ async fn stream(
 
 fn show(out: &Out, batch: &EventBatch) -> anyhow::Result<()> {
     if batch.gap {
-        say(Tone::Warn, "older events have been forgotten: there is a gap before this one");
+        say(Tone::Warn, "older events have expired: there is a gap before this one");
     }
     for event in &batch.events {
         if out.is_json() {

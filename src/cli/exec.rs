@@ -125,7 +125,7 @@ pub(super) fn write(to: &mut dyn Write, data: &[u8]) -> io::Result<()> {
 }
 
 /// `K=V`, and `K` for the value that it has here.
-pub(super) pub(super) fn environment(pairs: &[String]) -> Result<BTreeMap<String, String>, Failure> {
+pub(super) fn environment(pairs: &[String]) -> Result<BTreeMap<String, String>, Failure> {
     let mut env = BTreeMap::new();
     for pair in pairs {
         let (name, value) = match pair.split_once('=') {
@@ -133,8 +133,10 @@ pub(super) pub(super) fn environment(pairs: &[String]) -> Result<BTreeMap<String
             None => match std::env::var(pair) {
                 Ok(value) => (pair.as_str(), value),
                 Err(_) => {
-                    return Err(Failure::usage(format!("-e {pair}: there is no such variable here"))
-                        .hint("give its value: -e NAME=VALUE"));
+                    return Err(Failure::usage(format!(
+                        "-e {pair}: variable is not set in the local environment"
+                    ))
+                    .hint("use -e NAME=VALUE"));
                 }
             },
         };

@@ -77,21 +77,23 @@ pub fn is_broken_pipe(error: &anyhow::Error) -> bool {
 pub fn from_status(status: Status) -> anyhow::Error {
     if has_transport_source(&status) || (status.code() == Code::Unavailable && status.message().is_empty()) {
         return Failure::new("the connection to the node was lost")
-            .hint("is it still running? `nodectl status` tells; what was asked may or may not have happened")
+            .hint("the request may or may not have been applied; check with `nodectl status`")
             .into();
     }
     let message = status.message().trim_end().to_owned();
     let failure = match status.code() {
         Code::DeadlineExceeded | Code::Cancelled if message.is_empty() || message == "Timeout expired" => {
-            Failure::new("the node did not answer in time")
-                .hint("try again; `nodectl cluster status` says whether there is a leader")
+            Failure::new("timed out waiting for the node")
+                .hint("try again, or check that there is a leader with `nodectl cluster status`")
         }
-        Code::Unimplemented => Failure::new("the node does not know this request")
-            .hint("it may be of an older version: compare with `nodectl version`"),
+        Code::Unimplemented => Failure::new("the node does not support this request")
+            .hint("it may be running an older version: check `nodectl version`"),
         Code::Internal | Code::Unknown | Code::DataLoss => {
-            Failure::new(format!("the node failed: {message}")).hint("its own log says more")
+            Failure::new(format!("the node failed: {message}")).hint("see the node's log for details")
         }
-        code if message.is_empty() => Failure::new(format!("the node refused: {}", code.description())),
+        code if message.is_empty() => {
+            Failure::new(format!("the node rejected the request: {}", code.description()))
+        }
         _ => Failure::new(message),
     };
     // A command that is not there ends as in a shell.

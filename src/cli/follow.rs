@@ -5,7 +5,7 @@ use super::output::{Tone, say};
 use std::time::Duration;
 use tonic::Status;
 
-pub const LOST: &str = "lost the node; waiting for it to come back";
+pub const LOST: &str = "connection to the node lost; reconnecting";
 
 const FIRST: Duration = Duration::from_millis(100);
 /// A node restarts within two seconds; the user should not wait much longer than it does.
@@ -33,7 +33,7 @@ impl Backoff {
         self.delay = None;
         self.has_worked = true;
         if std::mem::take(&mut self.is_lost) && !self.is_quiet {
-            say(Tone::Dim, "the node is back");
+            say(Tone::Dim, "reconnected to the node");
         }
     }
 

@@ -66,9 +66,11 @@ fn open(path: &Path) -> anyhow::Result<(Upload, Option<u64>)> {
     let cannot_read = |error: io::Error| Failure::new(format!("could not read {}: {error}", path.display()));
     if path == Path::new("-") {
         if io::IsTerminal::is_terminal(&io::stdin()) {
-            return Err(Failure::usage("`-` reads an archive from standard input, which is a terminal here")
-                .hint("docker save NAME | nodectl image load -")
-                .into());
+            return Err(Failure::usage(
+                "`-` reads an archive from standard input, but standard input is a terminal",
+            )
+            .hint("docker save NAME | nodectl image load -")
+            .into());
         }
         return Ok((send(io::stdin()), None));
     }
@@ -80,7 +82,7 @@ fn open(path: &Path) -> anyhow::Result<(Upload, Option<u64>)> {
     }
     if !path.join("oci-layout").exists() && !path.join("index.json").exists() {
         let mut failure = Failure::new(format!(
-            "{} is a folder, but not an OCI layout: it has no oci-layout file",
+            "directory {} is not an OCI layout: it has no oci-layout file",
             path.display()
         ));
         if path.join("index.html").exists() {
@@ -185,7 +187,7 @@ pub async fn remove(args: ImageArguments, client: Client) -> anyhow::Result<()> 
         return out.json(&views::ImageRemoved { image: args.image, removed: true });
     }
     out.line(format!("removed {}", args.image))?;
-    out.next("nodectl image gc, which frees what nothing uses any more");
+    out.next("nodectl image gc to free unused image data");
     Ok(())
 }
 
@@ -207,7 +209,7 @@ pub async fn gc(args: ImageGcArguments, client: Client) -> anyhow::Result<()> {
         plural(layers)
     ))?;
     for node in &missed {
-        out.note(format!("not everywhere: {node}"));
+        out.note(format!("incomplete: {node}"));
     }
     if args.dry_run && blobs + layers > 0 {
         out.next("nodectl image gc");

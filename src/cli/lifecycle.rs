@@ -19,7 +19,7 @@ pub async fn stop(args: TargetOnly, client: Client) -> anyhow::Result<()> {
     let (out, target) = begin(&args)?;
     let message = whole_app(&target, "stop", "`nodectl scale PROCESS=0` stops one process")?;
     let reply = client.apps().await?.stop(request(message)).await.map_err(from_status)?.into_inner();
-    end(&out, &target, &reply, "stopping", "was stopped already")
+    end(&out, &target, &reply, "stopping", "is already stopped")
 }
 
 pub async fn start(args: TargetOnly, client: Client) -> anyhow::Result<()> {
@@ -31,7 +31,7 @@ pub async fn start(args: TargetOnly, client: Client) -> anyhow::Result<()> {
 
 pub async fn abort(args: TargetOnly, client: Client) -> anyhow::Result<()> {
     let (out, target) = begin(&args)?;
-    let message = whole_app(&target, "abort", "a rollout is of a whole app")?;
+    let message = whole_app(&target, "abort", "a rollout applies to the whole app")?;
     let reply =
         client.apps().await?.cancel_deployment(request(message)).await.map_err(from_status)?.into_inner();
     end(&out, &target, &reply, "cancelling the rollout of", "has no running rollout")
@@ -39,28 +39,28 @@ pub async fn abort(args: TargetOnly, client: Client) -> anyhow::Result<()> {
 
 pub async fn promote(args: TargetOnly, client: Client) -> anyhow::Result<()> {
     let (out, target) = begin(&args)?;
-    let message = whole_app(&target, "promote", "a rollout is of a whole app")?;
+    let message = whole_app(&target, "promote", "a rollout applies to the whole app")?;
     let reply = client.apps().await?.promote(request(message)).await.map_err(from_status)?.into_inner();
-    end(&out, &target, &reply, "promoting the release on trial of", "was promoted already")
+    end(&out, &target, &reply, "promoting the new release of", "is already promoted")
 }
 
 pub async fn pause(args: TargetOnly, client: Client) -> anyhow::Result<()> {
     let (out, target) = begin(&args)?;
-    let message = whole_app(&target, "pause", "a rollout is of a whole app")?;
+    let message = whole_app(&target, "pause", "a rollout applies to the whole app")?;
     let reply = client.apps().await?.pause(request(message)).await.map_err(from_status)?.into_inner();
     if reply.changed && !out.is_json() {
-        out.line(format!("paused the rollout of {target}: it stays as it is"))?;
+        out.line(format!("paused the rollout of {target}"))?;
         out.next(format!("nodectl resume {0}, or nodectl abort {0}", target.app));
         return Ok(());
     }
-    end(&out, &target, &reply, "pausing the rollout of", "was paused already")
+    end(&out, &target, &reply, "pausing the rollout of", "is already paused")
 }
 
 pub async fn resume(args: TargetOnly, client: Client) -> anyhow::Result<()> {
     let (out, target) = begin(&args)?;
-    let message = whole_app(&target, "resume", "a rollout is of a whole app")?;
+    let message = whole_app(&target, "resume", "a rollout applies to the whole app")?;
     let reply = client.apps().await?.resume(request(message)).await.map_err(from_status)?.into_inner();
-    end(&out, &target, &reply, "going on with the rollout of", "was not paused")
+    end(&out, &target, &reply, "resuming the rollout of", "was not paused")
 }
 
 fn begin(args: &TargetOnly) -> anyhow::Result<(Out, Target)> {
@@ -74,7 +74,7 @@ fn begin(args: &TargetOnly) -> anyhow::Result<(Out, Target)> {
 
 fn whole_app(target: &Target, verb: &str, instead: &str) -> Result<AppRequest, Failure> {
     if target.process.is_some() {
-        return Err(Failure::usage(format!("{verb} acts on a whole app, and {target} is a part of one"))
+        return Err(Failure::usage(format!("{verb} applies to a whole app, not to {target}"))
             .hint(format!("nodectl {verb} {}; {instead}", target.app)));
     }
     Ok(AppRequest { app: target.app.clone(), ..Default::default() })

@@ -36,7 +36,7 @@ fn folder() -> anyhow::Result<PathBuf> {
     }
     match absolute("HOME") {
         Some(home) => Ok(home.join(".config/nodectl")),
-        None => Err(Failure::new("there is no home folder to keep the login in: HOME is not set").into()),
+        None => Err(Failure::new("cannot store the login: HOME is not set").into()),
     }
 }
 
@@ -51,7 +51,7 @@ pub fn read() -> anyhow::Result<Option<Login>> {
         return Ok(None);
     }
     let credentials =
-        Keyring::open(&dir)?.credentials().context("your login cannot be used: log in again")?;
+        Keyring::open(&dir)?.credentials().context("the saved login is invalid: log in again")?;
     let text = std::fs::read_to_string(dir.join("context.toml")).unwrap_or_default();
     let context: Context_ = toml::from_str(&text).unwrap_or_default();
     Ok(Some(Login { credentials, addresses: context.addresses, dir }))
@@ -72,20 +72,20 @@ pub async fn login(args: LoginArguments) -> anyhow::Result<()> {
     let token = read_token(args.token)?;
     if token.kind != Kind::Operator {
         return Err(Failure::usage(format!(
-            "this is a token for {}, it does not log anybody in",
+            "cannot log in with a token for {}",
             match token.kind {
                 Kind::Metrics | Kind::Push => token.kind.to_string(),
-                kind => format!("a {kind} to join"),
+                kind => format!("joining a {kind}"),
             }
         ))
-        .hint("make one on a server: nodectl token create --kind operator")
+        .hint("create an operator token on a server: nodectl token create --kind operator")
         .into());
     }
     let address = address(&args.address)?;
     let request = Request::generate()?;
     let (channel, pinned) = dial_pinned(&address.to_string(), token.pin).await.map_err(|error| {
         Failure::new(error.to_string())
-            .hint("is the address right, and the node up? an old token is of no use either")
+            .hint("check the address, that the node is up, and that the token has not expired")
     })?;
     let name = args.name.unwrap_or_else(|| std::env::var("USER").unwrap_or_default());
     let message = v1::LoginRequest {
@@ -96,7 +96,7 @@ pub async fn login(args: LoginArguments) -> anyhow::Result<()> {
     };
     let mut client = v1::access_client::AccessClient::new(channel);
     let reply = client.login(message).await.map_err(super::failure::from_status)?.into_inner();
-    let (_, authority) = pinned.found().context("the server did not say who it is")?;
+    let (_, authority) = pinned.found().context("the server did not identify itself")?;
     let credentials = request.into_credentials(reply.certificate.to_vec().into(), authority)?;
     let mut addresses = vec![address.to_string()];
     addresses.extend(reply.servers.into_iter().flat_map(|server| server.addresses));
@@ -110,7 +110,7 @@ pub async fn login(args: LoginArguments) -> anyhow::Result<()> {
     if out.is_json() {
         return out.json(&views::LoggedIn { cluster_id: cluster, addresses });
     }
-    out.line(format!("logged in to cluster {}; every command goes there now", &cluster[..8]))?;
+    out.line(format!("logged in to cluster {}; commands now use this cluster", &cluster[..8]))?;
     out.next("nodectl cluster status");
     Ok(())
 }

@@ -72,7 +72,7 @@ async fn stream(
     backoff.succeeded();
     while let Some(entry) = stream.message().await? {
         if !entry.missing.is_empty() {
-            say(Tone::Warn, &format!("no lines of {}: {}", entry.target, entry.missing));
+            say(Tone::Warn, &format!("could not read the logs of {}: {}", entry.target, entry.missing));
         } else if seen.is_new(&entry) {
             printer.entry(entry)?;
         }

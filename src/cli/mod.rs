@@ -29,6 +29,7 @@ mod events;
 mod exec;
 mod failure;
 mod follow;
+mod help;
 mod image;
 mod image_transfer;
 mod ingress;
@@ -70,7 +71,7 @@ use crate::model::edge::HttpsListen;
 pub use addresses::{AddressOptions, AddressesHeld, held as addresses_held};
 use args::{AppVerb, Arguments, ClusterVerb, ImageVerb, NodeVerb, ServiceVerb, TokenVerb, Verb, VolumeVerb};
 pub use backup::{Held, RecoverOptions, held};
-use clap::{CommandFactory, Parser};
+use clap::FromArgMatches;
 pub use dev::{announce_https as dev_announce_https, is_up as dev_is_up};
 pub use doctor::{DoctorCheck, DoctorOptions};
 pub use enrol::{How, MemberOptions, MemberUp, Role, is_up as member_is_up};
@@ -124,7 +125,8 @@ pub struct Request {
 
 /// Reads the process's arguments and environment.
 pub fn parse() -> Parsed {
-    let arguments = match Arguments::try_parse() {
+    let matches = help::command().try_get_matches();
+    let arguments = match matches.and_then(|matches| Arguments::from_arg_matches(&matches)) {
         Ok(arguments) => arguments,
         Err(error) => {
             // Help on standard output ends with 0, wrong usage on standard error with 2; a
@@ -135,7 +137,7 @@ pub fn parse() -> Parsed {
     };
     match arguments.verb {
         None => {
-            _ = Arguments::command().print_help();
+            _ = help::command().print_help();
             Parsed::Over(ExitCode::SUCCESS)
         }
         Some(Verb::Dev(args)) => {
@@ -205,7 +207,11 @@ fn stage_options(args: args::DevArguments, nodes: u8) -> anyhow::Result<StageOpt
 
 fn check_site(args: &args::DevArguments) -> anyhow::Result<()> {
     let Some(site) = &args.dir else { return Ok(()) };
-    deploy::check_folder(site, "name another folder, or none: `nodectl dev` starts an empty node").map(drop)
+    deploy::check_folder(
+        site,
+        "specify another directory, or run `nodectl dev` without one to start an empty node",
+    )
+    .map(drop)
 }
 
 impl Request {
@@ -311,6 +317,6 @@ mod tests {
 
     #[test]
     fn the_tree_of_arguments_is_consistent() {
-        Arguments::command().debug_assert();
+        help::command().debug_assert();
     }
 }

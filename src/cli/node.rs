@@ -102,16 +102,16 @@ async fn set_with(
     }
     out.line(match (mode, reply.changed) {
         (Mode::Cordon, true) => {
-            format!("{node} is cordoned: nothing more is placed on it, what runs there stays")
+            format!("{node} is cordoned: it accepts no new instances; existing ones keep running")
         }
-        (Mode::Cordon, false) => format!("{node} was cordoned already"),
-        (Mode::Uncordon, true) => format!("{node} takes instances again"),
+        (Mode::Cordon, false) => format!("{node} is already cordoned"),
+        (Mode::Uncordon, true) => format!("{node} is schedulable again"),
         (Mode::Uncordon, false) => format!("{node} was not cordoned"),
         (Mode::Drain, true) if !reply.staying.is_empty() => {
-            format!("{node} is draining: what can run elsewhere moves there")
+            format!("{node} is draining: instances that can run elsewhere will move")
         }
         (Mode::Drain, true) => format!("{node} is draining: its instances move to other nodes"),
-        (Mode::Drain, false) => format!("{node} was draining already"),
+        (Mode::Drain, false) => format!("{node} is already draining"),
     })?;
     for sentence in &reply.staying {
         out.prose(plain(sentence), 2)?;
@@ -119,12 +119,12 @@ async fn set_with(
     match drain_deadline_s {
         _ if mode != Mode::Drain => {}
         Some(seconds) => out.line(format!(
-            "what is still on {node} after {} is stopped",
+            "instances still on {node} after {} will be stopped",
             when::duration(seconds.saturating_mul(1000))
         ))?,
         None if reply.staying.is_empty() => {}
         None => out.line(format!(
-            "nothing is forced: to stop it after a while, nodectl node drain {node} --deadline 10m"
+            "no deadline is set; to stop the remaining instances, run nodectl node drain {node} --deadline 10m"
         ))?,
     }
     match mode {
@@ -144,7 +144,7 @@ pub async fn label(args: NodeLabelArguments, client: Client) -> anyhow::Result<(
             (None, Some(key)) => message.remove.push(key.to_owned()),
             (None, None) => {
                 return Err(Failure::usage(format!(
-                    "{label:?} is no label: disk=ssd sets one, disk- removes it"
+                    "invalid label {label:?}: use disk=ssd to set a label or disk- to remove it"
                 ))
                 .into());
             }
@@ -166,7 +166,7 @@ pub async fn remove(args: NodeArguments, client: Client) -> anyhow::Result<()> {
     if out.is_json() {
         return out.json(&views::NodeMode { node: args.node, changed: true, staying: None });
     }
-    out.line(format!("{} is no longer in the cluster; its certificate is worth nothing now", args.node))
+    out.line(format!("{} was removed from the cluster and its certificate is no longer accepted", args.node))
 }
 
 /// Drains the node, waits until nothing is on it, and takes it out.
@@ -179,17 +179,15 @@ pub async fn leave(args: LeaveArguments, client: Client) -> anyhow::Result<ExitC
         Some(node) => node,
         // Who answers a login may be any server, and a worker passes it on.
         None if client.is_far()? => {
-            return Err(Failure::usage(
-                "say which node is to leave: you are logged in to the cluster from afar",
-            )
-            .hint("nodectl leave --node NAME, as `nodectl node ls` names it")
-            .into());
+            return Err(Failure::usage("--node is required when logged in remotely")
+                .hint("nodectl leave --node NAME (see `nodectl node ls`)")
+                .into());
         }
         None => status.answered_by,
     };
     if status.nodes.len() == 1 {
-        return Err(Failure::new(format!("{node} is the whole cluster: there is nothing to leave"))
-            .hint("stop it with Ctrl-C; remove its data folder to start anew")
+        return Err(Failure::new(format!("{node} cannot leave: it is the only node in the cluster"))
+            .hint("stop it with Ctrl-C; delete its data directory to start over")
             .into());
     }
     let mut nodes = client.nodes().await?;
@@ -223,7 +221,7 @@ pub async fn leave(args: LeaveArguments, client: Client) -> anyhow::Result<ExitC
     if out.is_json() {
         out.json(&views::NodeMode { node, changed: true, staying: None })?;
     } else {
-        out.line(format!("{node} has left the cluster; its data folder can go"))?;
+        out.line(format!("{node} has left the cluster; you can delete its data directory"))?;
     }
     Ok(ExitCode::SUCCESS)
 }

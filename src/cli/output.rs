@@ -132,7 +132,7 @@ impl Out {
     /// That an answer may be old, where it was asked for so.
     pub fn note_age(&self, is_stale: bool) {
         if is_stale {
-            self.note("as this node last heard it: it may be old");
+            self.note("showing this node's local state, which may be stale");
         }
     }
 

@@ -17,10 +17,10 @@ use std::collections::BTreeMap;
 pub struct PlanArguments {
     #[command(flatten)]
     pub what: WhatArguments,
-    /// In place of DIR, two releases: `plan v3 v5` (or one, to compare what serves with)
+    /// Second release to compare, as in `plan v3 v5`; a single one is compared with the current release
     #[arg(value_parser = parse_release, value_name = "vB", requires = "dir", conflicts_with_all = ["file", "image"])]
     pub to: Option<u64>,
-    /// Show what variables are, not only which change; secrets stay hidden
+    /// Show the values of changed variables; secrets stay hidden
     #[arg(long)]
     pub values: bool,
     #[command(flatten)]
@@ -51,9 +51,10 @@ pub async fn run(args: PlanArguments, client: Client) -> anyhow::Result<()> {
         (Some(from), Some(to)) => return compare(&out, &args, Some(from), to, client).await,
         (None, Some(_)) => {
             let first = args.what.dir.as_ref().map(|dir| dir.display().to_string()).unwrap_or_default();
-            return Err(
-                Failure::usage(format!("{first} is no release: two are compared as `plan v3 v5`")).into()
-            );
+            return Err(Failure::usage(format!(
+                "invalid release {first}: compare two releases with `plan v3 v5`"
+            ))
+            .into());
         }
         (None, None) => {}
     }
@@ -75,10 +76,10 @@ pub fn headline(reply: &PlanReply) -> String {
     match (compared_with, reused) {
         (None, false) => format!("{app}: a new app, v{release}"),
         (Some(current), true) if current == release => {
-            format!("{app}: nothing changes, v{release} is what there is")
+            format!("{app}: no changes, v{release} is current")
         }
-        (Some(current), true) => format!("{app}: v{release} again, in place of v{current}"),
-        (Some(current), false) => format!("{app}: v{release}, in place of v{current}"),
+        (Some(current), true) => format!("{app}: v{release} again, replacing v{current}"),
+        (Some(current), false) => format!("{app}: v{release}, replacing v{current}"),
         (None, true) => format!("{app}: v{release} again"),
     }
 }
@@ -91,7 +92,7 @@ fn show(out: &Out, reply: &PlanReply) -> anyhow::Result<()> {
         by_node.entry(&place.node).or_default().push(&place.instance);
     }
     if !by_node.is_empty() {
-        out.line("where its instances would be, once it is done")?;
+        out.line("placement after the rollout")?;
     }
     for (node, instances) in &by_node {
         out.line(format!("  {node}: {}", instances.join(", ")))?;
@@ -100,13 +101,13 @@ fn show(out: &Out, reply: &PlanReply) -> anyhow::Result<()> {
         out.line(format!("  {} would move to {}", moved.instance, moved.node))?;
     }
     for line in &reply.unplaced {
-        out.line(out.paint.paint(Tone::Bad, &format!("no place: {line}")))?;
+        out.line(out.paint.paint(Tone::Bad, &format!("unschedulable: {line}")))?;
     }
     if reply.stopped > 0 {
-        out.note(format!("{} of those that run now would be stopped on the way", reply.stopped));
+        out.note(format!("{} of the running instances would be stopped", reply.stopped));
     }
     if !reply.settles {
-        out.note("it did not come to rest: this is as far as it was followed");
+        out.note("the simulation did not converge; these results are partial");
     }
     if reply.unplaced.is_empty() {
         out.next("nodectl deploy, with the same arguments");
@@ -140,7 +141,7 @@ async fn compare(
     }
     let (app, from, to) = (&reply.app, reply.from, reply.to);
     if reply.differences.is_empty() {
-        return out.line(format!("{app}: v{from} and v{to} say the same"));
+        return out.line(format!("{app}: v{from} and v{to} are identical"));
     }
     out.line(format!("{app}: from v{from} to v{to}"))?;
     show_differences(out, &reply.differences)?;

@@ -14,10 +14,10 @@ use std::process::ExitCode;
 
 #[derive(Args, Debug)]
 pub struct ReleasesArguments {
-    /// The app [default: that of ./nodectl.toml]
+    /// App name [default: the app in ./nodectl.toml]
     #[arg(value_parser = parse_app)]
     pub app: Option<String>,
-    /// The app, in place of the argument
+    /// App name (alternative to the positional argument)
     #[arg(short, long = "app", value_name = "APP", value_parser = parse_app, conflicts_with = "app")]
     pub named: Option<String>,
     #[command(flatten)]
@@ -26,16 +26,16 @@ pub struct ReleasesArguments {
 
 #[derive(Args, Debug)]
 pub struct RollbackArguments {
-    /// The release, v3 or 3 [default: the one that served before]
+    /// Release, such as v3 or 3 [default: the previous release]
     #[arg(value_parser = parse_release, value_name = "vN")]
     pub release: Option<u64>,
-    /// The app [default: that of ./nodectl.toml]
+    /// App name [default: the app in ./nodectl.toml]
     #[arg(short, long, value_parser = parse_app)]
     pub app: Option<String>,
     /// Return once the rollout has started
     #[arg(long)]
     pub detach: bool,
-    /// Take the place of a rollout that is still running
+    /// Supersede a rollout in progress
     #[arg(long)]
     pub force: bool,
     #[command(flatten)]
@@ -48,7 +48,8 @@ pub struct RollbackArguments {
 /// It is neither.
 pub fn parse_release(text: &str) -> Result<u64, String> {
     let number = text.strip_prefix('v').unwrap_or(text).parse().ok().filter(|number| *number > 0);
-    number.ok_or_else(|| format!("{text:?} is no release: write v3, and name the app with -a APP"))
+    number
+        .ok_or_else(|| format!("invalid release {text:?}: use a version such as v3, and -a APP for the app"))
 }
 
 /// What `-o json` prints.

@@ -15,16 +15,16 @@ use std::process::ExitCode;
 /// For changes that may concern several apps.
 #[derive(Args, Debug, Clone, Default)]
 pub struct RollArguments {
-    /// Release and roll out the change in the apps that it concerns
+    /// Roll out the change to the affected apps
     #[arg(long)]
     pub deploy: bool,
-    /// Only in these of them
+    /// Roll out only to these apps
     #[arg(long, value_name = "APP", value_parser = parse_app)]
     pub only: Vec<String>,
-    /// Say what would be done, and do nothing
+    /// Preview the change without applying it
     #[arg(long)]
     pub dry_run: bool,
-    /// Take the place of rollouts that are still running
+    /// Supersede rollouts in progress
     #[arg(long)]
     pub force: bool,
     /// Return once the rollout has started
@@ -41,10 +41,10 @@ impl RollArguments {
         let flag = match (self.only.is_empty(), self.force) {
             _ if self.deploy => return Ok(()),
             (true, false) => return Ok(()),
-            (false, _) => "--only chooses among what is rolled out",
-            (true, true) => "--force takes the place of a rollout",
+            (false, _) => "--only selects the apps to roll out",
+            (true, true) => "--force supersedes a rollout in progress",
         };
-        Err(Failure::usage(format!("{flag}, and none was asked for")).hint("add --deploy"))
+        Err(Failure::usage(format!("{flag}, but no rollout was requested")).hint("add --deploy"))
     }
 
     /// Whether an app that was to be rolled out could not be.
@@ -105,7 +105,7 @@ pub async fn show(
                 waits = true;
                 out.line(match asked.dry_run && asked.deploy {
                     true => format!("{app} would get a new release"),
-                    false => format!("{app} has not got it yet: its next deploy takes it"),
+                    false => format!("{app} gets the change on its next deploy"),
                 })?;
             }
         }

@@ -21,13 +21,14 @@ pub struct Count {
 /// It is none.
 pub fn parse_count(text: &str) -> Result<Count, String> {
     let Some((process, count)) = text.split_once('=') else {
-        return Err("write PROCESS=COUNT, as in web=5".to_owned());
+        return Err("expected PROCESS=COUNT, such as web=5".to_owned());
     };
     if let Some((app, process)) = process.split_once('/') {
         return Err(format!("name the app with -a: {process}={count} -a {app}"));
     }
     let process = target::parse_process(process)?;
-    let count = count.parse().map_err(|_| format!("{count:?} is not a count, as in {process}=5"))?;
+    let count =
+        count.parse().map_err(|_| format!("invalid count {count:?}: use a number, such as {process}=5"))?;
     Ok(Count { process, count })
 }
 
@@ -36,7 +37,7 @@ pub async fn run(args: ScaleArguments, client: Client) -> anyhow::Result<()> {
     let mut counts = BTreeMap::new();
     for Count { process, count } in args.counts {
         if counts.insert(process.clone(), count).is_some_and(|before| before != count) {
-            return Err(Failure::usage(format!("{process} is given two counts")).into());
+            return Err(Failure::usage(format!("{process} is specified twice")).into());
         }
     }
     let chosen = target::choose_app(args.app.as_ref())?;
@@ -54,7 +55,7 @@ pub async fn run(args: ScaleArguments, client: Client) -> anyhow::Result<()> {
     let texts: Vec<_> = counts.iter().map(|(process, count)| format!("{process}={count}")).collect();
     let texts = texts.join(" ");
     if !reply.changed {
-        return out.line(format!("{app} had {texts} already"));
+        return out.line(format!("{app} is already scaled to {texts}"));
     }
     out.line(format!("scaling {app} to {texts}"))?;
     out.next(format!("nodectl status {app} --watch"));
@@ -70,8 +71,8 @@ mod tests {
         assert_eq!(parse_count("web=5"), Ok(Count { process: "web".into(), count: 5 }));
         for (text, part) in [
             ("web", "PROCESS=COUNT"),
-            ("web=", "not a count"),
-            ("web=-1", "not a count"),
+            ("web=", "invalid count"),
+            ("web=-1", "invalid count"),
             ("Web=1", "a-z"),
             ("shop/web=5", "web=5 -a shop"),
         ] {

@@ -21,28 +21,28 @@ const READ_BYTES_MAX: u64 = 1 << 20;
 
 #[derive(Subcommand, Debug)]
 pub enum SecretVerb {
-    /// Set a secret: its value is read from standard input, or asked for
+    /// Set a secret from standard input or a prompt
     #[command(
-        long_about = "Set a secret. Its value is read from standard input, or asked for at a terminal and not shown; \
-        it is never an argument, where other users of the machine would see it. One line break at its end is left \
-        out, unless --exact.\n\nReleases keep the value that they were made with. The apps that use the secret are \
-        named; --deploy makes and rolls out releases with the new one.",
+        long_about = "Set a secret. The value is read from standard input or a hidden prompt, never \
+         from an argument, which other users of the machine could see. One trailing newline is removed \
+         unless --exact is given.\n\nExisting releases keep their value. The apps that use the secret \
+         are listed; --deploy rolls out the new value to them.",
         after_help = "Examples:\n  nodectl secret set db-password\n  pass show db | nodectl secret set db-password --deploy\n  \
         nodectl secret set tls-key --exact < key.pem\n\n\
         In a manifest:  [env]            DB_PASSWORD = { secret = \"db-password\" }\n                \
         [process.web]    secrets = [\"tls-key\"]     the file /run/secrets/tls-key"
     )]
     Set(SetArguments),
-    /// The secrets, their versions, and which apps have them
+    /// List secrets, their versions and the apps that use them
     #[command(after_help = "Example:\n  nodectl secret ls")]
     Ls(ListArguments),
     /// Remove a secret that no app uses
     #[command(after_help = "Example:\n  nodectl secret rm old-password")]
     Rm(RemoveArguments),
-    /// Seal every secret under a new key
+    /// Re-encrypt all secrets with a new key
     #[command(
-        long_about = "Seal every secret under a new key. Nothing stops meanwhile, and no app gets another release. \
-        What breaks off is whole, and goes on when it is run again.",
+        long_about = "Re-encrypt all secrets with a new key, without downtime or new releases. If \
+         interrupted, it is safe to run again.",
         after_help = "Example:\n  nodectl secret rotate-key"
     )]
     RotateKey(ListArguments),
@@ -56,7 +56,7 @@ pub struct SetArguments {
     // What may be a value: taken, so that nothing shows it.
     #[arg(hide = true, allow_hyphen_values = true, num_args = 0..)]
     values: Vec<OsString>,
-    /// Keep a line break at the end
+    /// Keep a trailing newline
     #[arg(long)]
     exact: bool,
     #[command(flatten)]
@@ -122,14 +122,14 @@ async fn set(args: SetArguments, client: Client) -> anyhow::Result<ExitCode> {
     }
     let version = reply.version;
     out.line(match (reply.changed, args.roll.dry_run) {
-        (false, _) => format!("secret {name} has this value already (version {version})"),
+        (false, _) => format!("secret {name} is unchanged (version {version})"),
         (true, true) => format!("would set secret {name} (version {version})"),
         (true, false) => format!("set secret {name} (version {version})"),
     })?;
     if reply.apps.is_empty() && !args.roll.dry_run {
         out.note(format!("no app uses it yet: in a manifest, DB_PASSWORD = {{ secret = \"{name}\" }}"));
     }
-    let how = "nodectl deploy, or the same with --deploy";
+    let how = "nodectl deploy, or repeat this command with --deploy";
     roll::show(&out, &client, &reply.apps, &args.roll, how).await
 }
 
@@ -138,14 +138,14 @@ fn name_alone(args: &SetArguments) -> Result<String, Failure> {
     let name = args.name.to_str().and_then(|name| parse_secret(name).ok());
     match name {
         Some(name) if args.values.is_empty() => Ok(name),
-        Some(name) => Err(Failure::usage("a value is no argument: other users of the machine would see it")
-            .hint(format!(
-                "nodectl secret set {name}, and type it; or pass show db | nodectl secret set {name}"
-            ))),
-        None => {
-            Err(Failure::usage("that is no name of a secret: a-z, 0-9 and hyphen, at most 40 characters")
-                .hint("nodectl secret set NAME, and type the value, which is no argument"))
-        }
+        Some(name) => Err(Failure::usage(
+            "a secret value cannot be passed as an argument: other users of the machine could see it",
+        )
+        .hint(format!(
+            "nodectl secret set {name}, and type it; or pass show db | nodectl secret set {name}"
+        ))),
+        None => Err(Failure::usage("invalid secret name: use a-z, 0-9 and hyphens, at most 40 characters")
+            .hint("run nodectl secret set NAME and type the value at the prompt")),
     }
 }
 
@@ -154,10 +154,10 @@ fn read_value(name: &str, exact: bool) -> anyhow::Result<Vec<u8>> {
         // One for both: between two, what is typed ahead would be shown.
         let mut hidden = terminal::Hidden::enter()?;
         let value = hidden.read(&format!("value of {name} (not shown): "))?;
-        let again = hidden.read("once more: ")?;
+        let again = hidden.read("confirm: ")?;
         drop(hidden);
         if value != again {
-            return Err(Failure::new("the two are not the same: nothing was changed").into());
+            return Err(Failure::new("the values do not match: nothing was changed").into());
         }
         return Ok(value);
     }
@@ -244,7 +244,7 @@ async fn list(args: ListArguments, client: Client) -> anyhow::Result<()> {
     }
     out.table(&table)?;
     if is_behind {
-        out.note("who has an older version gets the newest with its next deploy");
+        out.note("apps on an older version get the latest on their next deploy");
     }
     Ok(())
 }
@@ -262,7 +262,7 @@ async fn remove(args: RemoveArguments, client: Client) -> anyhow::Result<()> {
         return out.json(&Removed { removed: args.name });
     }
     out.line(format!("removed secret {}", args.name))?;
-    out.note("releases that were made with it cannot be gone back to");
+    out.note("you can no longer roll back to releases that used it");
     Ok(())
 }
 
@@ -279,7 +279,7 @@ async fn rotate(args: ListArguments, client: Client) -> anyhow::Result<()> {
         return out.json(&Rotated { values: reply.values });
     }
     let values = if reply.values == 1 { "value" } else { "values" };
-    out.line(format!("sealed {} {values} under a new key", reply.values))?;
-    out.note("backups and snapshots of before have the old one");
+    out.line(format!("re-encrypted {} {values} with a new key", reply.values))?;
+    out.note("earlier backups and snapshots still use the old key");
     Ok(())
 }

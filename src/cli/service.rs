@@ -17,10 +17,10 @@ const UNIT_PATH: &str = "/etc/systemd/system/nodectl.service";
 pub fn install(args: ServiceInstallArguments) -> anyhow::Result<()> {
     let out = Out::new(args.output);
     let program = std::env::current_exe()
-        .map_err(|error| Failure::new(format!("could not find this program's own file: {error}")))?;
+        .map_err(|error| Failure::new(format!("could not find the nodectl executable: {error}")))?;
     if !args.data_dir.is_absolute() {
         return Err(Failure::usage(format!(
-            "the data folder {} must be absolute: systemd starts elsewhere",
+            "data directory {} must be an absolute path",
             args.data_dir.display()
         ))
         .into());
@@ -41,19 +41,20 @@ pub fn install(args: ServiceInstallArguments) -> anyhow::Result<()> {
     out.line(format!("{} {UNIT_PATH}", if written { "wrote" } else { "nothing to change in" }))?;
     let data = args.data_dir.display();
     match part {
-        Part::Member => {
-            out.note(format!("it runs {}, as the node of a cluster that {data} is", program.display()))
-        }
+        Part::Member => out.note(format!("it runs {} as a cluster node, data in {data}", program.display())),
         Part::Alone(http) => {
             out.note(format!("it runs {}, data in {data}, proxy on {http}", program.display()));
             out.note(
-                "the node is alone: for one of a cluster, first `nodectl init --no-run` or `nodectl join … --no-run` \
-                 with an empty data folder, then this again",
+                "this is a standalone node; for a cluster node, run `nodectl init \
+                 --no-run` or `nodectl join … --no-run` with an empty data directory, then install again",
             );
         }
     }
     if !program.starts_with("/usr") && !program.starts_with("/opt") {
-        out.note("that file must stay where it is: better copy it to /usr/local/bin and install from there");
+        out.note(
+            "the service depends on that path: consider copying the binary to /usr/local/bin \
+         and installing from there",
+        );
     }
     out.next("systemctl enable --now nodectl, then nodectl status");
     Ok(())
@@ -87,7 +88,7 @@ fn part(data_dir: &Path, http: Option<SocketAddr>) -> Result<Part, Failure> {
     match http {
         None => Ok(Part::Member),
         Some(_) => Err(Failure::usage(format!(
-            "where this node's proxy listens is in {}: change `http` there, and leave out --http",
+            "this node's HTTP address is set in {}: change `http` there and omit --http",
             settings.display()
         ))),
     }
@@ -137,8 +138,8 @@ WantedBy=multi-user.target
 /// A path as an argument of ExecStart (systemd.service(5), systemd.syntax(7)).
 fn quoted(path: &Path) -> Result<String, Failure> {
     let Some(text) = path.to_str().filter(|text| !text.chars().any(char::is_control)) else {
-        return Err(Failure::new(format!("a unit cannot hold the path {path:?}"))
-            .hint("move it to a path of plain text"));
+        return Err(Failure::new(format!("path {path:?} cannot be used in a systemd unit"))
+            .hint("use a path without special characters"));
     };
     let escaped = text.replace('\\', "\\\\").replace('"', "\\\"").replace('%', "%%").replace('$', "$$");
     let is_simple = text.bytes().all(|b| b.is_ascii_alphanumeric() || b"/._-+@".contains(&b));
@@ -148,8 +149,9 @@ fn quoted(path: &Path) -> Result<String, Failure> {
 fn check_machine() -> Result<(), Failure> {
     // sd_booted(3): what tells whether systemd runs this machine.
     if !Path::new("/run/systemd/system").is_dir() {
-        return Err(Failure::new("this machine is not run by systemd, so there is nothing to install a service into")
-            .hint("run `nodectl dev` under the supervisor that you have; `nodectl service install --print` shows the unit"));
+        return Err(Failure::new("cannot install the service: this machine does not use systemd").hint(
+            "run `nodectl dev` under your own supervisor; `nodectl service install --print` shows the unit",
+        ));
     }
     if !rustix::process::geteuid().is_root() {
         return Err(Failure::new(format!("only root may write {UNIT_PATH}"))

@@ -59,7 +59,7 @@ impl Signals {
                     let sent = hand_on(sender, number);
                     interrupts += u32::from(number == libc::SIGINT);
                     if !sent || interrupts == INTERRUPTS {
-                        say(Tone::Warn, "leaving; the command may still run");
+                        say(Tone::Warn, "disconnecting; the command may still be running");
                         return 128 + number;
                     }
                 }

@@ -131,18 +131,18 @@ impl Scan<'_> {
         let real = fs::canonicalize(&source).map_err(|error| cannot_read(&source, &error))?;
         if !real.starts_with(self.root) {
             return Err(Failure::new(format!(
-                "{} is a link that leads out of the folder, to {}",
+                "symlink {} points outside the directory, to {}",
                 source.display(),
                 real.display()
             ))
-            .hint("copy what it points to into the folder, or remove it")
+            .hint("copy its target into the directory, or remove it")
             .into());
         }
         let metadata = fs::metadata(&real).map_err(|error| cannot_read(&source, &error))?;
         if metadata.is_dir() {
             if above.contains(&real) {
                 return Err(Failure::new(format!(
-                    "{} is a link back to a folder above it",
+                    "symlink {} points to one of its parent directories",
                     source.display()
                 ))
                 .into());
@@ -197,10 +197,7 @@ impl Read for Exact<'_> {
         let most = usize::try_from(self.left).unwrap_or(usize::MAX).min(buffer.len());
         let count = self.file.read(&mut buffer[..most])?;
         if count == 0 && most > 0 {
-            return Err(io::Error::other(format!(
-                "{} became shorter while it was read",
-                self.path.display()
-            )));
+            return Err(io::Error::other(format!("{} was truncated while being read", self.path.display())));
         }
         self.left -= count as u64;
         Ok(count)
@@ -266,7 +263,7 @@ mod tests {
         assert!(names(&folder).contains(&"styles/site.css".to_owned()));
         std::os::unix::fs::symlink("/etc/hostname", dir.path().join("leak")).expect("linked");
         let error = Folder::scan(dir.path(), Choice::Site).expect_err("refused");
-        assert!(error.to_string().contains("leads out of the folder"), "{error}");
+        assert!(error.to_string().contains("points outside the directory"), "{error}");
     }
 
     #[test]
@@ -274,6 +271,6 @@ mod tests {
         let dir = site();
         std::os::unix::fs::symlink("..", dir.path().join("css/up")).expect("linked");
         let error = Folder::scan(dir.path(), Choice::Site).expect_err("refused");
-        assert!(error.to_string().contains("link back"), "{error}");
+        assert!(error.to_string().contains("one of its parent directories"), "{error}");
     }
 }

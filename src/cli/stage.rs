@@ -43,7 +43,7 @@ pub fn options(args: DevArguments, nodes: u8) -> anyhow::Result<StageOptions> {
     let zones = args.zones.unwrap_or_else(|| nodes.min(3));
     if zones > nodes {
         return Err(Failure::usage(format!("{nodes} nodes cannot be in {zones} zones"))
-            .hint("give --zones at most as many as --nodes")
+            .hint("--zones must not exceed --nodes")
             .into());
     }
     let life = args.certificate_life.as_deref().map(when::read_duration).transpose();
@@ -80,7 +80,7 @@ pub async fn is_up(up: StageUp, site: Option<PathBuf>) -> anyhow::Result<()> {
         let args = DeployArguments::of_folder(dir);
         let code = deploy::run(args, Client::new(Some(address.clone())), false).await?;
         if code != ExitCode::SUCCESS {
-            eprintln!("the nodes go on without it; Ctrl-C ends them");
+            eprintln!("the nodes are still running; press Ctrl-C to stop them");
         }
     }
     let out = Out::new(Default::default());
@@ -191,8 +191,8 @@ fn socket(data_dir: Option<&Path>, client: &Client) -> anyhow::Result<PathBuf> {
 
 fn no_stage(socket: &Path) -> Failure {
     let folder = socket.parent().unwrap_or(socket).display();
-    Failure::new(format!("no nodes of `nodectl dev --nodes` run in {folder}"))
-        .hint("start some: nodectl dev --nodes 3; if they run in another folder, name it: --data-dir DIR")
+    Failure::new(format!("no `nodectl dev --nodes` cluster is running in {folder}"))
+        .hint("start one with nodectl dev --nodes 3, or specify its directory with --data-dir DIR")
 }
 
 #[derive(Serialize)]

@@ -13,7 +13,7 @@ pub async fn run(args: StatusArguments, client: Client) -> anyhow::Result<()> {
     let out = Out::new(args.output);
     let chosen = if args.all { None } else { target::choose_optional(&args.target)? };
     if let Some(note) = chosen.as_ref().and_then(|chosen| chosen.note.as_ref()) {
-        out.note(format!("{note}; every app: nodectl status -A"));
+        out.note(format!("{note}; for all apps: nodectl status -A"));
     }
     out.note_age(args.stale);
     let target = chosen.map(|chosen| chosen.target.to_string()).unwrap_or_default();
@@ -29,7 +29,7 @@ pub async fn run(args: StatusArguments, client: Client) -> anyhow::Result<()> {
     let mut stream =
         client.apps().await?.status(request(message)).await.map_err(failure::from_status)?.into_inner();
     let Some(reply) = stream.message().await.map_err(failure::from_status)? else {
-        return Err(failure::Failure::new("the node answered nothing").into());
+        return Err(failure::Failure::new("the node returned an empty response").into());
     };
     show(&out, &target, &reply)
 }
@@ -218,7 +218,7 @@ fn deployment_text(deployment: &v1::Deployment, with_message: bool) -> String {
         _ if deployment.finished_at_ms.is_some() => words::deployment_status(deployment.status),
         _ if deployment.paused_at_ms.is_some() => "paused",
         v1::Stage::Preparing => "being prepared",
-        v1::Stage::Trial => "on trial",
+        v1::Stage::Trial => "under evaluation",
         v1::Stage::Rollout => words::deployment_status(deployment.status),
     };
     let mut text = format!("v{} {status}, {} ago", deployment.release, when::age(at));

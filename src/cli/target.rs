@@ -42,7 +42,7 @@ pub fn parse_target(text: &str) -> Result<Target, String> {
         if let Some((process, slot)) = text.split_once('.')
             && slot.parse::<u32>().is_ok()
         {
-            return Err(format!("which app? an instance is named APP/{process}.{slot}"));
+            return Err(format!("missing app name: use APP/{process}.{slot}"));
         }
         return Ok(Target::app(parse_app(text)?));
     };
@@ -50,9 +50,9 @@ pub fn parse_target(text: &str) -> Result<Target, String> {
     let (process, slot) = match rest.split_once('.') {
         None => (rest, None),
         Some((process, slot)) => {
-            let slot = slot
-                .parse::<u32>()
-                .map_err(|_| format!("{slot:?} is not the number of an instance, as in {app}/{process}.1"))?;
+            let slot = slot.parse::<u32>().map_err(|_| {
+                format!("invalid instance number {slot:?}: expected a target such as {app}/{process}.1")
+            })?;
             (process, Some(slot))
         }
     };
@@ -139,11 +139,9 @@ pub struct Chosen {
 pub fn choose(args: &TargetArguments) -> anyhow::Result<Chosen> {
     match choose_optional(args)? {
         Some(chosen) => Ok(chosen),
-        None => {
-            Err(Failure::usage("which app? no target was given, and there is no nodectl.toml in this folder")
-                .hint("name one: APP, APP/PROCESS or APP/PROCESS.N, or -a APP; `nodectl app ls` lists them")
-                .into())
-        }
+        None => Err(Failure::usage("no app specified, and no nodectl.toml in this directory")
+            .hint("specify APP, APP/PROCESS, APP/PROCESS.N or -a APP; see `nodectl app ls`")
+            .into()),
     }
 }
 
@@ -180,7 +178,7 @@ fn manifest_app(path: &Path) -> anyhow::Result<Option<String>> {
     };
     let table: toml::Table = toml::from_str(&text).map_err(|error| {
         Failure::new(format!("./{MANIFEST} is not valid TOML: {}", error.message()))
-            .hint("`nodectl deploy` says where; or name the app with -a APP")
+            .hint("run `nodectl deploy` to locate the error, or specify the app with -a APP")
     })?;
     match table.get("app").and_then(toml::Value::as_str) {
         Some(app) => match parse_app(app) {
@@ -210,8 +208,8 @@ mod tests {
             ("", "is empty"),
             ("Shop", "a-z"),
             ("shop/", "process name \"\" is empty"),
-            ("shop/web.x", "not the number"),
-            ("shop/web.", "not the number"),
+            ("shop/web.x", "invalid instance number"),
+            ("shop/web.", "invalid instance number"),
             ("web.3", "APP/web.3"),
             ("-shop", "hyphen"),
             ("a/b/c", "a-z"),

@@ -17,8 +17,8 @@ impl RawMode {
     pub fn enter() -> anyhow::Result<Self> {
         let stdin = io::stdin();
         if !stdin.is_terminal() {
-            return Err(Failure::usage("-t with -i needs a terminal, and standard input is none")
-                .hint("leave -t out to hand a file or a pipe to the command")
+            return Err(Failure::usage("-t with -i requires standard input to be a terminal")
+                .hint("omit -t to pass a file or a pipe to the command")
                 .into());
         }
         let before = termios::tcgetattr(&stdin).map_err(io::Error::from)?;
@@ -74,7 +74,7 @@ impl Hidden {
         // A raw terminal goes down with `\n`, and not back to its left.
         write!(stderr, "\r\n")?;
         match typed? {
-            typed if typed.is_empty() => Err(Failure::new("nothing was typed: nothing was changed").into()),
+            typed if typed.is_empty() => Err(Failure::new("no value entered: nothing was changed").into()),
             typed => Ok(typed),
         }
     }

@@ -14,7 +14,7 @@ pub async fn create(args: TokenCreateArguments, client: Client) -> anyhow::Resul
         Some("never") => Some(0),
         Some(text) => match when::read_duration(text).map_err(Failure::usage)?.as_secs() {
             0 => {
-                return Err(Failure::usage("a token that expires at once lets nobody in")
+                return Err(Failure::usage("a token's lifetime must be greater than zero")
                     .hint("--expires 1h, or never")
                     .into());
             }
@@ -48,15 +48,17 @@ fn show(out: &Out, reply: v1::CreateTokenReply) -> anyhow::Result<()> {
     let until = record
         .expires_at_ms
         .map_or("never expires".to_owned(), |at| format!("expires {}", when::rfc3339(at)));
-    let uses = record.uses_left.map_or("any number of uses".to_owned(), |uses| format!("{uses} uses"));
-    out.note(format!("token {}: {until}, {uses}; it is shown this once", record.id));
+    let uses = record.uses_left.map_or("unlimited uses".to_owned(), |uses| format!("{uses} uses"));
+    out.note(format!("token {}: {until}, {uses}; shown only once", record.id));
     if record.kind() == TokenKind::Push {
         out.note(format!(
             "use it as the password of `docker login {address}`, with any username: see docs/registry.md"
         ));
     }
     if record.kind() == TokenKind::Metrics {
-        out.note(format!("as a bearer token of GET https://{address}/metrics: see docs/metrics.md"));
+        out.note(format!(
+            "use it as the bearer token for GET https://{address}/metrics: see docs/metrics.md"
+        ));
     }
     Ok(())
 }
@@ -73,7 +75,7 @@ pub async fn list(args: OutputOnly, client: Client) -> anyhow::Result<()> {
     if out.is_json() {
         return out.json(&views::TokenList { tokens: reply.tokens.iter().map(views::Token::new).collect() });
     }
-    let mut table = Table::new(&["TOKEN", "KIND", "EXPIRES", "USES LEFT", "USED", "MADE BY", "LET IN"]);
+    let mut table = Table::new(&["TOKEN", "KIND", "EXPIRES", "USES LEFT", "USED", "CREATED BY", "ADMITTED"]);
     for view in &reply.tokens {
         let token = view.token.clone().unwrap_or_default();
         let names: Vec<&str> = view.operators.iter().map(|operator| operator.name.as_str()).collect();
@@ -108,7 +110,7 @@ pub async fn revoke(args: TokenArguments, client: Client) -> anyhow::Result<()> 
     if out.is_json() {
         return out.json(&views::RevokedToken { id });
     }
-    out.line(format!("token {id} is revoked, with whoever logged in by it; nodes that joined by it stay"))
+    out.line(format!("revoked token {id} and its logins; nodes that joined with it remain in the cluster"))
 }
 
 /// Another like it, then the old one is revoked.
@@ -118,7 +120,7 @@ pub async fn rotate(args: TokenArguments, client: Client) -> anyhow::Result<()> 
     let id = args.token.parse::<crate::pki::Token>().map_or(args.token, |token| token.id);
     let known = tokens.list(request(v1::ListTokensRequest {})).await.map_err(from_status)?.into_inner();
     let old = known.tokens.into_iter().filter_map(|view| view.token).find(|token| token.id == id);
-    let old = old.ok_or_else(|| Failure::new(format!("there is no token {id}: see `nodectl token ls`")))?;
+    let old = old.ok_or_else(|| Failure::new(format!("token {id} not found: see `nodectl token ls`")))?;
     let lifetime_s = old.expires_at_ms.map_or(0, |at| at.saturating_sub(old.created_at_ms) / 1000);
     let uses = old.uses_left.map(|left| left + old.used);
     let message = v1::CreateTokenRequest { kind: old.kind, lifetime_s: Some(lifetime_s), uses };

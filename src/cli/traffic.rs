@@ -14,10 +14,10 @@ use std::collections::BTreeMap;
 
 #[derive(Args, Debug)]
 pub struct TrafficArguments {
-    /// RELEASE=WEIGHT, parts of their sum; none shows what is
+    /// RELEASE=WEIGHT pairs (relative weights); omit to show the current split
     #[arg(value_name = "vN=WEIGHT", value_parser = parse_weight)]
     pub weights: Vec<Weight>,
-    /// The app [default: the app of ./nodectl.toml]
+    /// App name [default: the app in ./nodectl.toml]
     #[arg(short, long, value_parser = parse_app)]
     pub app: Option<String>,
     #[command(flatten)]
@@ -37,11 +37,13 @@ pub struct Weight {
 /// It is none.
 pub fn parse_weight(text: &str) -> Result<Weight, String> {
     let Some((release, weight)) = text.split_once('=') else {
-        return Err("write a release and its weight, as in v12=90, and name the app with -a APP".to_owned());
+        return Err("expected RELEASE=WEIGHT, such as v12=90; use -a APP for the app".to_owned());
     };
     let release = parse_release(release)?;
     let number = weight.strip_suffix('%').unwrap_or(weight);
-    let weight = number.parse().map_err(|_| format!("{weight:?} is no weight, as in v{release}=90"))?;
+    let weight = number
+        .parse()
+        .map_err(|_| format!("invalid weight {weight:?}: use a number, such as v{release}=90"))?;
     Ok(Weight { release, weight })
 }
 
@@ -70,7 +72,7 @@ pub async fn run(args: TrafficArguments, client: Client) -> anyhow::Result<()> {
     let mut weights = BTreeMap::new();
     for Weight { release, weight } in args.weights {
         if weights.insert(release, weight).is_some() {
-            return Err(Failure::usage(format!("v{release} is given two weights")).into());
+            return Err(Failure::usage(format!("v{release} is specified twice")).into());
         }
     }
     let chosen = choose_app(args.app.as_ref())?;
@@ -89,9 +91,9 @@ pub async fn run(args: TrafficArguments, client: Client) -> anyhow::Result<()> {
     let texts: Vec<_> = weights.iter().map(|(release, weight)| format!("v{release}={weight}")).collect();
     let texts = texts.join(" ");
     if !reply.changed {
-        return out.line(format!("the requests of {app} were divided {texts} already"));
+        return out.line(format!("traffic for {app} is already split {texts}"));
     }
-    out.line(format!("dividing the requests of {app} {texts}, once all instances for that are ready"))?;
+    out.line(format!("splitting traffic for {app} {texts} once the instances are ready"))?;
     out.next(format!("nodectl traffic -a {app}"));
     Ok(())
 }
@@ -101,16 +103,16 @@ async fn show(out: &Out, client: &Client, app: &str) -> anyhow::Result<()> {
     let mut stream = client.apps().await?.status(request(message)).await.map_err(from_status)?.into_inner();
     let reply = stream.message().await.map_err(from_status)?;
     let Some(status) = reply.and_then(|reply| reply.apps.into_iter().next()) else {
-        return Err(Failure::new("the node answered nothing").into());
+        return Err(Failure::new("the node returned an empty response").into());
     };
     let traffic = Traffic::of(app, &status);
     if out.is_json() {
         return out.json(&traffic);
     }
     if traffic.releases.is_empty() {
-        return out.line(format!("nothing of {app} serves yet"));
+        return out.line(format!("{app} has no serving release yet"));
     }
-    let mut table = Table::new(&["RELEASE", "SHARE", "READY", "TO BE"]);
+    let mut table = Table::new(&["RELEASE", "SHARE", "READY", "DESIRED"]);
     for release in &traffic.releases {
         let to_be = if traffic.settled { String::new() } else { percent(release.wanted) };
         table.row(vec![
@@ -186,9 +188,9 @@ mod tests {
         for (text, part) in [
             ("shop", "-a APP"),
             ("v12", "v12=90"),
-            ("v12=", "no weight"),
-            ("v12=-1", "no weight"),
-            ("web=5", "no release"),
+            ("v12=", "invalid weight"),
+            ("v12=-1", "invalid weight"),
+            ("web=5", "invalid release"),
         ] {
             let error = parse_weight(text).expect_err(text);
             assert!(error.contains(part), "{text}: {error}");

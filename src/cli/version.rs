@@ -19,7 +19,7 @@ pub async fn run(args: OutputOnly, client: Client) -> anyhow::Result<()> {
     out.line(format!("nodectl {OWN}"))?;
     match node {
         Some(version) => out.line(format!("node    {version}")),
-        None => out.line("node    none answers"),
+        None => out.line("node    unreachable"),
     }
 }
 

@@ -22,7 +22,7 @@ pub async fn list(args: VolumeLsArguments, client: Client) -> anyhow::Result<()>
     if reply.volumes.is_empty() {
         return out.line(match &only {
             Some(app) => format!("{app} has no volumes"),
-            None => "no volumes yet: a process asks for one with `volumes` in its manifest".to_owned(),
+            None => "no volumes yet: add `volumes` to a process in the manifest".to_owned(),
         });
     }
     let mut table = Table::new(&["VOLUME", "NODE", "ZONE", "USED BY", "PATH", "RESERVED", "AGE"]);
@@ -72,9 +72,9 @@ fn show(out: &Out, view: &VolumeView) -> anyhow::Result<()> {
     let volume = views::Volume::new(view);
     let or = |text: Option<String>, none: &str| text.unwrap_or_else(|| none.to_owned());
     let node = match (view.node.as_str(), view.node_is_up) {
-        ("", _) => format!("{} (not of the cluster any more)", volume.node_id),
+        ("", _) => format!("{} (no longer in the cluster)", volume.node_id),
         (name, true) => format!("{name} in {}", view.zone),
-        (name, false) => format!("{name} in {}, which is down: its data goes and comes with it", view.zone),
+        (name, false) => format!("{name} in {} (down: the data is unavailable until it returns)", view.zone),
     };
     let used = match &view.usage {
         Some(usage) => format!("{} in {} files", when::bytes(usage.bytes), usage.files),
@@ -84,7 +84,7 @@ fn show(out: &Out, view: &VolumeView) -> anyhow::Result<()> {
     for (what, text) in [
         ("process", format!("{}/{}", volume.app, volume.process)),
         ("slot", volume.slot.to_string()),
-        ("path", or(volume.path, "the app mounts it no more")),
+        ("path", or(volume.path, "no longer mounted by the app")),
         ("node", node),
         ("used by", or(volume.used_by, "nothing now")),
         ("on disk", used),

@@ -81,7 +81,7 @@ pub fn parse_since(text: &str) -> Result<Since, String> {
     }
     match parse_rfc3339(text) {
         Some(at) => Ok(Since::AtMs(at)),
-        None => Err("give a time ago (90s, 5m, 2h, 1d) or an instant (2026-11-21T13:00:00Z)".to_owned()),
+        None => Err("expected a duration (90s, 5m, 2h, 1d) or a time (2026-11-21T13:00:00Z)".to_owned()),
     }
 }
 
@@ -90,7 +90,8 @@ pub fn parse_since(text: &str) -> Result<Since, String> {
 /// # Errors
 /// It is none of these.
 pub fn read_duration(text: &str) -> Result<Duration, String> {
-    parse_duration(text).ok_or_else(|| format!("{text:?} is no duration: give 90s, 5m, 24h or 7d"))
+    parse_duration(text)
+        .ok_or_else(|| format!("invalid duration {text:?}: use a value such as 90s, 5m, 24h or 7d"))
 }
 
 fn parse_duration(text: &str) -> Option<Duration> {

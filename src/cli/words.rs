@@ -103,7 +103,7 @@ pub fn instance_note(instance: &v1::Instance) -> String {
         }
     }
     if let (true, Some(retry)) = (backs_off, observed.retry_at_ms) {
-        parts.push(format!("tries again in {} s", retry.saturating_sub(when::now_ms()).div_ceil(1000)));
+        parts.push(format!("retrying in {} s", retry.saturating_sub(when::now_ms()).div_ceil(1000)));
     }
     parts.join("; ")
 }
@@ -118,7 +118,7 @@ pub fn exit_text(exit: &Exit) -> String {
         },
         Exit::OutOfMemoryLimitBytes(limit) => format!("out of memory (its limit is {})", when::bytes(*limit)),
         Exit::StartFailed(why) => format!("could not start: {why}"),
-        Exit::ShimLost(_) => "lost, since its supervisor was killed".to_owned(),
+        Exit::ShimLost(_) => "lost because its supervisor was killed".to_owned(),
         Exit::Unhealthy(why) => format!("unhealthy: {why}"),
     }
 }

@@ -166,7 +166,7 @@ fn tell(condition: &Condition, old: &Counted, new: &Counted) -> String {
     match condition {
         Condition::Errors { below_ppm } => {
             let asked = Percent(f64::from(*below_ppm) / 1e6);
-            format!("errors {} (before: {}), to be below {asked}", percent(new), percent(old))
+            format!("errors {} (before: {}), must be below {asked}", percent(new), percent(old))
         }
         Condition::Latency { percentile, below } => {
             let took = |counted| {
@@ -174,7 +174,7 @@ fn tell(condition: &Condition, old: &Counted, new: &Counted) -> String {
                     .map_or_else(|| "none seen".to_owned(), |ms| format!("about {ms:.0} ms"))
             };
             let asked = below.as_millis();
-            format!("p{percentile} {} (before: {}), to be below {asked} ms", took(new), took(old))
+            format!("p{percentile} {} (before: {}), must be below {asked} ms", took(new), took(old))
         }
     }
 }
@@ -239,7 +239,7 @@ mod tests {
         let mute = Counted { waiting: 58, ..Counted::default() };
         let said = judge(&Canary::default(), &good, &mute, Duration::from_secs(9)).expect("it is sure");
         assert!(!said.passed);
-        assert_eq!(said.reason, "errors 100% (before: 0.1%), to be below 1%; 58 requests in 9 s");
+        assert_eq!(said.reason, "errors 100% (before: 0.1%), must be below 1%; 58 requests in 9 s");
         // Where all answers come late, it is the app's way.
         let slow = |requests| Counted { waiting: requests / 2, ..counted(requests, 0, 0) };
         assert_eq!(says(slow(10_000), slow(500), 9), None);
@@ -252,13 +252,13 @@ mod tests {
     fn the_reason_has_the_numbers() {
         let (old, new) = (counted(10_000, 10, 0), counted(200, 50, 0));
         let said = judge(&Canary::default(), &old, &new, Duration::from_secs(7)).expect("it is sure");
-        assert_eq!(said.reason, "errors 25% (before: 0.1%), to be below 1%; 200 requests in 7 s");
+        assert_eq!(said.reason, "errors 25% (before: 0.1%), must be below 1%; 200 requests in 7 s");
         assert_eq!((said.old, said.new), (old, new));
         let slow = canary(vec![Condition::Latency { percentile: 95, below: Duration::from_millis(250) }]);
         let said = judge(&slow, &old, &counted(200, 0, 100), Duration::from_secs(7)).expect("it is sure");
         assert_eq!(
             said.reason,
-            "p95 about 475 ms (before: about 10 ms), to be below 250 ms; 200 requests in 7 s"
+            "p95 about 475 ms (before: about 10 ms), must be below 250 ms; 200 requests in 7 s"
         );
     }
 

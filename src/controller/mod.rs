@@ -130,7 +130,7 @@ pub async fn run(mut store: impl Store, counts: Arc<dyn Counts>, shutdown: Cance
                         controller.failed();
                     }
                     Err(_) => {
-                        tracing::warn!("the cluster did not take changes in time, replanning");
+                        tracing::warn!("timed out committing changes; replanning");
                         controller.failed();
                     }
                 }

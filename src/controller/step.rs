@@ -135,7 +135,7 @@ impl Controller {
         self.failures = 0;
         self.refusals = if applied.refused as usize >= self.changes { self.refusals + 1 } else { 0 };
         if self.refusals >= REFUSALS_IN_A_ROW {
-            tracing::warn!(apps = ?self.proposed, "what is planned is refused again and again: trying more slowly");
+            tracing::warn!(apps = ?self.proposed, "planned changes keep being rejected; backing off");
             let until = steady.saturating_add(LONGEST_PAUSE);
             self.held.extend(std::mem::take(&mut self.proposed).into_iter().map(|app| (app, until)));
         }

@@ -150,13 +150,13 @@ fn a_canary_ends_with_the_judges_verdict() {
     assert_eq!(status, DeploymentStatus::Reverted);
     assert!(took < 5, "half of the requests failed, and it took {took} s");
     assert!(
-        message.starts_with("it does worse than v1: errors 50% (before: 0%), to be below 1%"),
+        message.starts_with("it performs worse than v1: errors 50% (before: 0%), must be below 1%"),
         "{message}"
     );
     let (took, status, message) = tried(1);
     assert_eq!(status, DeploymentStatus::Done);
     assert!((120..130).contains(&took), "{took} s of 120");
-    assert!(message.contains("ready: web 1/1; its trial: errors 0.1%"), "{message}");
+    assert!(message.contains("ready: web 1/1; canary analysis: errors 0.1%"), "{message}");
 }
 
 #[test]

@@ -85,7 +85,7 @@ async fn packets(desk: Rc<Desk>, socket: Rc<tokio::net::UdpSocket>) {
             Ok(received) => received,
             // An ICMP error of an earlier answer, or no memory: neither ends this.
             Err(error) => {
-                tracing::debug!(%error, "could not receive a question");
+                tracing::debug!(%error, "could not receive a DNS query");
                 tokio::time::sleep(Duration::from_millis(10)).await;
                 continue;
             }

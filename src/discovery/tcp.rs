@@ -27,7 +27,7 @@ pub(super) async fn accept(desk: Rc<Desk>, listener: TcpListener) {
                 });
             }
             Err(error) => {
-                tracing::debug!(%error, "could not accept a question");
+                tracing::debug!(%error, "could not accept a DNS connection");
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
         }

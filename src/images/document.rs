@@ -149,9 +149,9 @@ pub(crate) fn parse(bytes: &[u8], declared: &str, what: &str) -> Result<Document
         Some(false) if !holds_index => Ok(Document::Manifest(json(bytes, what)?)),
         Some(is_index) => {
             let expected = if is_index { "an index" } else { "a manifest" };
-            refuse!("{what} is listed as {expected} and is none")
+            refuse!("{what} is listed as {expected} but is not one")
         }
-        None => refuse!("{what} is of the media type {}, no image", shown(declared.as_bytes())),
+        None => refuse!("{what} has media type {}, which is not an image", shown(declared.as_bytes())),
     }
 }
 
@@ -230,7 +230,7 @@ pub(crate) fn image(
         refuse!("the image has no layers: there is nothing in it to run");
     }
     if listed.len() > limits.max_layers {
-        refuse!("the image has {} layers, and {} are the limit", listed.len(), limits.max_layers);
+        refuse!("the image has {} layers; the limit is {}", listed.len(), limits.max_layers);
     }
     let layers = listed
         .iter()

@@ -25,8 +25,8 @@ pub enum Error {
     Damaged { what: String, reason: String },
     /// Nobody who was asked could give it.
     #[error(
-        "could not fetch {what} from another node: {}; it is asked for again while something needs it: start a node \
-         that holds it (`nodectl image ls`), or load it again with `nodectl image load`",
+        "could not fetch {what} from another node: {}; retrying while it is needed: start \
+         a node that holds it (`nodectl image ls`), or load it again with `nodectl image load`",
         asked.join("; ")
     )]
     NoSource { what: String, asked: Vec<String> },

@@ -74,11 +74,7 @@ pub(crate) fn check_symlink_target(target: &[u8], limits: &Limits) -> Result<(),
         refuse!("symbolic link target {} has a NUL byte", shown(target));
     }
     if target.len() > limits.max_path_bytes {
-        refuse!(
-            "a symbolic link target has {} bytes, and {} are the limit",
-            target.len(),
-            limits.max_path_bytes
-        );
+        refuse!("a symbolic link target has {} bytes; the limit is {}", target.len(), limits.max_path_bytes);
     }
     Ok(())
 }
@@ -89,7 +85,7 @@ pub(crate) fn components<'a>(raw: &'a [u8], limits: &Limits) -> Result<Vec<&'a [
         refuse!("the name {} has a NUL byte", shown(raw));
     }
     if raw.len() > limits.max_path_bytes {
-        refuse!("a name has {} bytes, and {} are the limit", raw.len(), limits.max_path_bytes);
+        refuse!("a name has {} bytes; the limit is {}", raw.len(), limits.max_path_bytes);
     }
     let mut kept = Vec::new();
     for component in raw.split(|b| *b == b'/') {

@@ -104,7 +104,7 @@ impl Source {
     pub fn read_document(&self, name: &str, limits: &Limits) -> Result<Option<Vec<u8>>, Fault> {
         let Some(member) = self.open_member(name, limits)? else { return Ok(None) };
         if member.size() > limits.max_document_bytes {
-            refuse!("{name} has {} bytes, and {} are the limit", member.size(), limits.max_document_bytes);
+            refuse!("{name} has {} bytes; the limit is {}", member.size(), limits.max_document_bytes);
         }
         let mut bytes = Vec::new();
         let most = limits.max_document_bytes + 1; // a file in a folder may grow meanwhile
@@ -150,7 +150,7 @@ fn open_in_folder(folder: &File, name: &[u8]) -> Result<Option<Member>, Fault> {
     };
     let metadata = file.metadata().doing(|| format!("look at {}", shown(name)))?;
     if !metadata.is_file() {
-        refuse!("{} is no regular file", shown(name));
+        refuse!("{} is not a regular file", shown(name));
     }
     Ok(Some(Member { file: Arc::new(file), offset: 0, left: metadata.len() }))
 }
@@ -229,7 +229,7 @@ fn list(file: &Arc<File>, limits: &Limits) -> Result<BTreeMap<Vec<u8>, Listed>, 
 
 /// What `docker export` writes is often taken for an image.
 pub(super) const NO_IMAGE: &str =
-    "if it is from `docker export`, it is a container's file system and no image: use `docker save`";
+    "if it is from `docker export`, it is a container's file system, not an image: use `docker save`";
 
 /// A hard link counts from the archive's root; put it as a link from where it stands.
 fn from_root(path: &[u8], target: &[u8]) -> Vec<u8> {

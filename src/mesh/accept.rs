@@ -96,7 +96,7 @@ async fn accept_all(
         let stream = match listener.accept().await {
             Ok((stream, _)) => stream,
             Err(error) => {
-                tracing::warn!(%error, "could not accept a connection of the cluster; trying again");
+                tracing::warn!(%error, "could not accept a cluster connection; retrying");
                 tokio::time::sleep(RETRY).await;
                 continue;
             }
@@ -138,7 +138,7 @@ async fn accept_all(
                 Entry::AsItself => {}
                 Entry::AsStranger => caller = Caller::Stranger,
                 Entry::Never => {
-                    return tracing::debug!(%caller, "refused: not of this cluster any more");
+                    return tracing::debug!(%caller, "rejected a peer that is no longer a member of the cluster");
                 }
             }
             let lifeline = match &caller {
@@ -162,7 +162,7 @@ async fn accept_all(
 async fn in_time<T>(place: &Guest, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
     let late = |why| io::Error::new(io::ErrorKind::TimedOut, why);
     tokio::select! {
-        () = place.out.cancelled() => Err(late("many others came after it")),
+        () = place.out.cancelled() => Err(late("too many pending handshakes")),
         done = tokio::time::timeout(HANDSHAKE, work) => done.unwrap_or_else(|_| Err(late("it took too long"))),
     }
 }

@@ -74,7 +74,7 @@ async fn reach(servers: Servers) -> TcpStream {
     loop {
         match first_of(&servers(), CONNECT, TcpStream::connect).await {
             Ok(stream) => return stream,
-            Err(error) => tracing::debug!(%error, "no server takes a connection to be passed on"),
+            Err(error) => tracing::debug!(%error, "no server is available to relay the connection"),
         }
         tokio::time::sleep(AGAIN).await;
     }

@@ -104,7 +104,7 @@ impl ClusterState {
             used: 0,
             ..Token::clone(token)
         };
-        let message = format!("{} token {} made", token.kind.as_str(), token.id);
+        let message = format!("{} token {} created", token.kind.as_str(), token.id);
         fx.event(EventKind::AccessChanged, None, token.id.clone(), message);
         self.tokens.insert(token.id.clone(), Arc::new(token));
         fx.touched.members = true;
@@ -123,7 +123,7 @@ impl ClusterState {
         }
         let message = match with_it.len() {
             0 => format!("token {id} revoked"),
-            n => format!("token {id} revoked, and {n} operators that it let in"),
+            n => format!("token {id} revoked, along with {n} operator logins"),
         };
         fx.event(EventKind::AccessChanged, None, id.to_owned(), message);
         fx.touched.members = true;
@@ -217,7 +217,7 @@ impl ClusterState {
             }
         }
         if let Some(old) = &replaced {
-            self.forget_node(fx, old, "its place was taken by a node that joined under its name");
+            self.forget_node(fx, old, "it was replaced by a node that joined with the same name");
         }
         let servers = self.servers().count();
         let server = match wish {
@@ -344,7 +344,7 @@ impl ClusterState {
             return Ok(Reply::Unchanged);
         }
         self.recovery_key = Some(key);
-        let message = "backups are sealed to another recovery key from now on".to_owned();
+        let message = "recovery key replaced; new backups use the new key".to_owned();
         fx.event(EventKind::AccessChanged, None, "cluster".into(), message);
         fx.touched.members = true;
         Ok(Reply::Done)
@@ -367,12 +367,12 @@ impl ClusterState {
         self.next_instance += LEAP;
         self.next_deployment += LEAP;
         self.fence_all(fx);
-        let message = format!("the cluster goes on as incarnation {}", self.incarnation);
+        let message = format!("cluster recovered as incarnation {}", self.incarnation);
         fx.event(EventKind::NodeChanged, None, "cluster".into(), message);
         // Who survives as a server keeps the workers: they hold no state of their own.
         let goes = |node: &Node| survivor != Some(node.id) && (survivor.is_none() || node.raft_id.is_some());
         for node in self.nodes.values().filter(|node| goes(node)).cloned().collect::<Vec<_>>() {
-            self.forget_node(fx, &node, "the cluster goes on without it");
+            self.forget_node(fx, &node, "it was removed during recovery");
         }
         match survivor {
             Some(id) => {

@@ -143,10 +143,10 @@ impl Attribute {
             "os" => Attribute::Os,
             "host" | "hostname" => return Err("is called \"node\" here".into()),
             _ if name.is_empty() || name.len() > 64 => {
-                return Err("must be an attribute's name, of 1 to 64 characters".into());
+                return Err("must be an attribute name of 1 to 64 characters".into());
             }
             _ if name.chars().any(|c| c.is_whitespace() || c.is_control() || c == '=') => {
-                return Err("has a character that no label's name can have".into());
+                return Err("has a character that is not allowed in a label name".into());
             }
             _ => Attribute::Label(name.to_owned()),
         })

@@ -11,13 +11,13 @@ use std::time::Duration;
 /// # Errors
 /// Says what a CPU quantity looks like.
 pub fn parse_cpu_milli(text: &str) -> Result<u64, String> {
-    const SHAPE: &str = "must be a part of a core, such as \"250m\", \"0.5\" or \"2\"";
+    const SHAPE: &str = "must be a number of cores, such as \"250m\", \"0.5\" or \"2\"";
     if let Some(milli) = text.strip_suffix('m') {
         return digits(milli).map_err(|fault| fault.explain(SHAPE, text));
     }
     let (whole, fraction) = text.split_once('.').unwrap_or((text, "0"));
     if fraction.len() > 3 {
-        return Err(format!("can be no finer than a thousandth of a core, \"1m\": {text:?} is"));
+        return Err(format!("must be a multiple of \"1m\" (a thousandth of a core); it is {text:?}"));
     }
     let scale = 10_u64.pow(3 - fraction.len() as u32);
     let parsed = digits(whole).and_then(|whole| {
@@ -88,12 +88,12 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
 /// # Errors
 /// Says what a share looks like.
 pub fn parse_percent(text: &str) -> Result<Share, String> {
-    const SHAPE: &str = "must be a number of instances, such as 1, or a part of them, such as \"25%\"";
+    const SHAPE: &str = "must be a number of instances, such as 1, or a percentage, such as \"25%\"";
     let number = text.strip_suffix('%').ok_or(Fault::Shape);
     let percent = number.and_then(digits).map_err(|fault| fault.explain(SHAPE, text))?;
     match u32::try_from(percent) {
         Ok(percent) if percent <= 100 => Ok(Share::Percent(percent)),
-        _ => Err(format!("must be at most \"100%\": {text:?} is more")),
+        _ => Err(format!("must be at most \"100%\"; it is {text:?}")),
     }
 }
 
@@ -210,7 +210,7 @@ mod tests {
     #[test]
     fn shares_are_at_most_the_whole() {
         assert_eq!(parse_percent("25%"), Ok(Share::Percent(25)));
-        assert_eq!(parse_percent("101%"), Err("must be at most \"100%\": \"101%\" is more".into()));
+        assert_eq!(parse_percent("101%"), Err("must be at most \"100%\"; it is \"101%\"".into()));
         for text in ["", "%", "25", "-1%", "2.5%", "1 %", "99999999999999999999%"] {
             assert!(parse_percent(text).is_err(), "{text}");
         }

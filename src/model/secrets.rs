@@ -184,7 +184,7 @@ impl ClusterState {
         if count == 0 {
             return Ok(Reply::Unchanged);
         }
-        let message = format!("{count} values of secrets sealed under a new key");
+        let message = format!("{count} secret values re-encrypted with a new key");
         fx.event(EventKind::SecretChanged, None, "secrets".into(), message);
         Ok(Reply::Done)
     }

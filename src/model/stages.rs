@@ -166,7 +166,7 @@ impl ClusterState {
         let previous = deployment.previous.unwrap_or_default();
         let text = match stage {
             Stage::Preparing => format!("v{} is being prepared", release.number),
-            Stage::Trial => format!("v{} is on trial beside v{previous}", release.number),
+            Stage::Trial => format!("v{} is being evaluated alongside v{previous}", release.number),
             Stage::Rollout => format!("v{} is being rolled out", release.number),
         };
         fx.event(EventKind::DeploymentAdvanced, Some(key), key.to_string(), text);
@@ -187,7 +187,7 @@ impl ClusterState {
             return;
         };
         deployment.judgement = Some(judgement.clone());
-        let verdict = if judgement.passed { "passed its trial" } else { "failed its trial" };
+        let verdict = if judgement.passed { "passed canary analysis" } else { "failed canary analysis" };
         let text = format!("v{} {verdict}: {}", deployment.release, judgement.reason);
         fx.event(EventKind::DeploymentAdvanced, Some(key), key.to_string(), text);
         self.put_deploying(fx, app, deployment);

@@ -14,7 +14,7 @@ pub struct Target {
 
 /// Why a text is no target; fit to show to its author.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{text:?} is no target: {problem}")]
+#[error("invalid target {text:?}: {problem}")]
 pub struct TargetError {
     pub text: String,
     pub problem: String,
@@ -58,7 +58,7 @@ impl Target {
             Some(slot) => {
                 let plain = slot.bytes().all(|b| b.is_ascii_digit()) && !slot.starts_with('0');
                 let number = slot.parse().ok().filter(|_| plain);
-                Some(number.ok_or_else(|| fail(format!("{slot:?} is no instance's number, 1, 2, 3 …")))?)
+                Some(number.ok_or_else(|| fail(format!("{slot:?} is not an instance number (1, 2, 3 …)")))?)
             }
         };
         Ok(Target { app, process: Some(process), slot })
@@ -91,27 +91,30 @@ mod tests {
         for (text, message) in [
             (
                 "",
-                "\"\" is no target: it is empty; write an app, app/process or app/process.number, such as shop/web.3",
+                "invalid target \"\": it is empty; write an app, app/process or app/process.number, such as shop/web.3",
             ),
             (
                 "Shop",
-                "\"Shop\" is no target: app name \"Shop\" has characters other than a-z, 0-9 and hyphen",
+                "invalid target \"Shop\": app name \"Shop\" has characters other than a-z, 0-9 and hyphen",
             ),
-            ("web.1", "\"web.1\" is no target: an instance is named with its app, APP/web.1"),
-            ("shop.web", "\"shop.web\" is no target: a process is named shop/web"),
-            ("shop/", "\"shop/\" is no target: process name \"\" is empty"),
-            ("/web", "\"/web\" is no target: app name \"\" is empty"),
-            ("shop/web.", "\"shop/web.\" is no target: \"\" is no instance's number, 1, 2, 3 …"),
-            ("shop/web.0", "\"shop/web.0\" is no target: \"0\" is no instance's number, 1, 2, 3 …"),
-            ("shop/web.+1", "\"shop/web.+1\" is no target: \"+1\" is no instance's number, 1, 2, 3 …"),
+            ("web.1", "invalid target \"web.1\": an instance is named with its app, APP/web.1"),
+            ("shop.web", "invalid target \"shop.web\": a process is named shop/web"),
+            ("shop/", "invalid target \"shop/\": process name \"\" is empty"),
+            ("/web", "invalid target \"/web\": app name \"\" is empty"),
+            ("shop/web.", "invalid target \"shop/web.\": \"\" is not an instance number (1, 2, 3 …)"),
+            ("shop/web.0", "invalid target \"shop/web.0\": \"0\" is not an instance number (1, 2, 3 …)"),
+            ("shop/web.+1", "invalid target \"shop/web.+1\": \"+1\" is not an instance number (1, 2, 3 …)"),
             (
                 "shop/web.4294967296",
-                "\"shop/web.4294967296\" is no target: \"4294967296\" is no instance's number, 1, 2, 3 …",
+                "invalid target \"shop/web.4294967296\": \"4294967296\" is not an instance number (1, 2, 3 …)",
             ),
-            ("shop/web.1.2", "\"shop/web.1.2\" is no target: \"1.2\" is no instance's number, 1, 2, 3 …"),
+            (
+                "shop/web.1.2",
+                "invalid target \"shop/web.1.2\": \"1.2\" is not an instance number (1, 2, 3 …)",
+            ),
             (
                 "shop/web/1",
-                "\"shop/web/1\" is no target: write an app, app/process or app/process.number, such as shop/web.3",
+                "invalid target \"shop/web/1\": write an app, app/process or app/process.number, such as shop/web.3",
             ),
         ] {
             assert_eq!(Target::parse(text).expect_err(text).to_string(), message);

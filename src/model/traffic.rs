@@ -63,7 +63,7 @@ impl ClusterState {
         if app.deployment.is_none() {
             app.target = app.serving;
         }
-        let text = format!("requests are to be divided {}, by {}", spelled(&wanted), fx.command.by);
+        let text = format!("traffic split {} requested by {}", spelled(&wanted), fx.command.by);
         fx.event(EventKind::TrafficChanged, Some(key), key.to_string(), text);
         app.split = Some(Split { wanted, ..now });
         self.put_app(fx, app);
@@ -122,7 +122,7 @@ impl ClusterState {
         if split.live.len() > 1 {
             split.since = split.since.or(Some(fx.command.at));
         }
-        let text = format!("requests are divided {}", spelled(&split.live));
+        let text = format!("traffic is split {}", spelled(&split.live));
         fx.event(EventKind::TrafficChanged, Some(key), key.to_string(), text);
         if app.deployment.is_none() {
             // What the app's own rules are those of, and what a later deployment goes back to.

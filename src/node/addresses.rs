@@ -39,12 +39,12 @@ pub struct Addresses {
 /// No node of a cluster is there, it runs, or the disk's.
 pub fn addresses(data_dir: &Path, new: &NewAddresses) -> anyhow::Result<Addresses> {
     if !Settings::is_there(data_dir) {
-        bail!("{} is not of a node of a cluster: say which with --data-dir", data_dir.display());
+        bail!("{} is not a cluster node's data directory: specify one with --data-dir", data_dir.display());
     }
     if *new == NewAddresses::default() {
         return Ok(told(&Settings::read(data_dir)?));
     }
-    let folder = Folder::open(data_dir).context("a node's addresses are changed while it is stopped")?;
+    let folder = Folder::open(data_dir).context("stop the node before changing its addresses")?;
     let mut settings = Settings::read(&folder.path)?;
     change(&mut settings, new)?;
     settings.write(&folder.path)?;
@@ -65,10 +65,10 @@ fn change(settings: &mut Settings, new: &NewAddresses) -> anyhow::Result<()> {
     settings.listen = listen_address(settings.listen, settings.advertise);
     let Some(server) = new.server else { return Ok(()) };
     if server == settings.advertise {
-        bail!("{server} is this node's own address: name another server's");
+        bail!("{server} is this node's own address: specify another server");
     }
     if settings.servers.is_empty() {
-        bail!("this node is the only server that it knows of: there is no other to look for");
+        bail!("this node is the only known server, so there is no other server address to change");
     }
     // Whoever answers there proves who it is; for the others it is a wrong number.
     for known in settings.servers.values_mut() {

@@ -58,7 +58,7 @@ pub async fn keep(folder: PathBuf, raft: raft::Handle, keys: Gatekeeper, node: S
             )
         });
         if let Err(error) = kept.await? {
-            tracing::warn!(%error, "could not keep a backup in the data folder");
+            tracing::warn!(%error, "could not save a backup in the data directory");
         }
     }
 }

@@ -91,7 +91,8 @@ impl Cluster {
         let settings = Settings::read(folder)?;
         if settings.removed {
             anyhow::bail!(
-                "this node was removed from its cluster: to join again, choose another folder with --data-dir, or move {} away",
+                "this node was removed from its cluster: to join again, choose another \
+                 directory with --data-dir, or move {} away",
                 folder.display()
             );
         }
@@ -99,7 +100,7 @@ impl Cluster {
         let mut credentials = keyring.credentials()?;
         if credentials.identity().id != node.0 {
             anyhow::bail!(
-                "the keys in {} are of another node than its identity file says: restore the folder as a whole",
+                "the keys in {} do not match the node's identity file: restore the whole directory",
                 folder.display()
             );
         }
@@ -210,7 +211,7 @@ impl Cluster {
         let settings = self.settings();
         super::recovery::finish_swap(&dir)?;
         let is_new = !dir.join("mark").exists();
-        let mut raft_id = settings.raft_id.context("this node is no server")?;
+        let mut raft_id = settings.raft_id.context("this node is not a server")?;
         if is_new && !settings.founder && settings.store_made {
             raft_id = self.new_incarnation().await?;
             self.change(|settings| {
@@ -251,14 +252,15 @@ impl Cluster {
             let asked = client.register(v1::RegisterRequest { facts: None, new_incarnation: true });
             match tokio::time::timeout(Duration::from_secs(10), asked).await {
                 Ok(Ok(reply)) => {
-                    return reply.into_inner().raft_id.context("the cluster gave no new id");
+                    return reply.into_inner().raft_id.context("the cluster did not assign a new ID");
                 }
                 Ok(Err(status)) => last = anyhow::anyhow!("{}", status.message()),
-                Err(_) => last = anyhow::anyhow!("no answer in time"),
+                Err(_) => last = anyhow::anyhow!("timed out"),
             }
         }
         Err(last.context(
-            "this server's store is gone, and the others could not be asked for a new place: start it when they can be reached",
+            "this server's store is missing and it could not rejoin the cluster: start it \
+             when the other servers are reachable",
         ))
     }
 
@@ -271,7 +273,10 @@ impl Cluster {
         self.check_no_duplicate(&self.folder).await?;
         let address = self.settings().listen;
         TcpListener::bind(address).await.with_context(|| {
-            format!("could not listen on {address} for the other nodes: choose another with --listen, or stop what holds it")
+            format!(
+                "could not listen on {address} for the other nodes: choose another with \
+             --listen, or stop the process using it"
+            )
         })
     }
 

@@ -112,7 +112,10 @@ pub fn check_host(choice: &Choice) -> anyhow::Result<()> {
         required.into_iter().chain(https.map(|address| (address, "HTTPS", "--https")))
     {
         std::net::TcpListener::bind(address).with_context(|| {
-            format!("could not listen on {address} for {what}: choose another with {option}, or stop what holds it")
+            format!(
+                "could not listen on {address} for {what}: choose another with {option}, or \
+             stop the process using it"
+            )
         })?;
     }
     Ok(())
@@ -157,8 +160,8 @@ fn found(
     match recovery_key_file {
         Some(file) => keep_key(file, &recovery)?,
         None => println!(
-            "the recovery key of this cluster, shown this once; it alone opens its backups, so keep it where the \
-             cluster is not\n  {}",
+            "the recovery key of this cluster is shown only once and is required to \
+             restore backups; store it outside the cluster\n  {}",
             recovery.to_text()
         ),
     }
@@ -173,7 +176,7 @@ fn keep_key(file: &Path, key: &RecoveryKey) -> anyhow::Result<()> {
         .create_new(true)
         .mode(0o600)
         .open(file)
-        .with_context(|| format!("could not make {} for the recovery key", file.display()))?;
+        .with_context(|| format!("could not create {} for the recovery key", file.display()))?;
     writeln!(out, "{}", key.to_text())?;
     out.sync_all()?;
     Ok(())
@@ -195,7 +198,7 @@ pub async fn join(choice: &Choice, address: SocketAddr, token: &Token) -> anyhow
         bail!("this is a push token, not a join token: make one with `nodectl token create`");
     }
     if token.kind == Kind::Metrics {
-        bail!("this token reads metrics, it lets no node join: make one with `nodectl token create`");
+        bail!("a metrics token cannot be used to join: create a join token with `nodectl token create`");
     }
     if token.kind == Kind::Worker && choice.wish == Wish::Server {
         bail!("this token is for workers: join without --server, or with a server token");
@@ -238,11 +241,11 @@ pub async fn join(choice: &Choice, address: SocketAddr, token: &Token) -> anyhow
     for warning in &joined.warnings {
         eprintln!("warning: {warning}");
     }
-    let (server, authority) = pinned.found().context("the server did not say who it is")?;
-    let node: NodeId = joined.node_id.parse().ok().context("the server issued an id that makes no sense")?;
+    let (server, authority) = pinned.found().context("the server did not identify itself")?;
+    let node: NodeId = joined.node_id.parse().ok().context("the server issued an invalid ID")?;
     let credentials = request.into_credentials(joined.certificate.to_vec().into(), authority.clone())?;
     if credentials.identity().cluster != server.cluster || credentials.identity().id != node.0 {
-        bail!("the server issued a certificate for somebody else");
+        bail!("the server issued a certificate for a different identity");
     }
     let folder = fresh_folder(&choice.data_dir, Some(node))?;
     let keyring = Keyring::open(&keyring_dir(&folder.path))?;
@@ -304,9 +307,7 @@ async fn ask_to_join(
             bail!("{}", status.message());
         }
         if Instant::now() >= until {
-            bail!(
-                "the connection to {address} breaks off before there is an answer: try another server, or again"
-            );
+            bail!("the connection to {address} closed without a response: try again, or use another server");
         }
         tokio::time::sleep(Duration::from_millis(500)).await;
     }
@@ -348,13 +349,15 @@ fn parent_of(dir: &Path) -> &Path {
 pub(super) fn check_empty(dir: &Path) -> anyhow::Result<()> {
     if dir.join("identity").exists() {
         bail!(
-            "{} is in use: a node that ran alone (`nodectl dev`) cannot become one of a cluster; choose another folder with --data-dir",
+            "{} is in use: a standalone node (`nodectl dev`) cannot become a cluster node; \
+             choose another directory with --data-dir",
             dir.display()
         );
     }
     if keyring_dir(dir).exists() {
         bail!(
-            "a start in {} broke off: remove that folder, and try again (nothing was running yet)",
+            "an earlier setup in {} was interrupted: remove that directory and try again \
+             (nothing was running yet)",
             dir.display()
         );
     }
@@ -382,7 +385,8 @@ pub(super) fn advertised(choice: &Choice, towards: Option<SocketAddr>) -> anyhow
     if let Some(chosen) = choice.advertise {
         if chosen.ip().is_unspecified() {
             bail!(
-                "--advertise {chosen} leads the others nowhere: name the address by which they reach this machine"
+                "--advertise {chosen} is not reachable by other nodes: specify an address \
+                 of this machine that is"
             );
         }
         return Ok(chosen);
@@ -413,9 +417,7 @@ pub(super) fn advertised(choice: &Choice, towards: Option<SocketAddr>) -> anyhow
             let ip = alone().context("the address went away")?;
             Ok(SocketAddr::new(ip, choice.listen.port()))
         }
-        _ => bail!(
-            "could not find this machine's address: say how the others reach it with --advertise IP:PORT"
-        ),
+        _ => bail!("could not detect this machine's address: specify it with --advertise IP:PORT"),
     }
 }
 
@@ -432,6 +434,6 @@ mod tests {
         check_empty(&dir.path().join("to be made")).unwrap();
         fs::write(dir.path().join("thesis.odt"), "").unwrap();
         let refused = check_empty(dir.path()).unwrap_err().to_string();
-        assert!(refused.contains("is not a nodectl data folder"), "{refused}");
+        assert!(refused.contains("is not a nodectl data directory"), "{refused}");
     }
 }

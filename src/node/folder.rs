@@ -21,20 +21,22 @@ pub enum Error {
         source: io::Error,
     },
     #[error(
-        "another node is running on {path}{owner}: stop it first, or choose another folder with --data-dir"
+        "another node is running on {path}{owner}: stop it first, or choose another directory with --data-dir"
     )]
     InUse { path: PathBuf, owner: String },
     #[error(
-        "{path} was written by another version of nodectl ({found:?}; this one reads {FORMAT:?}): \
-         run that version, or choose another folder with --data-dir"
+        "{path} was written by another version of nodectl ({found:?}; this one reads \
+         {FORMAT:?}): run that version, or choose another directory with --data-dir"
     )]
     OtherVersion { path: PathBuf, found: String },
-    #[error("{path} is a file: a node keeps what it has in a folder, choose one with --data-dir")]
+    #[error("{path} is a file: choose a directory with --data-dir")]
     NotAFolder { path: PathBuf },
-    #[error("{path} is not a nodectl data folder and is not empty: choose an empty folder with --data-dir")]
+    #[error(
+        "{path} is not a nodectl data directory and is not empty: choose an empty directory with --data-dir"
+    )]
     NotOurs { path: PathBuf },
     #[error(
-        "{path} is damaged ({problem}): restore it from a backup, or choose another folder with --data-dir"
+        "{path} is damaged ({problem}): restore it from a backup, or choose another directory with --data-dir"
     )]
     Damaged { path: PathBuf, problem: String },
 }
@@ -80,10 +82,10 @@ impl Folder {
             .recursive(true)
             .mode(0o700)
             .create(path)
-            .map_err(io("make the data folder", path))?;
-        let path = fs::canonicalize(path).map_err(io("find the data folder", path))?;
+            .map_err(io("create the data directory", path))?;
+        let path = fs::canonicalize(path).map_err(io("find the data directory", path))?;
         let identity = path.join("identity");
-        if !identity.exists() && !is_empty(&path).map_err(io("read the data folder", &path))? {
+        if !identity.exists() && !is_empty(&path).map_err(io("read the data directory", &path))? {
             return Err(Error::NotOurs { path });
         }
         let lock_path = path.join("lock");

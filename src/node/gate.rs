@@ -12,7 +12,7 @@ impl Gate for ProxyGate {
     async fn close(&self, instance: InstanceId, attempt: u32, drain: Duration) {
         // Without a proxy there is nobody inside.
         if let Err(error) = self.0.close_gate(instance, attempt, drain).await {
-            tracing::debug!(%error, %instance, "the gate was not closed");
+            tracing::debug!(%error, %instance, "could not close the traffic gate");
         }
     }
 }

@@ -238,7 +238,7 @@ impl Ground {
             }
         };
         if tokio::time::timeout(within, left).await.is_err() {
-            tracing::warn!("this server still has a vote: the others could not take it away");
+            tracing::warn!("this server is still a voter: the other servers could not demote it");
         }
     }
 

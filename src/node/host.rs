@@ -224,7 +224,7 @@ impl Host for ThisHost {
 
     async fn exec(&self, request: ExecRequest) -> Result<ExecSession, HostError> {
         let Some(container) = self.containers.running(request.instance) else {
-            return Err(HostError::Unable("the instance does not run now: see `nodectl status`".into()));
+            return Err(HostError::Unable("the instance is not running: see `nodectl status`".into()));
         };
         let size = request.size.map_or((24, 80), |size| (size.rows, size.columns));
         let some = |text: String| Some(text).filter(|text| !text.is_empty());

@@ -122,9 +122,7 @@ impl Images {
             true => "no other node is up".to_owned(),
             false => failures.join("; "),
         };
-        let note = format!(
-            "only {name} holds {image} now, and its loss would lose it: {why}; it is copied as soon as that can be done"
-        );
+        let note = format!("only {name} holds {image}: {why}; it will be replicated as soon as possible");
         Secured { holders, note: Some(note) }
     }
 
@@ -155,7 +153,10 @@ impl Images {
             let keep = state.images_to_keep_on(node.id);
             async move {
                 if node.status != NodeStatus::Up {
-                    return Err(format!("node {} is down: collect again when it is back", node.name));
+                    return Err(format!(
+                        "node {} is down: run `nodectl image gc` again when it is back",
+                        node.name
+                    ));
                 }
                 self.remote(node).collect(&keep, dry_run).await.map_err(|error| error.to_string())
             }

@@ -64,10 +64,10 @@ impl Cluster {
                     _ => continue,
                 };
                 let silent = detector.silence(node.id, time(now)).unwrap_or_default();
-                tracing::info!(node = %node.name, ?status, ?silent, "a node's state changes");
+                tracing::info!(node = %node.name, ?status, ?silent, "changing node status");
                 let action = Action::SetNodeStatus { node: node.id, status };
                 if let Err(error) = store.propose_as_leader("controller", action).await {
-                    tracing::debug!(%error, node = %node.name, "its status was not changed");
+                    tracing::debug!(%error, node = %node.name, "could not change node status");
                 }
             }
             if let Some(level) = state.next_feature_level()
@@ -111,7 +111,7 @@ impl Cluster {
                 matched: figures.matched.clone(),
             };
             let Some(change) = membership::next(&servers, &members) else { continue };
-            tracing::info!(?change, "the membership changes");
+            tracing::info!(?change, "changing Raft membership");
             let member_of = |raft_id: u64| {
                 let node = state.servers().find(|node| node.raft_id.is_some_and(|id| id.0 == raft_id));
                 node.map(|node| raft::Member {
@@ -132,7 +132,7 @@ impl Cluster {
                 }
             };
             if let Err(error) = made {
-                tracing::warn!(%error, "the membership was not changed; trying again");
+                tracing::warn!(%error, "could not change Raft membership; retrying");
             }
         }
     }

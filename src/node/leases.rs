@@ -61,8 +61,8 @@ async fn run(
                     host.renew(&confirmed).await;
                     leases.put(confirmed);
                 }
-                Ok(Err(error)) => tracing::debug!(error, "no server confirms what may run"),
-                Err(_) => tracing::debug!("no server confirms in time what may run"),
+                Ok(Err(error)) => tracing::debug!(error, "could not renew exclusive leases"),
+                Err(_) => tracing::debug!("timed out renewing exclusive leases"),
             }
         }
         let pause = if is_asked { ASK_EVERY } else { Duration::from_secs(3600) };

@@ -98,20 +98,20 @@ fn histogram(name: &'static str, help: &'static str, taken: Taken) -> Family {
 
 fn of_process(started: SystemTime) -> Vec<Family> {
     let seconds = started.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64();
-    let info = Family::new("nodectl_build_info", "Which nodectl this is; always 1", None)
+    let info = Family::new("nodectl_build_info", "Version of nodectl; always 1", None)
         .with(vec![("version", env!("CARGO_PKG_VERSION").to_owned())], Value::Gauge(1.0));
     let mut families = vec![
         info,
         Family::new(
             "process_start_time",
-            "When the node process started, since the epoch",
+            "Start time of the node process since the Unix epoch",
             Some(Unit::Seconds),
         )
         .with(Vec::new(), Value::Gauge(seconds)),
     ];
     if let Some((cpu_seconds, resident_bytes)) = super::machine::own_usage() {
         families.push(
-            Family::new("process_cpu", "Time that the node process has computed", Some(Unit::Seconds))
+            Family::new("process_cpu", "CPU time used by the node process", Some(Unit::Seconds))
                 .with(Vec::new(), Value::Counter(cpu_seconds)),
         );
         families.push(
@@ -125,48 +125,44 @@ fn of_process(started: SystemTime) -> Vec<Family> {
 fn of_raft(now: &raft::Metrics) -> Vec<Family> {
     let number = |n: u64| n as f64;
     vec![
-        gauge("nodectl_raft_is_leader", "Whether this server leads", f64::from(u8::from(now.is_leader))),
+        gauge(
+            "nodectl_raft_is_leader",
+            "Whether this server is the leader",
+            f64::from(u8::from(now.is_leader)),
+        ),
         gauge(
             "nodectl_raft_has_leader",
-            "Whether it knows who leads",
+            "Whether this server knows of a leader",
             f64::from(u8::from(now.leader.is_some())),
         ),
         gauge(
             "nodectl_raft_is_failed",
-            "Whether it has stopped taking part",
+            "Whether Raft has stopped on this server",
             f64::from(u8::from(now.failure.is_some())),
         ),
-        gauge("nodectl_raft_term", "The term it is in", number(now.term)),
-        gauge("nodectl_raft_log_last_index", "The newest entry of its log", number(now.last_log_index)),
-        gauge(
-            "nodectl_raft_applied_index",
-            "The newest entry that it has applied",
-            number(now.applied_index),
-        ),
+        gauge("nodectl_raft_term", "Current Raft term", number(now.term)),
+        gauge("nodectl_raft_log_last_index", "Index of the last log entry", number(now.last_log_index)),
+        gauge("nodectl_raft_applied_index", "Index of the last applied entry", number(now.applied_index)),
         gauge(
             "nodectl_raft_snapshot_index",
-            "Up to where its newest snapshot goes",
+            "Last index in the latest snapshot",
             number(now.snapshot_index.unwrap_or(0)),
         ),
         gauge("nodectl_raft_voters", "Servers that vote", number(now.voters.len() as u64)),
         gauge("nodectl_raft_learners", "Servers that do not vote", number(now.learners.len() as u64)),
-        Family::new("nodectl_raft_log_size", "The log on disk", Some(Unit::Bytes))
+        Family::new("nodectl_raft_log_size", "Size of the log on disk", Some(Unit::Bytes))
             .with(Vec::new(), Value::Gauge(number(now.log_bytes))),
         histogram(
             "nodectl_raft_proposal_duration",
-            "Changes proposed here as the leader, until they were durable on a majority and applied",
+            "Time to commit and apply proposals on the leader",
             figures::PROPOSALS.taken(),
         ),
         counter(
             "nodectl_raft_proposals_failed",
-            "Changes proposed here as the leader that were not known to be made",
+            "Proposals on the leader that failed or have an unknown outcome",
             figures::PROPOSALS_FAILED.get(),
         ),
-        histogram(
-            "nodectl_raft_sync_duration",
-            "Writes of the log to the disk, each for all changes that waited",
-            figures::SYNCS.taken(),
-        ),
+        histogram("nodectl_raft_sync_duration", "Batched log writes to disk", figures::SYNCS.taken()),
     ]
 }
 
@@ -187,18 +183,18 @@ fn of_cluster(raft: &raft::Handle) -> Vec<Family> {
     vec![
         nodes,
         instances,
-        gauge("nodectl_instances_wanted", "Instances that there are to be", wanted.into()),
-        gauge("nodectl_instances_ready", "Of those, the ones that take requests", ready.into()),
+        gauge("nodectl_instances_wanted", "Desired instances", wanted.into()),
+        gauge("nodectl_instances_ready", "Ready instances", ready.into()),
         gauge("nodectl_apps", "Apps of the cluster", state.apps.len() as f64),
         histogram(
             "nodectl_scheduler_plan_duration",
-            "Plans that this server made while it led",
+            "Scheduling plans made by this server as leader",
             figures::PLANS.taken(),
         ),
-        counter("nodectl_scheduler_changes", "Changes that were planned and taken", figures::CHANGES.get()),
+        counter("nodectl_scheduler_changes", "Planned changes that were applied", figures::CHANGES.get()),
         counter(
             "nodectl_scheduler_changes_refused",
-            "Changes that were planned and refused, since what they read had moved",
+            "Planned changes rejected because the state had changed",
             figures::CHANGES_REFUSED.get(),
         ),
     ]
@@ -231,15 +227,14 @@ fn of_runtime(
     usage: &[(InstanceId, u32, runtime::Stats)],
     known: &BTreeMap<InstanceId, Arc<Instance>>,
 ) -> Vec<Family> {
-    let mut cpu = Family::new(
-        "nodectl_instance_cpu",
-        "Time that an instance's processes have computed",
-        Some(Unit::Seconds),
-    );
+    let mut cpu = Family::new("nodectl_instance_cpu", "CPU time used by an instance", Some(Unit::Seconds));
     let mut memory = Family::new("nodectl_instance_memory", "Memory of an instance", Some(Unit::Bytes));
     let mut pids = Family::new("nodectl_instance_processes", "Processes and threads of an instance", None);
-    let mut kills =
-        Family::new("nodectl_instance_oom_kills", "Processes that its memory limit has ended", None);
+    let mut kills = Family::new(
+        "nodectl_instance_oom_kills",
+        "Processes killed for exceeding the instance's memory limit",
+        None,
+    );
     let mut attempts =
         Family::new("nodectl_instance_starts", "Times that an instance was started, on its node", None);
     for (id, attempt, used) in usage {
@@ -265,7 +260,7 @@ fn of_runtime(
         gauge("nodectl_containers_running", "Containers that run on this node", usage.len() as f64),
         histogram(
             "nodectl_container_start_duration",
-            "Starts of containers, image at hand, until they execute",
+            "Container start time, excluding the image fetch",
             figures::STARTS.taken(),
         ),
         counter(
@@ -285,23 +280,22 @@ fn of_proxy(stats: &proxy::Stats) -> Vec<Family> {
     let of = |key: &ProcessKey| vec![("app", key.app.app.to_string()), ("process", key.process.to_string())];
     let mut requests =
         Family::new("nodectl_proxy_requests", "Requests answered for a process, by class of status", None);
-    let mut in_flight =
-        Family::new("nodectl_proxy_requests_in_flight", "Requests that are being answered", None);
+    let mut in_flight = Family::new("nodectl_proxy_requests_in_flight", "Requests in flight", None);
     let mut latency = Family::new(
         "nodectl_proxy_request_duration",
-        "Requests for a process, until the head of the response",
+        "Time to response headers, by process",
         Some(Unit::Seconds),
     );
-    let mut retries = Family::new("nodectl_proxy_retries", "Attempts after the first", None);
-    let mut received = Family::new("nodectl_proxy_received", "Bodies of requests", Some(Unit::Bytes));
-    let mut sent = Family::new("nodectl_proxy_sent", "Bodies of responses", Some(Unit::Bytes));
+    let mut retries = Family::new("nodectl_proxy_retries", "Request retries", None);
+    let mut received = Family::new("nodectl_proxy_received", "Request body bytes", Some(Unit::Bytes));
+    let mut sent = Family::new("nodectl_proxy_sent", "Response body bytes", Some(Unit::Bytes));
     let mut waiting =
         Family::new("nodectl_proxy_requests_waiting", "Requests that wait for an instance to be ready", None);
     let mut waited =
         Family::new("nodectl_proxy_requests_waited", "Requests that have waited for an instance", None);
     let mut left_out = Family::new(
         "nodectl_proxy_instances_left_out",
-        "Times that an instance got nothing for a while, since it failed where others did not",
+        "Times an instance was temporarily ejected as an outlier",
         None,
     );
     for (key, service) in &stats.services {
@@ -326,10 +320,10 @@ fn of_proxy(stats: &proxy::Stats) -> Vec<Family> {
     }
     vec![
         gauge("nodectl_proxy_connections", "Clients connected to the proxy", stats.connections as f64),
-        counter("nodectl_proxy_unrouted_requests", "Requests that no app has seen", stats.unrouted),
+        counter("nodectl_proxy_unrouted_requests", "Requests that did not reach an app", stats.unrouted),
         gauge(
             "nodectl_proxy_suspected_nodes",
-            "Nodes that the proxy takes not to be there",
+            "Nodes that the proxy considers unreachable",
             stats.suspected.len() as f64,
         ),
         requests,
@@ -357,7 +351,7 @@ fn of_releases(stats: &proxy::Stats) -> [Family; 3] {
     );
     let mut latency = Family::new(
         "nodectl_release_request_duration",
-        "Requests that a release answered, until the head of the response",
+        "Time to response headers, by release",
         Some(Unit::Seconds),
     );
     let releases = stats.services.iter().flat_map(|(key, service)| {

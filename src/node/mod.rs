@@ -156,15 +156,15 @@ fn hint(text: &str) -> Option<&'static str> {
     let of_disk = [
         (
             "No space left on device",
-            "its disk is full: free some space, or choose another folder with --data-dir",
+            "its disk is full: free some space, or choose another directory with --data-dir",
         ),
         (
             "Disk quota exceeded",
-            "its quota is used up: free some space, or choose another folder with --data-dir",
+            "its quota is used up: free some space, or choose another directory with --data-dir",
         ),
         (
             "Read-only file system",
-            "it cannot be written to: choose another folder with --data-dir, or mount it rw",
+            "it cannot be written to: choose another directory with --data-dir, or mount it rw",
         ),
     ];
     of_disk.into_iter().find(|(sign, _)| text.contains(sign)).map(|(_, hint)| hint)

@@ -27,7 +27,7 @@ use std::sync::Arc;
 pub fn restore(choice: &Choice, file: &Path, key: &RecoveryKey) -> anyhow::Result<()> {
     if Settings::is_there(&choice.data_dir) {
         bail!(
-            "{} is of a node already: restore into an empty folder, with --data-dir",
+            "{} already belongs to a node: restore into an empty directory with --data-dir",
             choice.data_dir.display()
         );
     }
@@ -169,7 +169,7 @@ pub fn recover(data_dir: &Path) -> anyhow::Result<Holdings> {
         fs::rename(&fresh, &store)?;
         File::open(&stopped.folder.path)?.sync_all()
     };
-    swap().context("could not put the new store in its place")?;
+    swap().context("could not move the new store into place")?;
     stopped.settings.founder = false;
     stopped.settings.store_made = true;
     stopped.settings.servers.clear();
@@ -187,7 +187,7 @@ const FRESH: &str = "raft.new";
 pub fn finish_swap(store: &Path) -> anyhow::Result<()> {
     let fresh = store.with_file_name(FRESH);
     if !store.exists() && fresh.join("mark").exists() {
-        fs::rename(&fresh, store).context("could not put the new store in its place")?;
+        fs::rename(&fresh, store).context("could not move the new store into place")?;
     }
     Ok(())
 }
@@ -202,15 +202,15 @@ impl Stopped {
     fn open(data_dir: &Path) -> anyhow::Result<Self> {
         let shown = data_dir.display();
         if !Settings::is_there(data_dir) {
-            bail!("{shown} is not of a node of a cluster: say which with --data-dir");
+            bail!("{shown} is not a cluster node's data directory: specify one with --data-dir");
         }
-        let folder = Folder::open(data_dir).context("a store is recovered while its node is stopped")?;
+        let folder = Folder::open(data_dir).context("stop the node before recovering its store")?;
         let settings = Settings::read(&folder.path)?;
         if settings.raft_id.is_none() {
-            bail!("{shown} is of a worker, which holds no state: look for a server");
+            bail!("{shown} belongs to a worker, which holds no cluster state: run this on a server");
         }
         if settings.removed {
-            bail!("{shown} is of a server that was removed from its cluster: look for one that was not");
+            bail!("{shown} belongs to a server that was removed from its cluster: use another server");
         }
         let stopped = Self { folder, settings };
         let store = stopped.store();

@@ -13,7 +13,7 @@ use std::time::Duration;
 impl Cluster {
     /// A server vouches for itself: that needs no quorum.
     pub(super) async fn renew_own(&self) -> anyhow::Result<()> {
-        let authority = self.authority.clone().context("this node is no server")?;
+        let authority = self.authority.clone().context("this node is not a server")?;
         loop {
             let current = self.credentials.current();
             let life = self.settings().certificate_life();
@@ -38,7 +38,7 @@ impl Cluster {
         let request = Request::generate()?;
         let reply = self.renew_at_a_server(request.der(), true).await?;
         let roots = self.credentials.current().roots().to_vec();
-        let root = roots.first().cloned().context("this node knows no authority")?;
+        let root = roots.first().cloned().context("this node has no CA certificate")?;
         Ok(request.into_credentials(reply.certificate.to_vec().into(), root)?)
     }
 
@@ -71,7 +71,7 @@ impl Cluster {
             match tokio::time::timeout(Duration::from_secs(10), client.renew(message)).await {
                 Ok(Ok(reply)) => return Ok(reply.into_inner()),
                 Ok(Err(status)) => last = anyhow::anyhow!("{}", status.message()),
-                Err(_) => last = anyhow::anyhow!("no answer in time"),
+                Err(_) => last = anyhow::anyhow!("timed out"),
             }
         }
         Err(last)

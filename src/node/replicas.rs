@@ -147,7 +147,7 @@ impl Replicas {
             } else {
                 holders.images.remote(&node).keep(&image, &from, |_| {}).await?;
             }
-            tracing::info!(%image, node = %node.name, "the node now holds the image too");
+            tracing::info!(%image, node = %node.name, "replicated an image to the node");
             let change = HolderChange { image, add: [to].into(), remove: BTreeSet::new() };
             propose(&holders, vec![change]).await
         });
@@ -198,7 +198,7 @@ impl Replicas {
             None => {}
             // It is not known which: all are taken for ended, and at worst begun twice.
             Some(Err(error)) => {
-                tracing::warn!(%error, "keeping an image failed");
+                tracing::warn!(%error, "image replication failed");
                 self.under_way.clear();
             }
             Some(Ok((work, result))) => {
@@ -219,7 +219,7 @@ impl Replicas {
     fn failed(&mut self, work: Work, error: &HostError) {
         let times = self.failed.get(&work).map_or(0, |(_, times)| *times);
         if times == 0 {
-            tracing::warn!(%error, ?work, "an image is not kept as it should be; trying again");
+            tracing::warn!(%error, ?work, "an image is under-replicated; retrying");
         }
         let wait = RETRY_FIRST.saturating_mul(1 << times.min(10)).min(RETRY_LAST);
         self.failed.insert(work, (Instant::now() + wait, times + 1));

@@ -285,7 +285,7 @@ impl Node {
                 if network.keys().is_empty()
                     && let Err(error) = network.close().await
                 {
-                    tracing::warn!(%error, "something of the network is left");
+                    tracing::warn!(%error, "could not fully clean up the container network");
                 }
                 let _ = std::fs::remove_dir_all(run_dir.join("network"));
                 if folder.is_new() {
@@ -491,18 +491,20 @@ impl Node {
 }
 
 /// Said when containers can't be told names.
-const NO_NAMES: &str = "containers can't find apps by name (APP.internal): no port could be had at their gateway; \
-                        see the proxy's log, and start the node again";
+const NO_NAMES: &str = "containers cannot resolve APP.internal names: could not bind a port on their gateway; \
+ check the proxy's log and restart the node";
 
 /// The folder of a node that plays that part, and no other.
 fn open_folder(options: &Options) -> anyhow::Result<Folder> {
     let dir = options.data_dir.display();
     match (&options.part, Settings::is_there(&options.data_dir)) {
         (Part::Alone { .. }, true) => anyhow::bail!(
-            "{dir} is of a node of a cluster: run it with `nodectl node run`, or choose another folder with --data-dir"
+            "{dir} belongs to a cluster node: run it with `nodectl node run`, or choose \
+             another directory with --data-dir"
         ),
         (Part::Member, false) => anyhow::bail!(
-            "{dir} is not of a node of a cluster: make one with `nodectl init`, or join one with `nodectl join`"
+            "{dir} is not a cluster node's data directory: create a cluster with `nodectl \
+             init`, or join one with `nodectl join`"
         ),
         _ => Ok(Folder::open(&options.data_dir)?),
     }
@@ -596,11 +598,11 @@ impl Parts {
         self.ground.shutdown().await;
         let what = match cause {
             Some(cause) if raft::is_full(&cause) => "its disk is full: free some space".to_owned(),
-            Some(cause) => format!("its store cannot be written ({cause}): look after its disk"),
+            Some(cause) => format!("its store cannot be written ({cause}): check its disk"),
             None => failure.to_owned(),
         };
         format!(
-            "the node cannot go on, {what}\n  what it runs goes on serving; start the node again to take it back"
+            "the node must stop, {what}\n  its instances keep serving; restart the node to manage them again"
         )
     }
 
@@ -615,14 +617,14 @@ impl Parts {
         tasks.shutdown.cancel();
         let Parts { ground, agent: _, containers, runtime, network, supervisor, socket, run_dir, .. } = self;
         let _ = std::fs::remove_file(&socket);
-        waited_for("requests that are not answered yet", supervisor.shutdown()).await;
+        waited_for("in-flight requests", supervisor.shutdown()).await;
         waited_for("containers to stop", containers.stop_all()).await;
         if let Ground::Worker(link) = &ground {
             link.session.release();
         }
-        waited_for("what stopped containers leave to be removed", runtime.close()).await;
+        waited_for("stopped containers to be cleaned up", runtime.close()).await;
         if let Err(error) = waited_for("the containers' network to be removed", network.close()).await {
-            tracing::warn!(%error, "something of the network is left");
+            tracing::warn!(%error, "could not fully clean up the container network");
         }
         waited_for("the store to be closed", ground.shutdown()).await;
         // Records of what is no more. A container that would not go has kept its own folder.

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 /// The kernel refuses.
 pub fn make(tag: &str) -> anyhow::Result<PathBuf> {
     let path = Path::new("/run/nodectl").join(tag);
-    std::fs::create_dir_all(&path).with_context(|| format!("could not make {}", path.display()))?;
+    std::fs::create_dir_all(&path).with_context(|| format!("could not create {}", path.display()))?;
     if !is_in_memory(&path) {
         let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
         mount(Some("tmpfs"), &path, Some("tmpfs"), flags, Some("mode=755"))

@@ -66,7 +66,7 @@ pub(super) fn spawn_served(tasks: &mut Tasks, network: Arc<Network>) -> watch::S
             let Some(newest) = newest else { continue };
             let written = network.set_members(newest.members).await;
             if let Err(error) = written.and(network.set_served(newest.places).await) {
-                tracing::warn!(%error, "containers may not reach what was deployed");
+                tracing::warn!(%error, "could not update the firewall; containers may be unable to reach new services");
                 // Once more, unless there is something newer.
                 tokio::time::sleep(Duration::from_secs(1)).await;
                 served.mark_changed();

@@ -112,7 +112,7 @@ impl Settings {
         for key in self.labels.keys() {
             match Attribute::parse(key) {
                 Ok(Attribute::Label(_)) => {}
-                Ok(_) => bail!("label {key:?} is what every node has already: choose another key"),
+                Ok(_) => bail!("label {key:?} is a built-in node attribute: choose another key"),
                 Err(problem) => bail!("label {key:?} {problem}"),
             }
         }
@@ -123,7 +123,7 @@ impl Settings {
         NodeName::new(&self.name).map_err(|error| error.to_string())?;
         Zone::new(&self.zone).map_err(|error| error.to_string())?;
         if !matches!(self.timing.as_str(), "lan" | "wan") {
-            return Err(format!("timing is {:?}: it is lan or wan", self.timing));
+            return Err(format!("invalid timing {:?}: use lan or wan", self.timing));
         }
         Ok(())
     }

@@ -32,10 +32,12 @@ impl StopSignal {
             };
             came.send_replace(Some(next().await));
             if tokio::time::timeout(QUIET, next()).await.is_err() {
-                eprintln!("stopping; Ctrl-C again ends this at once");
+                eprintln!("stopping; press Ctrl-C again to exit immediately");
                 next().await;
             }
-            eprintln!("ended at once: what still runs goes on; the next start finds it");
+            eprintln!(
+                "exited immediately: remaining containers keep running and are adopted on the next start"
+            );
             // As if it were killed, which it survives at any moment: containers and the proxy have
             // processes of their own, and the store is synced.
             crate::runtime::end_at_once(INTERRUPTED);

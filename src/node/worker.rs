@@ -76,9 +76,7 @@ impl Link {
         let held = match read(&file) {
             Ok(held) => held,
             Err(error) => {
-                tracing::warn!(
-                    "what was known of the cluster cannot be read, and is asked for again: {error:#}"
-                );
+                tracing::warn!("could not read the cached cluster state; fetching it again: {error:#}");
                 Held::default()
             }
         };
@@ -149,7 +147,7 @@ impl Link {
                     return Err(status);
                 }
                 Ok(Err(status)) => last = status,
-                Err(_) => last = Status::deadline_exceeded("no answer in time"),
+                Err(_) => last = Status::deadline_exceeded("timed out"),
             }
         }
         Err(last)
@@ -264,7 +262,7 @@ impl Link {
         let mut client = self.client(server);
         let request = v1::ProjectRequest { table: None, sealing_key: self.key.public().to_vec().into() };
         let asked = tokio::time::timeout(ANSWER_WITHIN, client.project(request));
-        let answered = asked.await.context("no answer in time")?;
+        let answered = asked.await.context("timed out")?;
         let answered = answered.inspect_err(|status| self.cluster.hear_refusal(status));
         let mut parts = answered?.into_inner();
         loop {
@@ -288,7 +286,10 @@ impl Link {
         let version: ViewVersion = part.version.unwrap_or_default().into();
         let mut held = self.held.borrow().clone();
         if version < held.assignments.version {
-            anyhow::bail!("it is behind: it says {version:?}, {:?} is known", held.assignments.version);
+            anyhow::bail!(
+                "the server is behind: it has {version:?}, this node has {:?}",
+                held.assignments.version
+            );
         }
         if let Some(list) = part.assignments {
             held.assignments = wire::assignments(list, version)?;
@@ -318,7 +319,7 @@ impl Link {
         if changed {
             if let Err(error) = write(&self.file, &held) {
                 // It is only for a start without a server.
-                tracing::warn!("what is known of the cluster could not be kept: {error:#}");
+                tracing::warn!("could not cache the cluster state: {error:#}");
             }
             self.held.send_replace(held);
         }
@@ -426,7 +427,7 @@ impl Link {
             let request = Request::generate()?;
             match self.cluster.renew_at_a_server(request.der(), false).await {
                 Ok(reply) => {
-                    let root = current.roots().first().cloned().context("this node knows no authority")?;
+                    let root = current.roots().first().cloned().context("this node has no CA certificate")?;
                     let renewed = request.into_credentials(reply.certificate.to_vec().into(), root)?;
                     self.cluster.keyring.put_credentials(&renewed)?;
                     self.cluster.credentials.replace(renewed);
@@ -470,7 +471,7 @@ fn read(file: &Path) -> anyhow::Result<Held> {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Held::default()),
         Err(error) => return Err(error.into()),
     };
-    let (hash, body) = bytes.split_at_checked(32).context("it is cut short")?;
+    let (hash, body) = bytes.split_at_checked(32).context("it is truncated")?;
     anyhow::ensure!(blake3::hash(body).as_bytes() == hash, "it is damaged");
     let message = v1::Projection::decode(body)?;
     let version = message.version.unwrap_or_default().into();

@@ -48,12 +48,10 @@ impl Authority {
     pub fn from_parts(certificate: CertificateDer<'static>, key_der: &[u8]) -> Result<Self, Error> {
         let key = KeyPair::try_from(key_der)?;
         use x509_parser::prelude::FromDer;
-        let (_, parsed) =
-            x509_parser::certificate::X509Certificate::from_der(&certificate).map_err(|error| {
-                Error::refused(format!("the authority's certificate cannot be read ({error})"))
-            })?;
+        let (_, parsed) = x509_parser::certificate::X509Certificate::from_der(&certificate)
+            .map_err(|error| Error::refused(format!("the CA certificate cannot be read ({error})")))?;
         if parsed.public_key().subject_public_key.data != key.public_key_raw() {
-            return Err(Error::refused("the authority's key is not that of its certificate"));
+            return Err(Error::refused("the CA key does not match its certificate"));
         }
         Self::of(certificate, key)
     }

@@ -74,9 +74,9 @@ async fn strangers_are_refused_on_either_side() {
     let identity = Identity { cluster: CLUSTER, role: Role::Server, id: 1 };
     let expired = ours.credentials(identity, ago(3 * DAY), DAY).unwrap();
     for (what, bad, told) in [
-        ("authority", &other_authority, "was not made by the cluster"),
+        ("authority", &other_authority, "was not issued by the cluster"),
         ("cluster", &other_cluster, "another cluster"),
-        ("expired", &expired, "has expired: is the clock right"),
+        ("expired", &expired, "has expired: check the clocks"),
     ] {
         let client = client_config(&good, any(&[Role::Server])).unwrap();
         let server = server_config(bad, false, false).unwrap();
@@ -144,7 +144,7 @@ async fn a_joiner_checks_the_pin_before_it_says_anything() {
     let mixed = Credentials::new(mixed, his.key().clone_key(), vec![theirs.certificate().clone()]).unwrap();
     let (client, also) = joining_config(token.pin).unwrap();
     let error = meet(client, server_config(&mixed, false, true).unwrap()).await.unwrap_err();
-    assert!(error.contains("something else answers, or stands between"), "{error}");
+    assert!(error.contains("the address is wrong or the connection is being intercepted"), "{error}");
     // A worker of the right cluster must not get a server's token.
     let worker = member(&ours, Role::Worker, 2);
     let (client, third) = joining_config(token.pin).unwrap();

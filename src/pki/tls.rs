@@ -164,7 +164,7 @@ impl Verifier {
         verify_chain(&self.provider, &self.roots, own, between, at, usage)?;
         let identity = identity_of(own).map_err(refused)?;
         if identity.cluster != self.cluster {
-            return Err(refused(Error::refused("the certificate is of another cluster")));
+            return Err(refused(Error::refused("the certificate belongs to another cluster")));
         }
         Ok(identity)
     }
@@ -216,12 +216,14 @@ pub fn reason(error: &std::io::Error) -> String {
     }
     match fault {
         CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
-            "its certificate has expired: is the clock right here, and there?".into()
+            "its certificate has expired: check the clocks on both machines".into()
         }
         CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => {
-            "its certificate is not valid yet: is the clock right here, and there?".into()
+            "its certificate is not valid yet: check the clocks on both machines".into()
         }
-        _ => "its certificate was not made by the cluster: something else answers, or stands between".into(),
+        _ => "its certificate was not issued by the cluster: the address is wrong or the \
+         connection is being intercepted"
+            .into(),
     }
 }
 
@@ -342,7 +344,7 @@ impl ServerCertVerifier for Pinned {
             .find(|certificate| pin_of(certificate).is_ok_and(|pin| pin == self.pin))
             .ok_or_else(|| {
                 refused(Error::refused(
-                    "it is not of the cluster that the token is for (its authority's key is another)",
+                    "it does not belong to the cluster that the token is for (CA key mismatch)",
                 ))
             })?;
         verify_chain(

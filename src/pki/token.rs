@@ -123,13 +123,13 @@ impl FromStr for Token {
     fn from_str(text: &str) -> Result<Self, Error> {
         let wrong = |what: &str| {
             Error::refused(format!(
-                "this is not a whole token ({what}): copy the line that `nodectl init` or `nodectl token create` printed"
+                "invalid token ({what}): copy the line that `nodectl init` or `nodectl token create` printed"
             ))
         };
         let text = text.trim();
         let parts: Vec<&str> = text.split('-').collect();
         let [version, kind, id, secret, pin] = parts.as_slice() else {
-            return Err(wrong("it has not five parts"));
+            return Err(wrong("expected five parts"));
         };
         if *version != VERSION {
             return Err(wrong("it does not start with nodectl1-"));
@@ -140,8 +140,8 @@ impl FromStr for Token {
             .ok_or_else(|| wrong("its kind is not server, worker, operator or metrics"))?;
         let bytes = |part: &str| BASE32_NOPAD.decode(part.to_ascii_uppercase().as_bytes()).ok();
         let secret =
-            bytes(secret).and_then(|b| b.try_into().ok()).ok_or_else(|| wrong("its secret is cut short"))?;
-        let pin = bytes(pin).and_then(|b| b.try_into().ok()).ok_or_else(|| wrong("its end is cut short"))?;
+            bytes(secret).and_then(|b| b.try_into().ok()).ok_or_else(|| wrong("its secret is truncated"))?;
+        let pin = bytes(pin).and_then(|b| b.try_into().ok()).ok_or_else(|| wrong("it is truncated"))?;
         if bytes(id).is_none_or(|id| id.len() != 5) {
             return Err(wrong("its id is damaged"));
         }

@@ -125,7 +125,7 @@ pub async fn run(
                 links += 1;
                 match control.greet(stream, links, frames.clone()).await {
                     Ok(fresh) => link = Some(fresh),
-                    Err(error) => tracing::debug!(%error, "could not greet the node"),
+                    Err(error) => tracing::debug!(%error, "could not send the handshake to the node"),
                 }
             }
             Some((number, frame, sockets)) = incoming.recv() => {
@@ -230,7 +230,7 @@ impl Control {
             wire::Body::Table(table) => match convert::table_from_wire(table) {
                 Ok(table) => self.take_table(table).await,
                 Err(error) => {
-                    tracing::error!(%error, "refused a table");
+                    tracing::error!(%error, "rejected a routing table");
                     None
                 }
             },
@@ -310,7 +310,7 @@ impl Control {
 
     async fn take_delta(&mut self, delta: wire::Delta) -> Option<wire::Body> {
         let Ok(delta) = convert::delta_from_wire(delta) else {
-            tracing::error!("refused a table's difference");
+            tracing::error!("rejected a routing table delta");
             return None;
         };
         let mut table = self.table.as_deref().cloned().unwrap_or_default();

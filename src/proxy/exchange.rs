@@ -365,7 +365,7 @@ fn note(worker: &Worker, backends: Backends<'_>, counters: &ServiceCounters, bac
     if backends.with(|balance| balance.answered(backend, well)) {
         count(&counters.left_out, 1);
         if backend.is_here() {
-            worker.tell_trouble(backend, "it fails where others do not".to_owned());
+            worker.tell_trouble(backend, "it fails more often than other instances".to_owned());
         }
     }
 }

@@ -28,9 +28,9 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-const BROKEN_BODY: Problem = Problem::Malformed("its body is not framed as announced");
+const BROKEN_BODY: Problem = Problem::Malformed("its body has invalid framing");
 
-const CUT_SHORT: Problem = Problem::Malformed("its body breaks off, or its trailers are too large");
+const CUT_SHORT: Problem = Problem::Malformed("its body is truncated, or its trailers are too large");
 
 /// The client behind a request.
 #[derive(Debug)]

@@ -241,7 +241,7 @@ impl Scanner {
             (State::ChunkSize { digits: 0, .. }, _) => return Err("no chunk size"),
             (State::ChunkSize { size, .. }, b'\r') => State::ChunkSizeEnd(size),
             (State::ChunkSize { size, .. }, b';') => State::ChunkExtension { size, seen: 0 },
-            (State::ChunkSize { .. }, _) => return Err("a chunk size is no hexadecimal number"),
+            (State::ChunkSize { .. }, _) => return Err("a chunk size is not hexadecimal"),
             (State::ChunkExtension { size, .. }, b'\r') => State::ChunkSizeEnd(size),
             (State::ChunkExtension { size, seen }, b'\t' | b' '..=b'~') => {
                 if seen == MAX_EXTENSION_BYTES {
@@ -269,7 +269,7 @@ impl Head {
                 // values is valid to some (RFC 9112 §6.3), so it means two things.
                 let digits = (1..=18).contains(&value.len()) && value.iter().all(u8::is_ascii_digit);
                 let length = digits.then(|| value.iter().fold(0, |sum, b| sum * 10 + u64::from(b - b'0')));
-                let Some(length) = length else { return Err("Content-Length is no number") };
+                let Some(length) = length else { return Err("Content-Length is not a number") };
                 if self.length.replace(length).is_some() {
                     return Err("two Content-Lengths");
                 }
@@ -301,13 +301,13 @@ fn request_line(line: &[u8]) -> Result<bool, Refused> {
     let (Some(method), Some(target), Some(version), None) =
         (parts.next(), parts.next(), parts.next(), parts.next())
     else {
-        return Err("the request line has not three parts");
+        return Err("malformed request line");
     };
     if method.is_empty() || !method.iter().all(|b| is_token(*b)) {
-        return Err("the method is no token");
+        return Err("invalid method");
     }
     if target.is_empty() || target.iter().any(u8::is_ascii_control) {
-        return Err("the request target has characters that no URI has");
+        return Err("invalid characters in the request target");
     }
     match version {
         b"HTTP/1.1" => Ok(false),
@@ -322,7 +322,7 @@ fn field(line: &[u8]) -> Result<(&[u8], &[u8]), Refused> {
     let (name, value) = (&line[..colon], &line[colon + 1..]);
     // Also refuses white space before the colon, and a line that begins with it (a fold).
     if name.is_empty() || !name.iter().all(|b| is_token(*b)) {
-        return Err("a field name is no token");
+        return Err("invalid header name");
     }
     if value.iter().any(|b| (*b < b' ' && *b != b'\t') || *b == 0x7f) {
         return Err("a control character in a field value");

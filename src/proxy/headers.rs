@@ -135,7 +135,7 @@ pub fn check_length(headers: &HeaderMap) -> Result<(), &'static str> {
     let Some(length) = lengths.next() else { return Ok(()) };
     let digits = (1..=18).contains(&length.len()) && length.as_bytes().iter().all(u8::is_ascii_digit);
     if !digits {
-        return Err("Content-Length is no number");
+        return Err("Content-Length is not a number");
     }
     if lengths.next().is_some() { Err("two Content-Lengths") } else { Ok(()) }
 }

@@ -70,7 +70,7 @@ impl AsyncRead for Bounded {
     ) -> Poll<io::Result<()>> {
         let left = self.heads.0.load(Relaxed);
         if left == 0 {
-            return Poll::Ready(Err(io::Error::other("the app sends informational answers without end")));
+            return Poll::Ready(Err(io::Error::other("the app sent too many informational responses")));
         }
         let before = buf.filled().len();
         ready!(Pin::new(&mut self.stream).poll_read(cx, buf))?;

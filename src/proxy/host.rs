@@ -25,10 +25,10 @@ pub fn of_request(parts: &Parts) -> Result<Host, &'static str> {
     let authority = match (parts.uri.authority(), header) {
         (Some(authority), header) => {
             if parts.version < Version::HTTP_2 && !matches!(parts.uri.scheme_str(), Some("http" | "https")) {
-                return Err("a request target of a scheme that is not served here");
+                return Err("unsupported scheme in the request target");
             }
             let value =
-                HeaderValue::from_str(authority.as_str()).map_err(|_| "a host with strange characters")?;
+                HeaderValue::from_str(authority.as_str()).map_err(|_| "invalid characters in the host")?;
             // HTTP/1 has a proxy ignore Host beside a target with a host; in HTTP/2 the two
             // must agree.
             if parts.version >= Version::HTTP_2
@@ -42,8 +42,8 @@ pub fn of_request(parts: &Parts) -> Result<Host, &'static str> {
         (None, None) if parts.version >= Version::HTTP_11 => return Err("no Host"),
         (None, None) => return Ok(Host { name: String::new(), authority: None }),
     };
-    let text = authority.to_str().map_err(|_| "a host with strange characters")?;
-    let name = normal_host(text).ok_or("a Host that is none")?.into_owned();
+    let text = authority.to_str().map_err(|_| "invalid characters in the host")?;
+    let name = normal_host(text).ok_or("invalid Host header")?.into_owned();
     Ok(Host { name, authority: Some(authority) })
 }
 
@@ -75,11 +75,11 @@ mod tests {
             (one, "/", &[""], Ok("")),
             (one, "/", &[], Err("no Host")),
             (one, "/", &["a", "b"], Err("more than one Host")),
-            (one, "/", &["a/b"], Err("a Host that is none")),
-            (one, "/", &["me@a"], Err("a Host that is none")),
+            (one, "/", &["a/b"], Err("invalid Host header")),
+            (one, "/", &["me@a"], Err("invalid Host header")),
             (one, "http://b/x", &["a"], Ok("b")),
-            (one, "ftp://b/x", &["a"], Err("a request target of a scheme that is not served here")),
-            (one, "http://me@b/x", &["a"], Err("a Host that is none")),
+            (one, "ftp://b/x", &["a"], Err("unsupported scheme in the request target")),
+            (one, "http://me@b/x", &["a"], Err("invalid Host header")),
             (Version::HTTP_10, "/", &[], Ok("")),
             (two, "http://a/x", &[], Ok("a")),
             (two, "http://a/x", &["A"], Ok("a")),

@@ -60,7 +60,7 @@ pub async fn accept(worker: Rc<Worker>, listener: TcpListener) {
                 if matches!(e.kind(), io::ErrorKind::ConnectionAborted | io::ErrorKind::ConnectionReset) => {}
             // No descriptors or no memory: it stays in the queue; trying at once would spin.
             Err(e) => {
-                tracing::warn!(error = %e, "could not accept from inside");
+                tracing::warn!(error = %e, "could not accept a connection from a container");
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
         }

@@ -165,7 +165,7 @@ const READY_WITHIN: Duration = Duration::from_secs(30);
 /// Why the node has no proxy, or no answer from it.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    #[error("port {port} is in use{by}: choose another with --http, or stop what holds it", port = .address.port())]
+    #[error("port {port} is in use{by}: choose another with --http, or stop the process using it", port = .address.port())]
     PortInUse { address: SocketAddr, by: String },
     #[error("could not listen on {address}: {source}")]
     Listen { address: SocketAddr, source: std::io::Error },
@@ -173,10 +173,11 @@ pub enum Error {
     Folder { doing: &'static str, path: PathBuf, source: std::io::Error },
     #[error("could not start the proxy from {program}")]
     Start { program: PathBuf, source: std::io::Error },
-    #[error("the proxy ended while it started: {0}")]
+    #[error("the proxy exited during startup: {0}")]
     EndedAtStart(String),
     #[error(
-        "the program with id {pid} answers on the proxy's control socket in {run_dir}, but {why}: end it, or use another folder"
+        "the program with id {pid} answers on the proxy's control socket in {run_dir}, but \
+         {why}: end it, or use another directory"
     )]
     Stranger { pid: u32, run_dir: PathBuf, why: String },
     #[error("the proxy was not ready within {} s: is this machine overloaded?", READY_WITHIN.as_secs())]

@@ -76,26 +76,20 @@ impl Problem {
 
     fn text(&self) -> String {
         match self {
-            Problem::Malformed(why) => format!("This request can't be understood: {}.", escape(why)),
-            Problem::MethodRefused => "This method is not served here.".into(),
-            Problem::ExpectationRefused => "This expectation can't be met.".into(),
-            Problem::NoRule { host } if host.is_empty() => {
-                "No app answers requests that name no host.".into()
-            }
+            Problem::Malformed(why) => format!("Invalid request: {}.", escape(why)),
+            Problem::MethodRefused => "This request method is not supported.".into(),
+            Problem::ExpectationRefused => "The Expect header is not supported.".into(),
+            Problem::NoRule { host } if host.is_empty() => "The request has no host name.".into(),
             Problem::NoRule { host } => {
-                format!("No app has the host <b>{}</b> with this path.", escape(host))
+                format!("No app serves this path on the host <b>{}</b>.", escape(host))
             }
             Problem::Misdirected { host } => {
-                format!("The host <b>{}</b> has another address than the one that was asked.", escape(host))
+                format!("The host <b>{}</b> is not served at this address.", escape(host))
             }
-            Problem::NothingReady => {
-                "The app is known, but no instance of it is ready. Try again in a moment.".into()
-            }
-            Problem::Crowded => {
-                "The app is known, but too many requests wait for it already. Try again in a moment.".into()
-            }
-            Problem::Unreachable => "The app did not accept the request, or broke off.".into(),
-            Problem::TimedOut => "The app did not answer in time.".into(),
+            Problem::NothingReady => "The app has no ready instances. Try again in a moment.".into(),
+            Problem::Crowded => "Too many requests are waiting for the app. Try again in a moment.".into(),
+            Problem::Unreachable => "The app refused or closed the connection.".into(),
+            Problem::TimedOut => "The app did not respond in time.".into(),
             Problem::Redirect { location, .. } => format!("This page is at {}.", escape(location)),
             Problem::Unauthorized => "A user name and password are required.".into(),
             Problem::Forbidden => "Your address is not allowed to access this page.".into(),

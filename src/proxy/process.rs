@@ -183,12 +183,12 @@ fn start_names(
     };
     let work = move || {
         if let Err(error) = serve() {
-            tracing::error!(%error, "names inside are not answered");
+            tracing::error!(%error, "internal DNS is unavailable");
         }
     };
     std::thread::Builder::new()
         .name("names".into())
         .spawn(work)
         .map(drop)
-        .map_err(|e| Error::Io("start the thread for names", e))
+        .map_err(|e| Error::Io("start the DNS thread", e))
 }

@@ -133,7 +133,7 @@ impl Sockets {
         }
         match listen::bind_names(gateway, NAMES_PORT) {
             Ok((udp, tcp)) => (self.names_udp, self.names_tcp) = (vec![udp], vec![tcp]),
-            Err(error) => tracing::warn!(%error, "could not listen for containers' questions for names"),
+            Err(error) => tracing::warn!(%error, "could not listen for containers' DNS queries"),
         }
     }
 }

@@ -120,7 +120,7 @@ pub fn adopt(config: &Config) -> Result<Left, Error> {
     let listeners = receive_listeners(&link, &hello)?;
     let living = Living { pid, pidfd, link, hello, listeners, child: None };
     if !serves(&sockets.addresses(), &config.http) {
-        tracing::info!(pid, "the proxy that runs listens elsewhere: it is replaced");
+        tracing::info!(pid, "replacing the running proxy: its listen address changed");
         drop(sockets);
         end(living, config.limits.shutdown_drain);
         return Ok(Left::Nothing);
@@ -130,7 +130,12 @@ pub fn adopt(config: &Config) -> Result<Left, Error> {
     if takes_hops && serves_inside {
         return Ok(Left::Proxy(living, sockets));
     }
-    tracing::info!(pid, takes_hops, serves_inside, "the proxy that runs serves elsewhere: it is replaced");
+    tracing::info!(
+        pid,
+        takes_hops,
+        serves_inside,
+        "replacing the running proxy: its service addresses changed"
+    );
     let per_address = (sockets.http.len() / config.http.len().max(1)).max(1);
     if !takes_hops {
         sockets.hop.clear();
@@ -257,7 +262,11 @@ fn boot(
     });
     match answer? {
         (Some(wire::Body::Pong(_)), _) => {}
-        _ => return Err(Error::EndedAtStart("it answered something else than that it is ready".into())),
+        _ => {
+            return Err(Error::EndedAtStart(
+                "it sent an unexpected message instead of reporting ready".into(),
+            ));
+        }
     }
     let (link, hello) = reconnect(config, pid)?;
     Ok((pidfd, link, hello))

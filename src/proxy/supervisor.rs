@@ -666,7 +666,7 @@ impl Task {
             Ok(())
         });
         if let Err(error) = ended.await {
-            tracing::warn!(%error, "could not end the proxy in good order");
+            tracing::warn!(%error, "could not stop the proxy gracefully");
         }
         self.pid.send_replace(None);
     }

@@ -8,22 +8,23 @@ use std::path::{Path, PathBuf};
 pub enum Error {
     /// Something that was written did not come back as it was written. Nothing was changed.
     #[error(
-        "the store in {} is damaged: {what}. nothing was changed. restore the data folder from a backup; \
-         if this server has peers, move the folder away and join again as a new server",
+        "the store in {} is damaged: {what}. nothing was changed. restore the data \
+         directory from a backup; if this server has peers, move the directory away and join again as a \
+         new server",
         .dir.display()
     )]
     Damaged { dir: PathBuf, what: String },
     /// A newer version wrote it, in a way that this one can't read.
     #[error(
         "the store in {} was last written by nodectl {written_by}, and this is {}: {what}. \
-         start nodectl {written_by} or newer with this data folder",
+         start nodectl {written_by} or newer with this data directory",
         .dir.display(), env!("CARGO_PKG_VERSION")
     )]
     Newer { dir: PathBuf, what: String, written_by: String },
     /// Its layout was given up before the first release that promises to read it.
     #[error(
-        "the store in {} was last written by nodectl {written_by}: {what}. start that version with this \
-         data folder, or choose an empty one with --data-dir and deploy there",
+        "the store in {} was last written by nodectl {written_by}: {what}. start that \
+         version with this data directory, or choose an empty one with --data-dir and deploy there",
         .dir.display()
     )]
     Older { dir: PathBuf, what: String, written_by: String },
@@ -34,8 +35,8 @@ pub enum Error {
     Locked { dir: PathBuf },
     /// It would vote in another's name.
     #[error(
-        "the store in {} is of another server (id {found}; this is {wanted}). put this node's own back; or move it away \
-         and start: a server without a store gets a new place from the others",
+        "the store in {} belongs to another server (id {found}; this is {wanted}). restore \
+         this node's own store, or move this one away and restart to rejoin with an empty store",
         .dir.display()
     )]
     Foreign { dir: PathBuf, found: u64, wanted: u64 },
@@ -94,16 +95,16 @@ pub enum ProposeError {
     },
     /// Leadership moved while the command was under way: it may or may not be carried out.
     #[error(
-        "the leader changed while the command was under way: look whether it was carried out, and try again"
+        "the leader changed while the command was in progress: check whether it was applied, and try again"
     )]
     Unknown,
     /// Nothing was written: most of the servers do not answer the leader.
-    #[error("most of the servers do not answer")]
+    #[error("a majority of the servers is unreachable")]
     NoQuorum {
         /// RaftIds.
         missing: Vec<u64>,
     },
-    #[error("the change is {size_bytes} bytes long, and at most {limit_bytes} fit: make it smaller")]
+    #[error("the change is {size_bytes} bytes; the limit is {limit_bytes}")]
     TooLarge { size_bytes: u64, limit_bytes: u64 },
     #[error("the node is shutting down")]
     ShuttingDown,
@@ -118,7 +119,7 @@ pub enum ReadError {
     #[error("this server is not the leader{}", .leader.map(|id| format!(": server {id} is")).unwrap_or_default())]
     NoLeader { leader: Option<u64> },
     /// A quorum did not confirm that this server still leads.
-    #[error("most of the servers do not answer: the cluster can't confirm what is newest")]
+    #[error("a majority of the servers is unreachable: cannot serve a consistent read")]
     NoQuorum {
         /// RaftIds, where known.
         missing: Vec<u64>,

@@ -132,7 +132,7 @@ impl Machine {
         // hang on it.
         let view = &mut self.applied.view;
         catch_unwind(AssertUnwindSafe(|| view.apply(index, &command))).map_err(|_| {
-            io::Error::other(format!("log entry {index} could not be applied: this is a fault of nodectl"))
+            io::Error::other(format!("log entry {index} could not be applied: this is a bug in nodectl"))
         })
     }
 }
@@ -181,7 +181,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
                     replies.extend(responder.map(|responder| (responder, response)));
                 }
                 Err(e) => {
-                    tracing::error!(error = %e, "this server can't go on");
+                    tracing::error!(error = %e, "this server must stop");
                     failed = Err(e);
                     break;
                 }

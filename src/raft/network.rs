@@ -89,7 +89,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 impl Peer {
     fn client(&self) -> Result<RaftClient<Channel>, Unreachable<TypeConfig>> {
         self.channel.clone().map(client).ok_or_else(|| {
-            Unreachable::new(&AnyError::error(format!("it is not known where server {} is", self.raft_id)))
+            Unreachable::new(&AnyError::error(format!("the address of server {} is unknown", self.raft_id)))
         })
     }
 
@@ -102,7 +102,7 @@ impl Peer {
         match tokio::time::timeout(limit, call).await {
             Ok(Ok(response)) => Ok(response.into_inner()),
             Ok(Err(status)) => Err(self.failed(&status)),
-            Err(_) => Err(self.failed(&Status::deadline_exceeded("no answer in time"))),
+            Err(_) => Err(self.failed(&Status::deadline_exceeded("timed out"))),
         }
     }
 
@@ -114,7 +114,7 @@ impl Peer {
 }
 
 fn malformed(what: impl std::fmt::Display) -> RPCError<TypeConfig> {
-    NetworkError::new(&AnyError::error(format!("an answer makes no sense: {what}"))).into()
+    NetworkError::new(&AnyError::error(format!("invalid response: {what}"))).into()
 }
 
 pub(super) fn appended(reply: v1::AppendReply) -> Result<Appended, String> {
@@ -193,7 +193,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
                             Ok(Err(status)) => return Some((Err(peer.failed(&status)), None)),
                             Err(_) if sent.load(Ordering::Relaxed) <= came => {}
                             Err(_) => {
-                                let late = Status::deadline_exceeded("no answer in time");
+                                let late = Status::deadline_exceeded("timed out");
                                 return Some((Err(peer.failed(&late)), None));
                             }
                         }
@@ -254,7 +254,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         let result = tokio::select! {
             closed = cancel => Err(closed.into()),
             answer = call => answer.map_err(|status| self.failed(&status)).map_err(streaming),
-            () = stall => Err(streaming(self.failed(&Status::deadline_exceeded("the snapshot does not move")))),
+            () = stall => Err(streaming(self.failed(&Status::deadline_exceeded("the snapshot transfer stalled")))),
         };
         sending.abort();
         let reply = result?.into_inner();

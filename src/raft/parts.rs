@@ -54,8 +54,8 @@ impl Parts {
             Err(e) if e.kind() == io::ErrorKind::InvalidData && (is_old || no_snapshots(dir)?) => {
                 tracing::warn!(
                     error = %e,
-                    "the list of snapshots can't be read: it is made anew from the snapshots, and what is \
-                     left of it is put aside as `names.damaged`"
+                    "the list of snapshots can't be read: rebuilding it and keeping the \
+                     old one as `names.damaged`"
                 );
                 made_anew(dir, &names, &record)?
             }

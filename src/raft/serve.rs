@@ -45,7 +45,7 @@ fn malformed(what: impl std::fmt::Display) -> Status {
 }
 
 fn ended(error: &Fatal<TypeConfig>) -> Status {
-    Status::unavailable(format!("this server takes no part: {error}"))
+    Status::unavailable(format!("Raft has stopped on this server: {error}"))
 }
 
 fn failed<E: std::error::Error>(error: &RaftError<TypeConfig, E>) -> Status {
@@ -70,7 +70,7 @@ impl Raft for Service {
             }
             let request = message.ok().filter(|message| message.to == raft_id).map(append_from_wire);
             let request = request.and_then(|request| {
-                request.inspect_err(|error| tracing::warn!(%error, "entries that make no sense")).ok()
+                request.inspect_err(|error| tracing::warn!(%error, "invalid log entries")).ok()
             });
             std::future::ready(request)
         });

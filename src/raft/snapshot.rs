@@ -66,7 +66,7 @@ impl SnapshotFile {
     pub fn from_pointer(dir: &Path, pointer: &v1::SnapshotPointer) -> Result<Self, Fault> {
         let plain = !pointer.file.is_empty() && !pointer.file.contains('/') && pointer.file != "..";
         let hash = <[u8; 32]>::try_from(&pointer.hash[..]).ok().filter(|_| plain);
-        let hash = hash.ok_or_else(|| Fault::Damaged("the pointer to a snapshot makes no sense".into()))?;
+        let hash = hash.ok_or_else(|| Fault::Damaged("invalid snapshot pointer".into()))?;
         Ok(Self { path: dir.join(&pointer.file), size_bytes: pointer.size_bytes, hash })
     }
 }
@@ -283,7 +283,7 @@ fn read_records(source: &mut Source<impl Read>) -> Result<Applied, Fault> {
         count += 1;
     }
     if !source.at_end()? {
-        return Err(Fault::Damaged("goes on after its end".into()));
+        return Err(Fault::Damaged("has trailing data".into()));
     }
     state.allot_missing_numbers();
     Ok(Applied {
@@ -316,8 +316,7 @@ fn state_from_header(header: v1::StateHeader) -> Result<ClusterState, Fault> {
         .map_err(|_| Fault::Newer("has a timing that is not known here".into()))?
         .into();
     let key = header.recovery_key.map(|key| <[u8; 32]>::try_from(&key[..]));
-    state.recovery_key =
-        key.transpose().map_err(|_| Fault::Damaged("has a recovery key that is none".into()))?;
+    state.recovery_key = key.transpose().map_err(|_| Fault::Damaged("has an invalid recovery key".into()))?;
     for id in header.removed_nodes {
         let id = id.parse().map_err(|_| Fault::Damaged(format!("names a node {id:?}")))?;
         state.removed_nodes.insert(id);
@@ -478,7 +477,7 @@ pub(super) fn sound_ones(dir: &Path) -> io::Result<Vec<v1::SnapshotPointer>> {
         let file = SnapshotFile { path, size_bytes, hash: *hasher.finalize().as_bytes() };
         match read(&file) {
             Ok(applied) => found.push((applied.last, file.to_pointer(applied.last))),
-            Err(Fault::Damaged(what)) => tracing::warn!(%what, "left out a damaged snapshot"),
+            Err(Fault::Damaged(what)) => tracing::warn!(%what, "skipped a damaged snapshot"),
             Err(newer @ Fault::Newer(_)) => return Err(newer.into()),
         }
     }

@@ -75,7 +75,7 @@ impl Encoded {
             if e.newer {
                 Fault::Newer(format!("holds a command that is not known here: {e}"))
             } else {
-                Fault::Damaged(format!("holds a command that makes no sense: {e}"))
+                Fault::Damaged(format!("holds an invalid command: {e}"))
             }
         })
     }
@@ -162,8 +162,7 @@ pub(super) fn membership_from_wire(membership: v1::Membership) -> Result<Members
         .into_iter()
         .map(|m| (m.raft_id, Member { address: m.address, node_id: m.node_id }))
         .collect();
-    Membership::new(configs, members)
-        .map_err(|e| Fault::Damaged(format!("has a membership that makes no sense: {e}")))
+    Membership::new(configs, members).map_err(|e| Fault::Damaged(format!("has an invalid membership: {e}")))
 }
 
 pub(super) fn stored_membership_to_wire(stored: &StoredMembership) -> v1::StoredMembership {

@@ -76,7 +76,7 @@ impl Link {
                 None => {}
             }
             match socket.read_buf(buffer).await {
-                Ok(0) => return Err("its shim ended without a word".to_owned()),
+                Ok(0) => return Err("its shim exited without reporting a status".to_owned()),
                 Ok(_) => {}
                 Err(error) => return Err(format!("its shim does not answer: {error}")),
             }

@@ -64,7 +64,7 @@ impl fmt::Display for Exit {
             Exit::OutOfMemory { limit_bytes } => {
                 write!(f, "killed: out of memory (limit {})", Megabytes(*limit_bytes))
             }
-            Exit::Unconfirmed => f.write_str("killed: no server confirmed for 15 s that it may run"),
+            Exit::Unconfirmed => f.write_str("killed: its exclusive lease was not renewed for 15 s"),
             Exit::ShimLost => f.write_str("killed: its supervising process died"),
             Exit::StartFailed(why) => write!(f, "could not start: {why}"),
         }

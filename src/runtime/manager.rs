@@ -81,15 +81,18 @@ pub enum Error {
     )]
     NoControlGroups(#[source] io::Error),
     #[error(
-        "this host cannot mount overlayfs ({0}): load the kernel module with `modprobe overlay`, or put the data folder on ext4 or xfs"
+        "this host cannot mount overlayfs ({0}): load the kernel module with `modprobe \
+         overlay`, or put the data directory on ext4 or xfs"
     )]
     NoOverlay(String),
     #[error(
-        "{name} needs a user namespace of its own, which this host cannot give it ({why}): use Linux 5.19 or later and put the data folder on ext4, xfs or btrfs, or set userns = \"host\" for this process"
+        "{name} needs a user namespace of its own, which this host cannot give it ({why}): \
+         use Linux 5.19 or later and put the data directory on ext4, xfs or btrfs, or set userns = \
+         \"host\" for this process"
     )]
     NoIdMap { name: String, why: String },
     /// Nothing is made for it: its shim would end at once.
-    #[error("the servers' word that it may run is too old")]
+    #[error("its exclusive lease has expired")]
     WordTooOld,
     #[error("could not {what} {path}")]
     Io { what: &'static str, path: PathBuf, source: io::Error },

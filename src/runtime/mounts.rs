@@ -170,7 +170,8 @@ impl Opened<'_> {
                 let tree = sys::open_tree(&sys::fd_path(&folder).join(CONTENT))
                     .map_err(io_error(format!("open the volume for {path}")))?;
                 sys::mount_setattr(&tree, bind_attributes, user_namespace).map_err(io_error(format!(
-                    "map the user ids of the volume for {path} (its file system must be able to: keep the data folder on ext4, xfs or btrfs)"
+                    "map the user ids of the volume for {path} (its file system must be \
+                     able to: keep the data directory on ext4, xfs or btrfs)"
                 )))?;
                 tree
             }

@@ -38,7 +38,7 @@ impl Copier {
     /// `path`: the names that lead to it.
     fn folder(&mut self, from: &OwnedFd, to: &OwnedFd, path: &mut Vec<CString>) -> io::Result<()> {
         if path.len() > DEPTH_MAX {
-            return Err(io::Error::other("the image has too many folders in each other"));
+            return Err(io::Error::other("the image's directories are nested too deeply"));
         }
         for entry in Dir::read_from(from)? {
             let entry = entry?;

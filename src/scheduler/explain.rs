@@ -320,7 +320,7 @@ impl<'a> Asker<'a> {
                 release: running.release,
                 refusal: refusal.flatten(),
                 waits_for: waits_for
-                    .unwrap_or_else(|| format!("it is paused: `nodectl resume {}` lets it go on", app.key)),
+                    .unwrap_or_else(|| format!("it is paused: continue with `nodectl resume {}`", app.key)),
                 gives_up_in: Some(running.deadline_at.since(self.now))
                     .filter(|_| running.paused_at.is_none()),
             });

@@ -170,7 +170,7 @@ impl<'a> Planner<'_, 'a> {
                 return;
             }
             let reason = if self.state.nodes.contains_key(&instance.node) {
-                "nothing of it is left on its node"
+                "its node has cleaned it up"
             } else {
                 "its node is no longer in the cluster"
             };

@@ -283,7 +283,7 @@ impl fmt::Display for Refusal {
         // Enough of each, but never all of it on one node.
         if parts.is_empty() && self.by_reason.iter().any(|(r, ..)| *r == Reason::Resources) {
             let need = Amounts(self.need);
-            parts.push(format!("needs {need} together, which no open node has free"));
+            parts.push(format!("needs {need} together, which no eligible node has free"));
         }
         for (reason, count, names) in self.by_reason.iter().filter(|(r, ..)| *r != Reason::Resources) {
             parts.push(nodes_are(*count, names, reason));
@@ -313,7 +313,7 @@ impl Reason {
             Reason::Pool(name) => format!("{is} not in the pool {name}"),
             Reason::Constraint(what) => format!("{} not have {what}", if several { "do" } else { "does" }),
             Reason::Ungrouped(label) => format!("{has} no label {label}"),
-            Reason::Volume => format!("{has} not its data"),
+            Reason::Volume => format!("{has} no copy of its data"),
             Reason::Down => format!("{is} down"),
             Reason::Unreachable => format!("{is} unreachable from other nodes"),
             Reason::Kernel => format!("{has} no support for user namespaces"),
@@ -348,7 +348,7 @@ impl fmt::Display for Shortage {
             self.on
         )?;
         if self.largest_total < self.need {
-            write!(f, " (no open node has more than {} in all)", amount(self.largest_total))?;
+            write!(f, " (no eligible node has more than {} in total)", amount(self.largest_total))?;
         }
         Ok(())
     }
@@ -366,12 +366,13 @@ impl fmt::Display for Remedy {
                 write!(f, "it would fit on {on} with max_per {attribute} = {to}")
             }
             Remedy::EndDrain(node) => {
-                write!(f, "it stays with its data: end the drain of {node}, or remove the volume")
+                write!(f, "it is pinned to its volume: cancel the drain of {node}, or remove the volume")
             }
             Remedy::RemoveVolume => f.write_str(
-                "its data is on a node that the cluster no longer has: remove the volume to start anew",
+                "its data is on a node that is no longer in the cluster: remove the volume \
+                 to start with an empty one",
             ),
-            Remedy::Free { on, more } => write!(f, "{} more on {on} would do", Amounts(*more)),
+            Remedy::Free { on, more } => write!(f, "{} more on {on} would be enough", Amounts(*more)),
         }
     }
 }

@@ -64,7 +64,7 @@ pub(super) fn plan_stops<'a>(
         stopped.insert(candidate.instance.id);
         let double = candidate.tier <= READY_DOUBLE;
         let reason = match double {
-            true => format!("there are two of {}", candidate.instance.name()),
+            true => format!("duplicate of {}", candidate.instance.name()),
             false => format!("scaled down to {}", process.most),
         };
         stops.push(Stop { instance: candidate.instance, reason, reads_node: false });
@@ -102,7 +102,7 @@ pub(super) fn plan_stops<'a>(
     }
     for (instance, node) in &process.staying {
         if is_last_on(ctx, node) || ctx.is_overdue(node) {
-            let reason = format!("{} is drained, and nothing else is left on it", node.name);
+            let reason = format!("{} is draining and has no other instances left", node.name);
             stops.push(Stop { instance, reason, reads_node: true });
         }
     }
@@ -137,12 +137,12 @@ fn stop_of_old<'a>(
     let reason = match why {
         _ if late.is_some() => {
             let node = late.map(|node| node.name.to_string()).unwrap_or_default();
-            format!("{node} is drained, and its time for that is over")
+            format!("the drain deadline of {node} has passed")
         }
         Why::Unmatched(node) => format!("{} no longer matches", node.name),
-        Why::Leaving(node) => format!("moves off {}, which is drained", node.name),
+        Why::Leaving(node) => format!("moving off {}, which is draining", node.name),
         Why::Restart => "restart".to_owned(),
-        Why::Release => format!("v{} takes its place", process.release.unwrap_or_default()),
+        Why::Release => format!("replaced by v{}", process.release.unwrap_or_default()),
     };
     Stop { instance, reason, reads_node: matches!(why, Why::Leaving(_) | Why::Unmatched(_)) }
 }

@@ -89,8 +89,8 @@ impl<'s, 'a> Deploying<'s, 'a> {
             return Some(Ok(()));
         }
         self.deployment.command?;
-        let unsure = "whether it ran to its end is not known, and it must not run twice: see what it did, and deploy \
-                      again";
+        let unsure = "it may not have finished and will not be rerun: check its effects, then deploy \
+         again";
         let Some(instance) = self.command(ctx) else {
             return Some(Err(format!("the release command was lost with its node; {unsure}")));
         };
@@ -153,7 +153,7 @@ impl<'s, 'a> Deploying<'s, 'a> {
         let judgement = self.deployment.judgement.as_ref().filter(|_| !self.deployment.promoted);
         if let Some(judgement) = judgement.filter(|judgement| !judgement.passed) {
             let previous = self.deployment.previous.unwrap_or_default();
-            return Some(self.give_up(format!("it does worse than v{previous}: {}", judgement.reason)));
+            return Some(self.give_up(format!("it performs worse than v{previous}: {}", judgement.reason)));
         }
         if self.is_complete() && self.is_approved() {
             return Some(self.advance(Stage::Rollout));
@@ -172,8 +172,8 @@ impl<'s, 'a> Deploying<'s, 'a> {
         if self.is_judged() && self.deployment.judgement.is_none() {
             let canary = self.release.spec.deploy.canary.clone().unwrap_or_default();
             return format!(
-                "not judged within {allowed} s: that takes {} s and {} requests to v{} (canary.min_requests); \
-                 `nodectl promote {key}` does without",
+                "canary analysis did not finish within {allowed} s: it needs {} s and {} \
+                 requests to v{} (canary.min_requests); `nodectl promote {key}` skips it",
                 canary.window.as_secs(),
                 canary.min_requests,
                 self.deployment.release
@@ -181,8 +181,8 @@ impl<'s, 'a> Deploying<'s, 'a> {
         }
         if self.deployment.stage == Stage::Trial && self.is_complete() {
             return format!(
-                "not promoted within {allowed} s: it was ready, and `nodectl promote {key}` was waited for (raise \
-                 deadline, or leave out auto_promote = false)"
+                "not promoted within {allowed} s: it was ready and waiting for `nodectl \
+                 promote {key}` (raise deadline, or remove auto_promote = false)"
             );
         }
         let pool = pool.get_or_insert_with(|| Pool::of(ctx.state));
@@ -203,31 +203,31 @@ impl<'s, 'a> Deploying<'s, 'a> {
         let release = self.deployment.release;
         match self.deployment.stage {
             _ if self.is_paused() && !is_over => {
-                (format!("it is paused: `nodectl resume {key}` lets it go on"), None)
+                (format!("it is paused: continue with `nodectl resume {key}`"), None)
             }
             Stage::Preparing if matches!(self.command_outcome(ctx), Some(Ok(()))) => {
-                (format!("what an earlier rollout left of {key} is replaced first"), None)
+                (format!("instances of {key} from an earlier rollout are being replaced first"), None)
             }
             Stage::Preparing if self.command(ctx).is_some_and(|i| i.observed.phase == Phase::Running) => {
-                ("its release command runs".to_owned(), None)
+                ("its release command is running".to_owned(), None)
             }
             Stage::Trial if self.is_complete() => {
                 let judgement = self.deployment.judgement.as_ref();
                 let text = match judgement {
                     _ if self.deployment.promoted || !self.is_weighted() => None,
                     Some(judgement) if judgement.passed => None,
-                    Some(judgement) => Some(format!("v{release} does worse: {}", judgement.reason)),
+                    Some(judgement) => Some(format!("v{release} performs worse: {}", judgement.reason)),
                     None => {
                         let canary = self.release.spec.deploy.canary.clone().unwrap_or_default();
                         let (seconds, requests) = (canary.window.as_secs(), canary.min_requests);
                         Some(format!(
-                            "v{release} is on trial for {seconds} s and at least {requests} requests (without \
+                            "v{release} is in canary analysis for {seconds} s and at least {requests} requests (without \
                              traffic, lower canary.min_requests or run `nodectl promote {key}`)"
                         ))
                     }
                 };
                 let ready = || match self.is_approved() {
-                    true => format!("v{release} is ready, and takes over"),
+                    true => format!("v{release} is ready and is being promoted"),
                     false => format!("v{release} is ready: `nodectl promote {key}` gives it all requests"),
                 };
                 let text = text.unwrap_or_else(ready);

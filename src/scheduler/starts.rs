@@ -123,9 +123,9 @@ impl<'s, 'a> Starts<'s, 'a> {
             ctx.leaves(from);
         }
         let reason = match (self.whys.get(&old.id), goal.place) {
-            (Some(Why::Leaving(node)), _) => format!("moves off {}, which is drained", node.name),
+            (Some(Why::Leaving(node)), _) => format!("moving off {}, which is draining", node.name),
             (Some(Why::Restart), _) => "restart".to_owned(),
-            (_, Some(release)) => format!("v{} takes the place of v{}", release.number, old.release),
+            (_, Some(release)) => format!("v{} replaces v{}", release.number, old.release),
             _ => String::new(),
         };
         Some(Opening { slot, reason })
@@ -137,7 +137,7 @@ impl<'s, 'a> Starts<'s, 'a> {
         }
         let gone = self.process.stopping.iter().filter(|i| self.process.exclusive && i.slot == slot);
         if let Some(node) = gone.filter_map(|i| ctx.node_of(i)).find(|node| node.status == NodeStatus::Down) {
-            return format!("{} is down, and no copy of it can be left there", node.name);
+            return format!("{} is down and its exclusive lease has expired", node.name);
         }
         match (goal.deployment, goal.place) {
             (Some(_), Some(release)) => format!("v{} is deployed", release.number),

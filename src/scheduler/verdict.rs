@@ -49,7 +49,7 @@ pub(super) fn verdict(
 /// What its trial came to, where there was one.
 fn tell_trial(deployment: &Deployment) -> String {
     let judgement = deployment.judgement.as_ref().filter(|judgement| judgement.passed);
-    judgement.map(|judgement| format!("; its trial: {}", judgement.reason)).unwrap_or_default()
+    judgement.map(|judgement| format!("; canary analysis: {}", judgement.reason)).unwrap_or_default()
 }
 
 /// How a rollout that failed ends: back to what served, unless people want to look at it.
@@ -249,11 +249,11 @@ fn tell_unready(state: &ClusterState, instance: &Instance, is_over: bool) -> Str
         return format!("{place}, which is down");
     }
     match seen.phase {
-        Phase::Pending => format!("{place} was not yet taken up by its node"),
-        Phase::Preparing => format!("{place} is being prepared: {}", why("its image is fetched")),
+        Phase::Pending => format!("{place} is not yet acknowledged by its node"),
+        Phase::Preparing => format!("{place} is being prepared: {}", why("fetching its image")),
         Phase::Starting | Phase::Running => {
             format!(
-                "{place} runs and is not ready: {}{}{}",
+                "{place} is running but not ready: {}{}{}",
                 why("its health check has not succeeded"),
                 if is_over { to_check(state, instance) } else { String::new() },
                 last_lines(instance)

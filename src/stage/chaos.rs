@@ -17,7 +17,7 @@ pub enum Error {
     Unknown { given: String, nodes: String, zones: String },
     #[error("there is no leader now: name a node ({nodes})")]
     NoLeader { nodes: String },
-    #[error("nobody is left to be cut off from: name fewer nodes, or say from whom")]
+    #[error("the other side of the partition is empty: list fewer nodes, or use `from`")]
     NobodyElse,
 }
 

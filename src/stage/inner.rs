@@ -116,7 +116,7 @@ fn live() -> anyhow::Result<()> {
     let mut line = String::new();
     std::io::stdin().read_line(&mut line)?;
     let start: Start = serde_json::from_str(&line).context("could not read what to start")?;
-    furnish(&start.name).context("could not furnish the machine")?;
+    furnish(&start.name).context("could not set up the machine")?;
     let node = Arc::new(Mutex::new(Node::default()));
     let orders = node.clone();
     std::thread::spawn(move || obey(&orders));

@@ -43,12 +43,12 @@ impl Machines {
         let mut all = Vec::new();
         let logs = options.data_dir.join("logs");
         for dir in [&logs, &options.data_dir.join("nodes")] {
-            std::fs::create_dir_all(dir).with_context(|| format!("could not make {}", dir.display()))?;
+            std::fs::create_dir_all(dir).with_context(|| format!("could not create {}", dir.display()))?;
         }
         let extra = super::node_dir(&options.data_dir, &format!("node-{}", options.nodes + 1));
         if extra.join("node.toml").exists() {
             bail!(
-                "{} has more than {} nodes: give --nodes as many as it has, or another --data-dir",
+                "{} has more than {} nodes: set --nodes to match, or use another --data-dir",
                 options.data_dir.display(),
                 options.nodes
             );
@@ -218,7 +218,7 @@ impl Machines {
     /// # Errors
     /// Unknown names, with those that there are; what cannot be done to a machine as it is.
     pub async fn act(&self, request: v1::ChaosRequest) -> Result<Vec<String>, Status> {
-        let what = request.what.ok_or_else(|| Status::invalid_argument("say what is to be done"))?;
+        let what = request.what.ok_or_else(|| Status::invalid_argument("no action specified"))?;
         let leader = self.leader().await;
         let known: Vec<chaos::Known> = self
             .all
@@ -246,20 +246,20 @@ impl Machines {
             What::Kill(_) if machine.state() == State::Dead => format!("{name} is dead already"),
             What::Kill(kill) if kill.process_only => {
                 machine.kill_process().await?;
-                format!("the node process of {name} was killed and is started again")
+                format!("the node process of {name} was killed and is restarting")
             }
             What::Kill(_) => {
                 machine.kill().await?;
-                format!("{name} is dead; `nodectl chaos restart {name}` switches it on again")
+                format!("{name} is dead; start it with `nodectl chaos restart {name}`")
             }
             What::Pause(pause) => {
                 machine.pause(pause.machine).await?;
                 let whole = if pause.machine { "all of" } else { "the node process of" };
-                format!("{whole} {name} is paused; `nodectl chaos resume {name}` lets it go on")
+                format!("{whole} {name} is paused; continue with `nodectl chaos resume {name}`")
             }
             What::Resume(_) => {
                 machine.resume()?;
-                format!("{name} goes on")
+                format!("{name} resumed")
             }
             What::Restart(restart) => {
                 if machine.state() != State::Dead {
@@ -273,7 +273,7 @@ impl Machines {
                     format!("{name} joined again, with an empty disk")
                 } else {
                     self.all[at].switch_on(Vec::new(), None).await?;
-                    format!("{name} is on again")
+                    format!("{name} restarted")
                 }
             }
             What::Heal(_) => {
@@ -285,8 +285,8 @@ impl Machines {
                 let loss_percent = u8::try_from(slow.loss_percent.min(100)).expect("at most a hundred");
                 machine.slow(Lag { delay: Duration::from_millis(slow.delay_ms.into()), loss_percent })?;
                 format!(
-                    "what {name} sends arrives {} ms later, and {loss_percent} % of it is lost; \
-                     `nodectl chaos heal {name}` takes that back",
+                    "traffic from {name} has {} ms of delay and {loss_percent} % loss; \
+                     undo with `nodectl chaos heal {name}`",
                     slow.delay_ms
                 )
             }

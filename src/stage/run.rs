@@ -121,17 +121,20 @@ fn bind_https(options: &Options) -> anyhow::Result<Option<std::net::TcpListener>
 /// One stage at a time in a folder, which is not a node's own.
 fn lock(data_dir: &Path) -> anyhow::Result<File> {
     if data_dir.join("identity").exists() {
-        bail!("{} is of a node that ran by itself: choose another with --data-dir", data_dir.display());
+        bail!("{} belongs to a standalone node: choose another with --data-dir", data_dir.display());
     }
     DirBuilder::new()
         .recursive(true)
         .mode(0o700)
         .create(data_dir)
-        .with_context(|| format!("could not make {}", data_dir.display()))?;
+        .with_context(|| format!("could not create {}", data_dir.display()))?;
     let path = data_dir.join("stage.lock");
     let file = OpenOptions::new().create(true).truncate(false).write(true).mode(0o600).open(&path)?;
     if file.try_lock().is_err() {
-        bail!("nodes run in {} already: stop them first, or choose another --data-dir", data_dir.display());
+        bail!(
+            "nodes are already running in {}: stop them first, or choose another --data-dir",
+            data_dir.display()
+        );
     }
     Ok(file)
 }
@@ -160,7 +163,7 @@ where
         }
     };
     let api = control::bind(&data_dir, api_socket::NAME).context("could not make the API socket")?;
-    let socket = control::bind(&data_dir, super::SOCKET).context("could not make the socket of chaos")?;
+    let socket = control::bind(&data_dir, super::SOCKET).context("could not create the chaos socket")?;
     let up = Up {
         http,
         https_port: https.map(|address| address.port()),
@@ -192,7 +195,7 @@ where
             ended.map(|()| ExitCode::SUCCESS)
         }
         () = stop() => {
-            eprintln!("ended at once: the nodes were killed; the next start finds what they had");
+            eprintln!("exited immediately: the nodes were killed; their data is kept for the next start");
             Ok(ExitCode::from(INTERRUPTED))
         }
     }

@@ -26,11 +26,13 @@ use zeroize::Zeroizing;
 /// Why a secret does not open, for people.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    #[error("the secret {0} (version {1}) is not there")]
+    #[error("the secret {0} (version {1}) does not exist")]
     Missing(String, u64),
-    #[error("{0} does not open with this server's cluster key: it was changed, or is of another cluster")]
+    #[error(
+        "could not decrypt {0} with this server's cluster key: it was modified or belongs to another cluster"
+    )]
     Changed(String),
-    #[error("what was sealed to this node does not open with its key")]
+    #[error("could not decrypt the secrets sent to this node")]
     OtherNode,
 }
 
@@ -55,7 +57,7 @@ impl Vault {
     fn unwrap(&self, cluster: u128, key: &DataKey) -> Result<Zeroizing<[u8; 32]>, Error> {
         let opened = decrypt(&self.0.0, &of_data_key(cluster, key.id), &key.wrapped);
         let opened = opened.and_then(|secret| <[u8; 32]>::try_from(secret.expose()).ok());
-        opened.map(Zeroizing::new).ok_or_else(|| Error::Changed("the key of secrets".into()))
+        opened.map(Zeroizing::new).ok_or_else(|| Error::Changed("the secrets key".into()))
     }
 
     /// Whether values can be sealed under it, and opened.

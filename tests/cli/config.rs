@@ -71,7 +71,7 @@ fn a_change_of_a_set_names_its_apps_and_rolls_them_if_asked() {
     let node = Node::start();
     node.scripts.change_config.answer(changed(vec![
         rolled("blog", What::Pending(true)),
-        rolled("shop", What::Skipped("stays as it is: nothing of v3 changes".into())),
+        rolled("shop", What::Skipped("is unchanged: v3 is not affected".into())),
     ]));
     node.run(&["config", "set", "--set", "common", "LOG_LEVEL=debug"]).matches("config-set-set", &[]);
     node.run(&["config", "set", "--set", "common", "LOG_LEVEL=debug", "--deploy", "--dry-run"])
@@ -80,7 +80,7 @@ fn a_change_of_a_set_names_its_apps_and_rolls_them_if_asked() {
     node.scripts.change_config.answer(changed(vec![
         rolled("blog", started(4)),
         rolled("shop", started(5)),
-        rolled("wiki", What::Skipped("is stopped: its next deploy takes it".into())),
+        rolled("wiki", What::Skipped("is stopped: the change applies to its next deploy".into())),
     ]));
     let run = [
         "config",
@@ -109,7 +109,7 @@ fn a_change_of_a_set_names_its_apps_and_rolls_them_if_asked() {
 #[test]
 fn an_app_that_could_not_be_rolled_out_is_a_failure() {
     let node = Node::start();
-    let busy = "is being deployed: deploy it once that is over, or take over with --deploy --force";
+    let busy = "is being deployed: deploy it afterwards, or supersede the rollout with --deploy --force";
     node.scripts
         .change_config
         .answer(changed(vec![rolled("blog", started(4)), rolled("shop", What::Refused(busy.into()))]));

@@ -215,7 +215,7 @@ fn what_had_to_make_room_meanwhile_was_not_untouched() {
     let running = progress(DeploymentStatus::Running, Some(2), "", old(&[1, 2]));
     let reverted = progress(DeploymentStatus::Reverted, Some(2), "web.2 crashed", old(&[1]));
     let run = node(vec![running, reverted]).run(&["deploy", "--image", "shop:1.4"]);
-    assert!(run.stderr.contains("error: failed, v2 serves again: web.2 crashed"), "{}", run.stderr);
+    assert!(run.stderr.contains("error: failed, v2 is serving again: web.2 crashed"), "{}", run.stderr);
 }
 
 #[test]

@@ -94,8 +94,10 @@ impl Run {
 }
 
 /// What is said only if a restart takes longer than the first attempts: for [`Run::matches`].
-pub const WHILE_AWAY: &[(&str, &str)] =
-    &[("lost the node; waiting for it to come back (Ctrl-C to stop)\n", ""), ("the node is back\n", "")];
+pub const WHILE_AWAY: &[(&str, &str)] = &[
+    ("connection to the node lost; reconnecting (Ctrl-C to stop)\n", ""),
+    ("reconnected to the node\n", ""),
+];
 
 /// A run that goes on for as long as it is wanted; what it says goes to a file, to look at meanwhile.
 pub struct Following {

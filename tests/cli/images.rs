@@ -136,7 +136,7 @@ fn what_a_load_or_a_collection_could_not_do_everywhere_is_told() {
     node.scripts.load.reply(vec![Step::Send(done)]);
     node.write("shop.tar", "an archive");
     node.run(&["image", "load", "shop.tar"]).matches("image-load-alone", &[]);
-    let missed = vec!["node node-3 is down: collect again when it is back".into()];
+    let missed = vec!["node node-3 is down: run `nodectl image gc` again when it is back".into()];
     node.scripts.gc.answer(GcReply { blobs: 3, layers: 1, bytes: 4_200_000, missed });
     node.run(&["image", "gc"]).matches("image-gc-missed", &[]);
 }

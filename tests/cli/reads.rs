@@ -32,7 +32,7 @@ fn status_without_a_target_takes_the_manifests_app_and_says_so() {
     node.write("nodectl.toml", "app = \"shop\"\n");
     let run = node.run(&["status"]);
     assert!(
-        run.stderr.starts_with("app shop (./nodectl.toml); every app: nodectl status -A\n"),
+        run.stderr.starts_with("app shop (./nodectl.toml); for all apps: nodectl status -A\n"),
         "{}",
         run.stderr
     );

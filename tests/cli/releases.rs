@@ -25,7 +25,7 @@ fn started() -> DeployReply {
         release: 2,
         deployment: 9,
         reused: true,
-        notes: vec!["v2 (what served before)".into()],
+        notes: vec!["v2 (the previous release)".into()],
         urls: vec!["http://shop.localhost:8080/".into()],
         ..DeployReply::default()
     }
@@ -66,7 +66,7 @@ fn a_rollback_is_followed_like_a_deploy() {
 #[test]
 fn a_rollback_that_cannot_be_says_what_to_try() {
     let node = Node::start();
-    let why = "app shop has served no other release before: name one: `nodectl releases shop` lists them";
+    let why = "app shop has no previous release: choose one from `nodectl releases shop`";
     node.scripts.rollback.fail(Status::failed_precondition(why));
     node.run(&["rollback", "-a", "shop"]).matches("rollback-nothing", &[]);
     node.run(&["rollback", "shop"]).matches("rollback-usage", &[]);

@@ -62,7 +62,7 @@ fn at_a_terminal_a_value_is_typed_twice_and_never_seen() {
     let mut seen = session.until("(not shown): ");
     // With a slip of the hand that is taken back, a character of two bytes.
     session.near.write_all("huntér\x7f\x7fer2\r".as_bytes()).expect("typed");
-    seen += &session.until("once more: ");
+    seen += &session.until("confirm: ");
     session.near.write_all(b"hunter2\r").expect("typed");
     seen += &session.until("set secret db (version 2)");
     assert_eq!(session.end(), Some(0));
@@ -72,7 +72,7 @@ fn at_a_terminal_a_value_is_typed_twice_and_never_seen() {
 
 #[test]
 fn ctrl_c_and_a_slip_change_nothing_and_leave_the_terminal_as_it_was() {
-    for (typed, said) in [(&b"hunt\x03"[..], "nothing was changed"), (b"one\rtwo\r", "not the same")] {
+    for (typed, said) in [(&b"hunt\x03"[..], "nothing was changed"), (b"one\rtwo\r", "do not match")] {
         let node = Node::start();
         let mut session = Session::start(&node, &["secret", "set", "db"]);
         session.until("(not shown): ");

@@ -173,7 +173,7 @@ fn a_person_is_asked_before_something_goes_that_was_there() {
     for (keys, code, end) in [("\n", 1, "nothing was changed"), ("y\n", 1, "it came")] {
         let mut session = Session::run(node.command(&["deploy", "--image", "shop"]), size(100, 24));
         let asked = session.until("[y/N] ");
-        assert!(asked.contains("takes away the process worker, the route shop.example/"), "{asked}");
+        assert!(asked.contains("removes the process worker, the route shop.example/"), "{asked}");
         session.press(keys.as_bytes());
         let rest = session.rest();
         assert!(rest.contains(end), "{rest}");

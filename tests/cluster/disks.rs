@@ -120,7 +120,7 @@ fn a_copy_of_a_running_nodes_folder_refuses_to_start() {
         let started = limited.arg("30").arg(start.get_program()).args(start.get_args()).output();
         let started = started.expect("it runs");
         let said = text(&started.stderr);
-        assert!(!started.status.success() && said.contains("is a copy of its folder"), "{said}");
+        assert!(!started.status.success() && said.contains("is a copy of its data directory"), "{said}");
         stage.ok_at(name, &["cluster", "status"]);
     });
 }

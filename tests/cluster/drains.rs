@@ -67,7 +67,7 @@ fn a_drain_tells_what_has_nowhere_to_go_and_forces_it_only_at_the_deadline() {
         assert!(of("db/main.1").contains(stays) && of("db/main.1").contains("its data is on"), "{said}");
         assert!(of("picky/main.1").contains(stays) && of("picky/main.1").contains("disk"), "{said}");
         assert!(!said.contains("free/main"), "{said}");
-        assert!(said.contains("nothing is forced") && said.contains("--deadline"), "{said}");
+        assert!(said.contains("no deadline is set") && said.contains("--deadline"), "{said}");
 
         // What can go goes, the rest is as it was.
         wait_for("the move", SOON, || {
@@ -86,7 +86,7 @@ fn a_drain_tells_what_has_nowhere_to_go_and_forces_it_only_at_the_deadline() {
         // A deadline may be given later, and is kept.
         let said = stage.ok_at("node-1", &["node", "drain", "node-2", "--deadline", "8s"]);
         println!("{said}");
-        assert!(said.contains("is stopped") && said.contains(stays), "{said}");
+        assert!(said.contains("will be stopped") && said.contains(stays), "{said}");
         wait_for("the end of the drain", SOON, || {
             let output = stage.at("node-1", &["node", "ls", "-o", "json"]);
             let nodes: serde_json::Value =

@@ -40,9 +40,13 @@ fn an_app_that_says_how_it_is_is_heard() {
             (
                 "MAINTENANCE",
                 false,
-                "is not ready: GET /cgi-bin/health on port 8080 says that it is in maintenance",
+                "is not ready: GET /cgi-bin/health on port 8080 reports that it is in maintenance",
             ),
-            ("DEGRADED", true, "serves, but GET /cgi-bin/health on port 8080 says that it is degraded"),
+            (
+                "DEGRADED",
+                true,
+                "is serving, but GET /cgi-bin/health on port 8080 reports that it is degraded",
+            ),
             ("OK", true, "[]"),
         ] {
             say(says);

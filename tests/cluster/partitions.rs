@@ -110,15 +110,20 @@ fn without_a_quorum_a_node_answers_stale_reads_and_refuses_writes_with_the_names
                 let told = text(&output.stderr);
                 if !output.status.success() && names_them(&told) { Ok(told) } else { Err(told) }
             });
-            let missing =
-                refusal.split(" do not)").next().unwrap_or_default().rsplit('(').next().unwrap_or_default();
+            let missing = refusal
+                .split(" are unreachable)")
+                .next()
+                .unwrap_or_default()
+                .rsplit('(')
+                .next()
+                .unwrap_or_default();
             assert!(names_them(missing) && !missing.contains(&last), "{refusal}");
             assert!(
                 runtime.block_on(load::get(&stage.socket(&last), "node-1", false)).is_err(),
                 "nobody confirms it"
             );
             let status = stage.ok_at(&last, &["cluster", "status"]);
-            assert!(status.contains("last heard") && !status.contains("survives"), "{status}");
+            assert!(status.contains("last state known") && !status.contains("survives"), "{status}");
             assert_eq!(runtime.block_on(load::get(&stage.socket(&last), "node-1", true)).ok(), Some(number));
             stage.chaos(&format!("restart {}", gone[0]));
             set_at(stage, &last, number + 10);

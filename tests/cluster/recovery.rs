@@ -71,7 +71,7 @@ fn one_server_that_is_left_goes_on_with_all_that_it_has() {
         assert_eq!(told["voters"].as_array().map(Vec::len), Some(3), "{told}");
         assert!(!node_1.join("raft.new").exists(), "looking writes nothing");
         let said = ok(&["recover", "--data-dir", &folder, "--yes"]);
-        assert!(said.contains("lost: what the others have acknowledged"), "{said}");
+        assert!(said.contains("lost: any writes that the other servers acknowledged"), "{said}");
 
         // The others' machines are gone; two new ones come.
         for node in ["node-2", "node-3"] {
@@ -116,10 +116,10 @@ fn a_cluster_goes_on_from_a_backup_elsewhere_and_its_former_nodes_are_out() {
         let half = folder.path().join("half");
         std::fs::write(&half, &bytes[..bytes.len() - 9]).expect("written");
         for (file, key, why) in [
-            (file, other.as_str(), "another recovery key"),
+            (file, other.as_str(), "a different recovery key"),
             (half.to_str().expect("UTF-8"), key, "could not restore"),
             (file, &key[..30], "mistyped"),
-            ("/etc/hostname", key, "no backup"),
+            ("/etc/hostname", key, "not a nodectl backup"),
         ] {
             std::fs::write(&key_file, key).expect("written");
             let refused = nodectl(&["restore", file, "--recovery-key-file", key_path, "--data-dir", empty]);

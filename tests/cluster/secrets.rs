@@ -161,7 +161,7 @@ fn a_secret_reaches_its_containers_and_lies_nowhere_in_the_clear() {
 
         // Sealed under another key, it is the same; and what starts afterwards has it.
         let rotated = stage.ok_at(&other, &["secret", "rotate-key"]);
-        assert!(rotated.contains("sealed 1 value under"), "{rotated}");
+        assert!(rotated.contains("re-encrypted 1 value with"), "{rotated}");
         stage.ok_at(&other, &["restart", "shop"]);
         told(stage, &other, "shop", PLANTED, 8);
         let refused = stage.at(&other, &["secret", "rm", "db-password"]);

@@ -393,7 +393,7 @@ fn what_does_not_fit_is_explained_with_numbers() {
             text(&output.stderr)
         };
         let said = refused(&manifest("big", 64_000_000));
-        assert!(said.contains("64 TB") && said.contains("have room for 0, were they empty"), "{said}");
+        assert!(said.contains("64 TB") && said.contains("have room for 0 even when empty"), "{said}");
         // Two of them would each have the node for themselves.
         let has =
             node.json(&["node", "ls"])["nodes"][0]["capacity"]["memory_bytes"].as_u64().expect("its memory");

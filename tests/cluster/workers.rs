@@ -161,7 +161,7 @@ fn a_worker_does_what_any_node_does_and_holds_nothing_of_others() {
         let person = Person::logs_in(stage, address);
         // Whoever answers from afar is not who asks.
         let unnamed = text(&person.run(&["leave"]).stderr);
-        assert!(unnamed.contains("say which node is to leave"), "{unnamed}");
+        assert!(unnamed.contains("--node is required"), "{unnamed}");
         for words in [
             &["status"][..],
             &["status", "shop"],

@@ -227,7 +227,7 @@ fn proxy_started_by_hand_says_who_starts_it() {
 async fn program_that_is_no_proxy_is_an_error_and_leaves_no_process() {
     let folder = tempfile::tempdir().unwrap();
     let mut config = config(&folder.path().join("proxy"), Limits::default());
-    for (program, expected) in [("/bin/false", "ended while it started"), ("/nowhere", "could not start")] {
+    for (program, expected) in [("/bin/false", "exited during startup"), ("/nowhere", "could not start")] {
         config.program = program.into();
         let error = Supervisor::start_or_adopt(config.clone()).await.unwrap_err().to_string();
         assert!(error.contains(expected), "{error}");

@@ -53,7 +53,10 @@ async fn nothing_starts_on_a_word_that_is_too_old() {
     }
     let host = Host::new().await;
     let refused = host.runtime.start(leased(&host, 1, left(0))).await.expect_err("it was started");
-    assert!(refused.to_string().contains("too old") || refused.to_string().contains("ended"), "{refused}");
+    assert!(
+        refused.to_string().contains("lease has expired") || refused.to_string().contains("ended"),
+        "{refused}"
+    );
     host.close().await;
 }
 

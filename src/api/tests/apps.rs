@@ -107,12 +107,12 @@ async fn an_image_that_cannot_be_deployed_says_why_and_what_to_do() {
             // Shares its tag with what there is, and nothing else.
             image("sear", "", None),
             Code::NotFound,
-            "there is no image sear:latest: `nodectl image ls` lists what there is, `nodectl image load FILE` brings one in",
+            "there is no image sear:latest: list images with `nodectl image ls`, or import one with `nodectl image load FILE`",
         ),
         (
             image("zebra", "", None),
             Code::NotFound,
-            "there is no image zebra:latest: `nodectl image ls` lists what there is, `nodectl image load FILE` brings one in",
+            "there is no image zebra:latest: list images with `nodectl image ls`, or import one with `nodectl image load FILE`",
         ),
         (
             image("pi", "", None),
@@ -129,7 +129,7 @@ async fn an_image_that_cannot_be_deployed_says_why_and_what_to_do() {
         (
             image("___", "", None),
             Code::InvalidArgument,
-            "no app's name can be made of the image's, \"___\": name the app with --name",
+            "cannot derive an app name from image \"___\": set one with --name",
         ),
         (
             v1::DeployRequest::default(),
@@ -139,7 +139,7 @@ async fn an_image_that_cannot_be_deployed_says_why_and_what_to_do() {
         (
             v1::DeployRequest { tenant: "acme".into(), ..image("shop", "", None) },
             Code::InvalidArgument,
-            "tenants are not supported yet: leave the tenant \"acme\" out",
+            "tenants are not supported yet: omit the tenant \"acme\"",
         ),
     ] {
         let status = world.apps().deploy(request).await.expect_err(message);
@@ -152,7 +152,7 @@ async fn an_image_that_cannot_be_deployed_says_why_and_what_to_do() {
         ),
         (
             "app = \"shop\"\n[build]\nstatic = \"public\"",
-            "nodectl.toml builds its image from the folder \"public\": build it first and give its name; `nodectl deploy` does both",
+            "nodectl.toml builds its image from the directory \"public\": build it first and give its name; `nodectl deploy` does both",
         ),
     ] {
         let source = Source::Manifest(v1::ManifestSource { file_name: String::new(), text: text.into() });
@@ -228,7 +228,7 @@ async fn status_shows_an_app_and_follows_only_what_changes() {
     let instance = state.instances().find(|i| i.name() == "shop/web.1").expect("runs");
     world.report(instance, Phase::Running, false, "GET / answered 500");
     let next = soon("the next", follow.next()).await.expect("one").expect("good");
-    assert_eq!(next.apps[0].problems, ["shop/web.1 runs but is not ready: GET / answered 500"]);
+    assert_eq!(next.apps[0].problems, ["shop/web.1 is running but not ready: GET / answered 500"]);
     assert_eq!(next.index, world.store.state().index);
 }
 
@@ -275,7 +275,7 @@ async fn targets_that_are_not_there_say_what_may_have_been_meant() {
         (
             "web.1",
             Code::InvalidArgument,
-            "\"web.1\" is no target: an instance is named with its app, APP/web.1",
+            "invalid target \"web.1\": an instance is named with its app, APP/web.1",
         ),
     ] {
         let request = v1::StatusRequest { target: target.into(), ..Default::default() };
@@ -330,8 +330,8 @@ async fn scale_restart_stop_start_and_remove_do_what_they_say() {
     assert_eq!(
         status.message(),
         format!(
-            "app shop is being removed, and {left} instances are still stopping: deploy it anew once it is gone \
-             (`nodectl app rm shop` waits for that)"
+            "app shop is being removed, and {left} instances are still stopping: deploy it \
+             again once it is gone (`nodectl app rm shop` waits for that)"
         )
     );
     loop {
@@ -347,7 +347,10 @@ async fn scale_restart_stop_start_and_remove_do_what_they_say() {
             Err(status) => {
                 assert_eq!(
                     said(&status),
-                    (Code::NotFound, "there is no app shop: there are none yet; `nodectl deploy` makes one")
+                    (
+                        Code::NotFound,
+                        "there is no app shop: no apps exist yet; create one with `nodectl deploy`"
+                    )
                 );
                 break;
             }
@@ -370,8 +373,16 @@ async fn what_cannot_be_is_refused_before_anything_changes() {
     };
     let before = facts();
     for (manifest, problem, hint) in [
-        ("config = [\"comon\"]", "names the config set \"comon\", which is not there", "make it with"),
-        ("[env]\nDB = { secret = \"db\" }", "names the secret \"db\", which is not there", "set it with"),
+        (
+            "config = [\"comon\"]",
+            "refers to the config set \"comon\", which does not exist",
+            "create it with",
+        ),
+        (
+            "[env]\nDB = { secret = \"db\" }",
+            "refers to the secret \"db\", which does not exist",
+            "set it with",
+        ),
         (
             "[[route]]\nhost = \"blog.example\"",
             "the route blog.example/ belongs to app blog",
@@ -385,7 +396,7 @@ async fn what_cannot_be_is_refused_before_anything_changes() {
         (
             "[process.web]\ncount = 20\nmemory = \"4GB\"",
             "20 of shop/web can't run here",
-            "have room for 16, were they empty; ask for fewer or smaller ones, or add a node",
+            "have room for 16 even when empty; request fewer or smaller instances, or add a node",
         ),
     ] {
         let refused = world.deploy(&format!("app = \"shop\"\n{manifest}")).await.expect_err(manifest);
@@ -415,7 +426,10 @@ async fn what_has_no_place_now_is_scaled_to_only_if_it_may_wait() {
     let refused = world.apps().scale(scale(false)).await.expect_err("4 GB are free");
     let text = refused.message();
     assert!(text.starts_with("shop/web.2 can't be placed"), "{text}");
-    assert!(text.ends_with("nothing was changed: with --yes they wait for a place"), "{text}");
+    assert!(
+        text.ends_with("nothing was changed: use --yes to leave them pending until there is capacity"),
+        "{text}"
+    );
     assert_eq!(world.store.state().index, before);
     // What is about to go takes no room.
     world.apps().stop(app("big")).await.expect("stops");

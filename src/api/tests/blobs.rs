@@ -228,7 +228,7 @@ async fn a_node_that_is_told_to_keep_an_image_fetches_it_from_whom_it_is_told() 
     let told = remote(&world.dialer(Role::Server, 1, &[(2, &second)]), 2);
     let absent = Digest::new(&format!("sha256:{}", "0".repeat(64))).unwrap();
     let error = told.keep(&absent, &[NodeId(1)], |_| ()).await.unwrap_err().to_string();
-    assert!(error.contains("node-1: it does not have it"), "{error}");
+    assert!(error.contains("node-1: blob not found"), "{error}");
     // The first of the two is not there.
     told.keep(&shop.manifest, &[NodeId(3), NodeId(1)], |_| ()).await.unwrap();
     assert!(two.contains(&shop.manifest));

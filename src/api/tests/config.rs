@@ -70,8 +70,8 @@ async fn a_release_has_the_config_in_its_order_and_the_deploy_says_what_won() {
         (refused.code(), refused.message()),
         (
             Code::InvalidArgument,
-            "nodectl.toml:2: \"config\" names the config set \"common\", which is not there: make it with \
-             `nodectl config set --set common KEY=VALUE`"
+            "nodectl.toml:2: \"config\" refers to the config set \"common\", which does \
+             not exist: create it with `nodectl config set --set common KEY=VALUE`"
         )
     );
     assert!(world.store.state().apps.is_empty(), "nothing was changed");
@@ -107,7 +107,7 @@ async fn a_change_of_an_app_is_a_release_at_once_unless_it_is_to_wait() {
     let told = shown(&world, app("shop")).await;
     assert_eq!(lines(&told)[0], "A=app (config set)", "nothing was written");
     assert!(told.notes.contains(&"A: config set over [env]".to_owned()), "{:?}", told.notes);
-    assert!(told.notes.contains(&"[process.web] sets for itself: D".to_owned()), "{:?}", told.notes);
+    assert!(told.notes.contains(&"[process.web] overrides: D".to_owned()), "{:?}", told.notes);
     world.settle();
     // Going back to what it was is the first release again.
     let unset = v1::ChangeConfigRequest {
@@ -148,17 +148,17 @@ async fn a_change_of_a_set_rolls_what_is_chosen_and_says_of_the_others_why_not()
         reply.apps.iter().map(told).collect::<Vec<_>>()
     };
     let dry = changed(&world, roll(&[], true)).await;
-    let stays = "wins stays as it is: nothing of v1 changes";
+    let stays = "wins is unchanged: v1 is not affected";
     assert_eq!(what(&dry), ["blog Some(Pending(true))", "shop Some(Pending(true))", stays]);
     assert_eq!(lines(&shown(&world, set("common")).await), ["A=1 (set common)"], "nothing was changed");
     let wrong = client(&world).change(roll(&["other"], false)).await.expect_err("names no such");
     assert!(wrong.message().contains("blog, shop, wins"), "{wrong}");
     let some = changed(&world, roll(&["shop"], false)).await;
-    assert_eq!(what(&some), ["blog was not chosen", "shop v2", "wins was not chosen"]);
+    assert_eq!(what(&some), ["blog was not selected", "shop v2", "wins was not selected"]);
     world.settle();
     let rest = changed(&world, roll(&[], false)).await;
     assert!(!rest.changed, "it was so already");
-    assert_eq!(what(&rest), ["blog v2", "shop stays as it is: nothing of v2 changes", stays]);
+    assert_eq!(what(&rest), ["blog v2", "shop is unchanged: v2 is not affected", stays]);
     world.settle();
     assert_eq!(env(&world, "blog", 2), [pair("A", "2")]);
     let history =
@@ -247,7 +247,7 @@ async fn a_config_whose_release_has_no_place_is_refused_and_not_noted() {
     let wanted = |deploy| change(app("shop"), &[("A", "1")], deploy);
     let refused = client(&world).change(wanted(true)).await.expect_err("4 GB are free");
     let text = refused.message();
-    assert!(text.contains("can't be placed") && text.contains("--no-deploy notes it"), "{text}");
+    assert!(text.contains("can't be placed") && text.contains("--no-deploy saves it"), "{text}");
     assert!(world.store.state().configs.is_empty(), "it was noted");
     changed(&world, wanted(false)).await;
     assert_eq!(world.store.state().configs.len(), 1);

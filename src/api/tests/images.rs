@@ -178,7 +178,7 @@ async fn images_are_listed_with_their_users_inspected_and_removed() {
         (gone.code(), gone.message()),
         (
             Code::NotFound,
-            "there is no image b:2: `nodectl image ls` lists what there is, `nodectl image load FILE` brings one in"
+            "there is no image b:2: list images with `nodectl image ls`, or import one with `nodectl image load FILE`"
         )
     );
     // The name goes, the content stays while a release may need it.

@@ -218,22 +218,18 @@ async fn what_cannot_be_started_says_why() {
     world.plan();
     let env = v1::ExecStart { env: [("A=B".to_owned(), String::new())].into(), ..start("shop", &["sh"]) };
     for (first, code, message) in [
-        (
-            Input::Eof(v1::ExecEof {}),
-            Code::InvalidArgument,
-            "the first message of an exec says what to start",
-        ),
+        (Input::Eof(v1::ExecEof {}), Code::InvalidArgument, "the first exec message must be a start request"),
         (
             Input::Start(start("shop", &[])),
             Code::InvalidArgument,
-            "no command is given: nodectl exec shop -- COMMAND",
+            "no command specified: nodectl exec shop -- COMMAND",
         ),
         (
             Input::Start(start("shop", &["a\0"])),
             Code::InvalidArgument,
             "a command and its environment cannot have NUL characters",
         ),
-        (Input::Start(env), Code::InvalidArgument, "\"A=B\" is no name for a variable"),
+        (Input::Start(env), Code::InvalidArgument, "invalid variable name \"A=B\""),
         (
             Input::Start(start("shop", &["absent"])),
             Code::FailedPrecondition,
@@ -242,12 +238,12 @@ async fn what_cannot_be_started_says_why() {
         (
             Input::Start(start("slow", &["sh"])),
             Code::FailedPrecondition,
-            "no instance of slow runs: see `nodectl status slow`",
+            "no instance of slow is running: see `nodectl status slow`",
         ),
         (
             Input::Start(start("slow/web.1", &["sh"])),
             Code::FailedPrecondition,
-            "slow/web.1 does not run now: it is not yet taken up by its node; see `nodectl status slow/web.1`",
+            "slow/web.1 is not running: it is not yet acknowledged by its node; see `nodectl status slow/web.1`",
         ),
         (Input::Start(start("shp", &["sh"])), Code::NotFound, "there is no app shp: did you mean shop?"),
     ] {

@@ -77,21 +77,21 @@ async fn a_rollback_goes_to_what_served_before_and_makes_no_release() {
     let only = world.apps().rollback(back(None)).await.expect_err("nothing before");
     assert_eq!(
         (only.code(), only.message()),
-        (Code::FailedPrecondition, "app shop has served no other release before: it has only this release")
+        (Code::FailedPrecondition, "app shop has no previous release: it has only this release")
     );
     world.deployed(&format!("app = \"shop\"\n[env]\nA = \"hush\"\n{PORT}")).await;
     assert_eq!(states(&world).await, [is(2, "serving"), is(1, "served")]);
     let reply = world.apps().rollback(back(None)).await.expect("rolls back").into_inner();
     assert_eq!((reply.release, reply.reused), (1, true));
-    assert_eq!(reply.notes, ["v1 (what served before)"]);
+    assert_eq!(reply.notes, ["v1 (the previous release)"]);
     assert_eq!(states(&world).await, [is(2, "serving"), is(1, "deploying")]);
     world.settle();
     assert_eq!(states(&world).await, [is(2, "served"), is(1, "serving")]);
     let same = world.apps().rollback(back(Some(1))).await.expect_err("it serves");
-    assert!(same.message().starts_with("v1 is what serves"), "{same}");
+    assert!(same.message().starts_with("v1 is already the current release"), "{same}");
     let none = world.apps().rollback(back(Some(7))).await.expect_err("no such");
     assert_eq!(none.code(), Code::NotFound);
-    assert!(none.message().contains("those from v1 to v2 are kept"), "{none}");
+    assert!(none.message().contains("v1 to v2 are available"), "{none}");
 }
 
 #[tokio::test]
@@ -104,7 +104,7 @@ async fn a_rollback_from_a_failed_release_that_is_held_goes_to_what_serves() {
     for release in [None, Some(2)] {
         let reply = world.apps().rollback(back(release)).await.expect("the way back").into_inner();
         assert_eq!((reply.release, reply.reused), (2, true));
-        let told: &[&str] = if release.is_none() { &["v2 (what serves)"] } else { &[] };
+        let told: &[&str] = if release.is_none() { &["v2 (the current release)"] } else { &[] };
         assert_eq!(reply.notes, told);
         world.settle();
         assert_eq!(states(&world).await, [is(3, "failed"), is(2, "serving"), is(1, "served")]);

@@ -49,8 +49,8 @@ async fn a_manifest_names_secrets_that_are_there_and_its_release_pins_them() {
         (refused.code(), refused.message()),
         (
             Code::InvalidArgument,
-            "nodectl.toml:3: \"env.PASSWORD.secret\" names the secret \"db\", which is not there: set it with \
-             `nodectl secret set db`"
+            "nodectl.toml:3: \"env.PASSWORD.secret\" refers to the secret \"db\", which \
+             does not exist: set it with `nodectl secret set db`"
         )
     );
     assert!(world.store.state().apps.is_empty(), "nothing was changed");
@@ -201,14 +201,14 @@ async fn a_cluster_that_is_not_made_yet_takes_no_secret() {
 async fn what_cannot_be_a_secret_or_a_variable_is_refused() {
     let world = World::new().await;
     for (name, value, part) in
-        [("db", &b""[..], "is empty"), ("Db", b"x", "a-z"), ("db", &[b'x'; 70_000], "at most 65536")]
+        [("db", &b""[..], "is empty"), ("Db", b"x", "a-z"), ("db", &[b'x'; 70_000], "the limit is 65536")]
     {
         let refused = client(&world).set(set(name, value, false)).await.expect_err(part);
         assert!(refused.message().contains(part), "{refused}");
     }
     put(&world, set("db", b"a\0b", false)).await;
     let binary = world.deploy(SHOP).await.expect_err("no variable");
-    assert!(binary.message().contains("it is not text; give it as a file"), "{binary}");
+    assert!(binary.message().contains("it is not text; mount it as a file"), "{binary}");
     let file = "app = \"shop\"\n[process.web]\nsecrets = [\"db\"]";
     world.deploy(file).await.expect("a file may have any bytes");
     world.settle();

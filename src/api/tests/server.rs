@@ -80,7 +80,7 @@ async fn a_handler_that_panics_fails_its_call_and_nothing_else() {
     let request = v1::ImageRequest { image: "bad".into(), ..v1::ImageRequest::default() };
     let status = world.images().inspect(request).await.expect_err("panics");
     assert_eq!(status.code(), Code::Internal);
-    assert!(status.message().starts_with("a fault in nodectl itself"), "{status}");
+    assert!(status.message().starts_with("internal error in nodectl"), "{status}");
     world.images().list(v1::ListImagesRequest::default()).await.expect("the server goes on");
 }
 

@@ -11,16 +11,16 @@ pub struct WhatArguments {
     /// A directory with a nodectl.toml, an index.html, a Dockerfile, or source for a buildpack
     #[arg(value_hint = ValueHint::DirPath, conflicts_with_all = ["file", "image"])]
     pub dir: Option<PathBuf>,
-    /// The manifest [default: ./nodectl.toml]
+    /// Manifest file [default: ./nodectl.toml]
     #[arg(short, long, value_name = "FILE", value_hint = ValueHint::FilePath, conflicts_with = "image")]
     pub file: Option<PathBuf>,
     /// An image in place of a manifest; it is pulled if the cluster lacks it
     #[arg(long, value_name = "REF")]
     pub image: Option<String>,
-    /// The app's name, where no manifest gives it [default: the folder's or the image's name]
+    /// App name, if there is no manifest [default: the directory or image name]
     #[arg(long, visible_alias = "app", visible_short_alias = 'a', value_name = "APP", value_parser = parse_app)]
     pub name: Option<String>,
-    /// The port that the image listens on [default: the one that it exposes]
+    /// Port the image listens on [default: its exposed port]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     pub port: Option<u16>,
     /// Set an environment variable; KEY alone copies it from this shell (repeatable)
@@ -29,7 +29,7 @@ pub struct WhatArguments {
     /// Keep PATH in a named volume; add :ro for read-only (repeatable)
     #[arg(short, long, value_name = "NAME:PATH")]
     pub volume: Vec<String>,
-    /// Go back to the manifest's counts where `scale` changed them
+    /// Reset counts set by `scale` to those in the manifest
     #[arg(long)]
     pub reset_scale: bool,
     #[command(flatten)]
@@ -43,10 +43,10 @@ pub struct DeployArguments {
     /// Return once the rollout has started
     #[arg(long)]
     pub detach: bool,
-    /// Take the place of a rollout that is still running
+    /// Supersede a rollout in progress
     #[arg(long)]
     pub force: bool,
-    /// Don't ask: also where a process or a route goes, or something has no place yet
+    /// Deploy even if it removes a process or route, or instances cannot be placed yet
     #[arg(short, long)]
     pub yes: bool,
     #[command(flatten)]
@@ -65,13 +65,13 @@ impl DeployArguments {
 pub struct StatusArguments {
     #[command(flatten)]
     pub target: TargetArguments,
-    /// Every app, also inside an app's folder
+    /// Show all apps, ignoring ./nodectl.toml
     #[arg(short = 'A', long, conflicts_with_all = ["target", "app"])]
     pub all: bool,
-    /// Show it again at each change, until Ctrl-C
+    /// Refresh on every change until Ctrl-C
     #[arg(short, long)]
     pub watch: bool,
-    /// Answer from the node's own state without asking the leader
+    /// Read the node's local state, which may be stale, without contacting the leader
     #[arg(long)]
     pub stale: bool,
     #[command(flatten)]
@@ -82,22 +82,22 @@ pub struct StatusArguments {
 pub struct LogsArguments {
     #[command(flatten)]
     pub target: TargetArguments,
-    /// Go on with what is written from now on, also after the node restarts
+    /// Stream new lines, reconnecting if the node restarts
     #[arg(short, long)]
     pub follow: bool,
-    /// Only the last N lines of each instance [default: all that is kept]
+    /// Show only the last N lines of each instance [default: all]
     #[arg(short = 'n', long, value_name = "N")]
     pub tail: Option<u32>,
-    /// Only lines since a time ago (90s, 5m, 2h, 1d) or an instant (2026-11-21T13:00:00Z)
+    /// Show only lines newer than a duration (90s, 5m, 2h, 1d) or a time (2026-11-21T13:00:00Z)
     #[arg(long, value_name = "TIME", value_parser = crate::cli::when::parse_since)]
     pub since: Option<crate::cli::when::Since>,
     /// Show the HTTP requests that the app received instead of its output
     #[arg(long, conflicts_with = "previous")]
     pub access: bool,
-    /// Also what earlier attempts and replaced instances wrote
+    /// Include earlier attempts and replaced instances
     #[arg(short, long)]
     pub previous: bool,
-    /// Write each line's time (UTC) before it
+    /// Prefix each line with its timestamp (UTC)
     #[arg(short, long)]
     pub timestamps: bool,
     #[command(flatten)]
@@ -106,22 +106,22 @@ pub struct LogsArguments {
 
 #[derive(Args, Debug)]
 pub struct ExecArguments {
-    /// Hand standard input to the command
+    /// Pass standard input to the command
     #[arg(short, long)]
     pub interactive: bool,
-    /// Give the command a terminal
+    /// Allocate a terminal
     #[arg(short, long)]
     pub tty: bool,
-    /// User (name or uid, with :group if wanted) [default: the image's]
+    /// User name or UID, with optional :GROUP [default: from the image]
     #[arg(short, long, value_name = "USER")]
     pub user: Option<String>,
-    /// Folder inside the instance [default: the image's]
+    /// Working directory in the instance [default: from the image]
     #[arg(short, long, value_name = "DIR")]
     pub workdir: Option<String>,
-    /// A variable for the command; K alone takes its value from here (repeatable)
+    /// Set an environment variable; K alone passes on its local value (repeatable)
     #[arg(short, long, value_name = "K=V")]
     pub env: Vec<String>,
-    /// The app, in place of a target
+    /// App name (alternative to TARGET)
     #[arg(short, long, value_parser = parse_target)]
     pub app: Option<Target>,
     /// APP, APP/PROCESS or APP/PROCESS.N; leave it out with --app
@@ -133,13 +133,13 @@ pub struct ExecArguments {
 
 #[derive(Args, Debug)]
 pub struct ScaleArguments {
-    /// PROCESS=COUNT, several at once if wanted
+    /// One or more PROCESS=COUNT pairs
     #[arg(required = true, value_name = "PROCESS=COUNT", value_parser = crate::cli::scale::parse_count)]
     pub counts: Vec<crate::cli::scale::Count>,
-    /// The app [default: the app of ./nodectl.toml]
+    /// App name [default: the app in ./nodectl.toml]
     #[arg(short, long, value_parser = parse_app)]
     pub app: Option<String>,
-    /// Also where some have no place now: they wait for one
+    /// Scale even if some instances cannot be placed yet
     #[arg(short, long)]
     pub yes: bool,
     #[command(flatten)]
@@ -151,20 +151,20 @@ pub enum AppVerb {
     /// List apps
     #[command(after_help = "Example:\n  nodectl app ls -o json")]
     Ls(ReadArguments),
-    /// Stop an app and forget it, with its releases; returns when it is gone
+    /// Remove an app and its releases, and wait until it is gone
     #[command(after_help = "Example:\n  nodectl app rm shop")]
     Rm(AppRmArguments),
 }
 
 #[derive(Args, Debug)]
 pub struct AppRmArguments {
-    /// The app; always named, never taken from ./nodectl.toml
+    /// App name (never read from ./nodectl.toml)
     #[arg(value_parser = parse_app, required_unless_present = "app_flag")]
     pub app: Option<String>,
     /// The app, as a flag
     #[arg(short = 'a', long = "app", value_name = "APP", value_parser = parse_app, conflicts_with = "app")]
     pub app_flag: Option<String>,
-    /// Delete its volumes too; without, a later app of the name finds them
+    /// Also delete its volumes; otherwise a new app with the same name reuses them
     #[arg(long)]
     pub volumes: bool,
     /// Return once the removal has started
@@ -176,15 +176,15 @@ pub struct AppRmArguments {
 
 #[derive(Subcommand, Debug)]
 pub enum VolumeVerb {
-    /// List volumes with where they are and what uses them
+    /// List volumes with their nodes and instances
     #[command(after_help = "Examples:\n  nodectl volume ls\n  nodectl volume ls shop")]
     Ls(VolumeLsArguments),
-    /// What a volume is, and what it takes of its node's disk
+    /// Show a volume's details and disk usage
     #[command(after_help = "Example:\n  nodectl volume inspect shop/data.1")]
     Inspect(VolumeArguments),
-    /// Delete a volume that nothing uses, with its data
+    /// Delete an unused volume and its data
     #[command(
-        after_help = "Examples:\n  nodectl volume rm shop/data.3\n  nodectl volume rm shop/data     of every instance"
+        after_help = "Examples:\n  nodectl volume rm shop/data.3\n  nodectl volume rm shop/data     for all instances"
     )]
     Rm(VolumeArguments),
     #[command(flatten)]
@@ -193,13 +193,13 @@ pub enum VolumeVerb {
 
 #[derive(Args, Debug)]
 pub struct VolumeLsArguments {
-    /// Only those of this app
+    /// Show only this app's volumes
     #[arg(value_parser = parse_app)]
     pub app: Option<String>,
     /// The app, as a flag
     #[arg(short = 'a', long = "app", value_name = "APP", value_parser = parse_app, conflicts_with = "app")]
     pub app_flag: Option<String>,
-    /// Answer from the node's own state without asking the leader
+    /// Read the node's local state, which may be stale, without contacting the leader
     #[arg(long)]
     pub stale: bool,
     #[command(flatten)]
@@ -208,7 +208,7 @@ pub struct VolumeLsArguments {
 
 #[derive(Args, Debug)]
 pub struct VolumeArguments {
-    /// APP/NAME, or APP/NAME.N for one instance's
+    /// APP/NAME, or APP/NAME.N for a single instance's volume
     #[arg(value_name = "VOLUME")]
     pub volume: String,
     /// The app, in place of the APP/ prefix
@@ -232,16 +232,16 @@ impl VolumeArguments {
 pub struct EventsArguments {
     #[command(flatten)]
     pub target: TargetArguments,
-    /// Every event, also inside an app's folder
+    /// Show all events, ignoring ./nodectl.toml
     #[arg(short = 'A', long, conflicts_with_all = ["target", "app"])]
     pub all: bool,
-    /// Go on with what happens from now on
+    /// Stream new events
     #[arg(short, long)]
     pub follow: bool,
-    /// Only events after this index (N), or after one event of it (N.SUB)
+    /// Show only events after this position (N or N.SUB)
     #[arg(long, value_name = "N", value_parser = crate::cli::events::parse_position)]
     pub after: Option<crate::cli::events::Position>,
-    /// Answer from the node's own state without asking the leader
+    /// Read the node's local state, which may be stale, without contacting the leader
     #[arg(long)]
     pub stale: bool,
     #[command(flatten)]
@@ -250,7 +250,7 @@ pub struct EventsArguments {
 
 #[derive(Subcommand, Debug)]
 pub enum ImageVerb {
-    /// Bring in an archive: docker save, or an OCI layout (archive or folder); `-` reads standard input
+    /// Import a `docker save` archive or an OCI layout
     #[command(
         after_help = "Examples:\n  nodectl image load app.tar\n  docker save shop:1.4 | nodectl image load - --name shop:1.4"
     )]
@@ -265,26 +265,26 @@ pub enum ImageVerb {
         after_help = "Examples:\n  nodectl image save shop:1.4 -o shop.tar\n  nodectl image save shop:1.4 | docker load"
     )]
     Save(crate::cli::image_transfer::SaveArguments),
-    /// List images and what uses them
+    /// List images and the apps that use them
     #[command(after_help = "Example:\n  nodectl image ls")]
     Ls(OutputOnly),
-    /// Remove an image's name; `image gc` frees its space once nothing uses it
+    /// Untag an image; `image gc` frees its space once it is unused
     #[command(after_help = "Example:\n  nodectl image rm shop:1.3")]
     Rm(ImageArguments),
-    /// Free the space of what no name, release or instance uses
+    /// Delete image data that no name, release or instance uses
     #[command(after_help = "Example:\n  nodectl image gc --dry-run")]
     Gc(ImageGcArguments),
-    /// What is inside an image
+    /// Show an image's details
     #[command(after_help = "Example:\n  nodectl image inspect shop:1.4")]
     Inspect(ImageArguments),
 }
 
 #[derive(Args, Debug)]
 pub struct ImageLoadArguments {
-    /// An archive, a folder with an OCI layout, or - for standard input
+    /// Archive, OCI layout directory, or - for standard input
     #[arg(value_hint = ValueHint::AnyPath)]
     pub file: PathBuf,
-    /// The image's name, where the archive has none [default: the file's name]
+    /// Image name, if the archive has none [default: the file name]
     #[arg(long, value_name = "NAME")]
     pub name: Option<String>,
     #[command(flatten)]
@@ -293,7 +293,7 @@ pub struct ImageLoadArguments {
 
 #[derive(Args, Debug)]
 pub struct ImageArguments {
-    /// A name or a digest
+    /// Image name or digest
     pub image: String,
     #[command(flatten)]
     pub output: OutputArguments,
@@ -301,7 +301,7 @@ pub struct ImageArguments {
 
 #[derive(Args, Debug)]
 pub struct ImageGcArguments {
-    /// Say what would be freed and free nothing
+    /// Show how much would be freed without deleting anything
     #[arg(long)]
     pub dry_run: bool,
     #[command(flatten)]
@@ -310,13 +310,13 @@ pub struct ImageGcArguments {
 
 #[derive(Args, Debug)]
 pub struct WhyArguments {
-    /// APP, APP/PROCESS, APP/PROCESS.N or a node's name [default: the app of ./nodectl.toml]
+    /// APP, APP/PROCESS, APP/PROCESS.N or a node name [default: the app in ./nodectl.toml]
     #[arg(value_name = "THING")]
     pub thing: Option<String>,
-    /// The app, in place of a thing
+    /// App name (alternative to the positional argument)
     #[arg(short, long, value_parser = parse_app, conflicts_with = "thing")]
     pub app: Option<String>,
-    /// Answer from the node's own state without asking the leader
+    /// Read the node's local state, which may be stale, without contacting the leader
     #[arg(long)]
     pub stale: bool,
     #[command(flatten)]

@@ -9,40 +9,40 @@ use std::path::PathBuf;
 /// What is said of a node when it is enrolled.
 #[derive(Args, Debug)]
 pub struct MemberArguments {
-    /// Its failure domain: what fails together
+    /// Zone (failure domain) of the node
     #[arg(long, default_value = "default", value_name = "ZONE")]
     pub zone: String,
-    /// Its name [default: the host's]
+    /// Node name [default: the hostname]
     #[arg(long, value_name = "NAME")]
     pub name: Option<String>,
-    /// The named set of nodes that it belongs to
+    /// Node pool to join
     #[arg(long, default_value = "", value_name = "POOL", hide_default_value = true)]
     pub pool: String,
-    /// A label that placements can ask for; may be given several times
+    /// Node label for placement constraints (repeatable)
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse_label)]
     pub label: Vec<(String, String)>,
-    /// Where the node keeps everything [default: /var/lib/nodectl]
+    /// Data directory [default: /var/lib/nodectl]
     #[arg(long, value_name = "DIR", value_hint = ValueHint::DirPath)]
     pub data_dir: Option<PathBuf>,
-    /// Where the other nodes and you reach it
+    /// Listen address for the API and cluster traffic
     #[arg(long, value_name = "ADDR", default_value = "0.0.0.0:7400")]
     pub listen: SocketAddr,
-    /// How the others reach it [default: this machine's address]
+    /// Address advertised to other nodes [default: this machine's address]
     #[arg(long, value_name = "IP[:PORT]")]
     pub advertise: Option<String>,
-    /// Where its proxy serves people
+    /// HTTP listen address
     #[arg(long, value_name = "ADDR", default_value = "0.0.0.0:80")]
     pub http: SocketAddr,
     /// HTTPS listen address, or off [default: port 443 of the --http address]
     #[arg(long, value_name = "ADDR")]
     pub https: Option<HttpsListen>,
-    /// Where the other nodes' proxies reach its proxy
+    /// Listen address for traffic from other nodes' proxies
     #[arg(long, value_name = "ADDR", default_value = "0.0.0.0:7401")]
     pub hop: SocketAddr,
-    /// How long its certificates are valid; they are renewed after two thirds [default: 24h]
+    /// Lifetime of node certificates; renewed after two thirds of it [default: 24h]
     #[arg(long, value_name = "DURATION")]
     pub certificate_life: Option<String>,
-    /// Enrol and return: `nodectl service install` or `nodectl node run` runs the node
+    /// Enroll the node and exit; run it with `nodectl service install` or `nodectl node run`
     #[arg(long)]
     pub no_run: bool,
     /// Run the node as a systemd service, which survives logout and reboot
@@ -58,7 +58,7 @@ fn parse_label(text: &str) -> Result<(String, String), String> {
         Some((key, value)) if !key.is_empty() && !key.contains(char::is_whitespace) => {
             Ok((key.to_owned(), value.to_owned()))
         }
-        _ => Err("give a key and a value: disk=ssd".into()),
+        _ => Err("expected KEY=VALUE, such as disk=ssd".into()),
     }
 }
 
@@ -66,13 +66,13 @@ fn parse_label(text: &str) -> Result<(String, String), String> {
 pub struct InitArguments {
     #[command(flatten)]
     pub member: MemberArguments,
-    /// The network between the nodes: lan (round trips up to 100 ms) or wan
+    /// Network timing profile: lan (round trips up to 100 ms) or wan
     #[arg(long, value_enum, default_value_t = Timing::Lan)]
     pub timing: Timing,
-    /// Write the recovery key to a new file, and do not show it
+    /// Write the recovery key to a new file instead of printing it
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     pub recovery_key_file: Option<PathBuf>,
-    /// Make no tokens, and show none: `nodectl token create` does, when they are wanted
+    /// Do not create tokens; use `nodectl token create` later
     #[arg(long)]
     pub no_tokens: bool,
 }
@@ -87,16 +87,16 @@ pub enum Timing {
 pub struct JoinArguments {
     /// A server of the cluster: a host name or IP address, with :PORT unless it is 7400
     pub address: String,
-    /// What `init` or `token create` printed; `-` reads it from standard input
+    /// Join token from `init` or `token create`; `-` reads standard input
     #[arg(long, env = "NODECTL_TOKEN", hide_env_values = true, value_name = "TOKEN")]
     pub token: String,
-    /// Become a server, however many there are
+    /// Join as a server, even if the cluster has enough
     #[arg(long, conflicts_with = "worker")]
     pub server: bool,
-    /// Become a worker, even if servers are wanted
+    /// Join as a worker, even if the cluster needs more servers
     #[arg(long)]
     pub worker: bool,
-    /// Become a server that votes and runs nothing
+    /// Join as a witness: a server that votes but runs no instances
     #[arg(long, conflicts_with = "worker")]
     pub witness: bool,
     /// Remove a node of the same name that is down, and take its name; its volumes are detached
@@ -108,35 +108,35 @@ pub struct JoinArguments {
 
 #[derive(Args, Debug)]
 pub struct RunArguments {
-    /// The data folder of the node [default: /var/lib/nodectl]
+    /// Data directory [default: /var/lib/nodectl]
     #[arg(long, value_name = "DIR", value_hint = ValueHint::DirPath)]
     pub data_dir: Option<PathBuf>,
-    /// SIGTERM ends the node and not what it runs: for the service
+    /// Leave containers and the proxy running on SIGTERM (used by the systemd service)
     #[arg(long, hide = true)]
     pub leave_running: bool,
 }
 
 #[derive(Args, Debug)]
 pub struct AddressArguments {
-    /// How the others reach it
+    /// Address advertised to other nodes
     #[arg(long, value_name = "IP[:PORT]")]
     pub advertise: Option<String>,
-    /// Where any other server is now: it knows the rest
+    /// Current address of any other server; the rest are discovered from it
     #[arg(long, value_name = "IP[:PORT]")]
     pub server: Option<String>,
-    /// Where the other nodes and you reach it
+    /// Listen address for the API and cluster traffic
     #[arg(long, value_name = "ADDR")]
     pub listen: Option<SocketAddr>,
-    /// Where its proxy serves people
+    /// HTTP listen address
     #[arg(long, value_name = "ADDR")]
     pub http: Option<SocketAddr>,
     /// HTTPS listen address, or off
     #[arg(long, value_name = "ADDR")]
     pub https: Option<HttpsListen>,
-    /// Where the other nodes' proxies reach its proxy
+    /// Listen address for traffic from other nodes' proxies
     #[arg(long, value_name = "ADDR")]
     pub hop: Option<SocketAddr>,
-    /// The data folder of the node [default: /var/lib/nodectl]
+    /// Data directory [default: /var/lib/nodectl]
     #[arg(long, value_name = "DIR", value_hint = ValueHint::DirPath)]
     pub data_dir: Option<PathBuf>,
     #[command(flatten)]
@@ -147,10 +147,10 @@ pub struct AddressArguments {
 pub struct LoginArguments {
     /// A server of the cluster: a host name or IP address, with :PORT unless it is 7400
     pub address: String,
-    /// What `init` or `token create --kind operator` printed; `-` reads it from standard input
+    /// Operator token from `init` or `token create --kind operator`; `-` reads standard input
     #[arg(long, env = "NODECTL_TOKEN", hide_env_values = true, value_name = "TOKEN")]
     pub token: String,
-    /// What you are called in events [default: $USER]
+    /// Your name as recorded in events [default: $USER]
     #[arg(long, value_name = "NAME")]
     pub name: Option<String>,
     #[command(flatten)]
@@ -159,20 +159,20 @@ pub struct LoginArguments {
 
 #[derive(Subcommand, Debug)]
 pub enum TokenVerb {
-    /// Make a token and show it, this once
+    /// Create a token; it is shown only once
     #[command(after_help = "Example:\n  nodectl token create --kind worker --expires 1h --uses 3")]
     Create(TokenCreateArguments),
-    /// List tokens and whom they let in
+    /// List tokens and their use
     Ls(OutputOnly),
-    /// End a token, and the logins that were made with it
+    /// Revoke a token and the logins created with it
     Revoke(TokenArguments),
-    /// Make another like it and end it
+    /// Replace a token with an equivalent one and revoke it
     Rotate(TokenArguments),
 }
 
 #[derive(Args, Debug)]
 pub struct MetricsArguments {
-    /// The node that answers, unless another is named
+    /// Node name [default: the node you are connected to]
     pub node: Option<String>,
 }
 
@@ -181,7 +181,7 @@ pub enum TokenKind {
     Server,
     Worker,
     Operator,
-    /// Reads GET /metrics, and nothing else
+    /// Allows only GET /metrics
     Metrics,
     /// Pushes to the cluster and pulls from it over HTTPS
     Push,
@@ -201,13 +201,13 @@ impl From<TokenKind> for crate::proto::v1::TokenKind {
 
 #[derive(Args, Debug)]
 pub struct TokenCreateArguments {
-    /// What it lets in
+    /// Token kind
     #[arg(long, value_enum, default_value_t = TokenKind::Server)]
     pub kind: TokenKind,
-    /// 90s, 5m, 24h, 7d, or never [default: 24h; for metrics a year]
+    /// Lifetime: 90s, 5m, 24h, 7d or never [default: 24h; one year for metrics]
     #[arg(long, value_name = "DURATION")]
     pub expires: Option<String>,
-    /// How often it may be used [default: any number]
+    /// Maximum number of uses [default: unlimited]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub uses: Option<u32>,
     #[command(flatten)]
@@ -216,7 +216,7 @@ pub struct TokenCreateArguments {
 
 #[derive(Args, Debug)]
 pub struct TokenArguments {
-    /// Its id, as `token ls` shows it, or the whole token
+    /// Token ID from `token ls`, or the full token
     pub token: String,
     #[command(flatten)]
     pub output: OutputArguments,
@@ -224,41 +224,41 @@ pub struct TokenArguments {
 
 #[derive(Subcommand, Debug)]
 pub enum NodeVerb {
-    /// List nodes with what they have and what is taken
+    /// List nodes with their capacity and allocated resources
     #[command(after_help = "Example:\n  nodectl node ls")]
     Ls(ReadArguments),
-    /// Place nothing more on a node
+    /// Mark a node as unschedulable
     #[command(after_help = "Example:\n  nodectl node cordon node-1")]
     Cordon(NodeArguments),
-    /// Place on a node again
+    /// Mark a node as schedulable
     #[command(after_help = "Example:\n  nodectl node uncordon node-1")]
     Uncordon(NodeArguments),
-    /// Place nothing more on a node, and move what runs there
+    /// Cordon a node and move its instances to other nodes
     #[command(after_help = "Example:\n  nodectl node drain node-1")]
     Drain(NodeDrainArguments),
     /// Label a node: KEY=VALUE sets, KEY- removes
     #[command(after_help = "Example:\n  nodectl node label node-1 disk=ssd rack-")]
     Label(NodeLabelArguments),
-    /// Forget a node that is down for good
+    /// Remove a node that is permanently down
     #[command(after_help = "Example:\n  nodectl node rm node-3")]
     Rm(NodeArguments),
-    /// Where this machine's node is and looks for the others; changed while it is stopped
+    /// Show the local node's addresses, or change them while it is stopped
     #[command(after_help = "Example, after a move to another network, on each node:\n  \
         nodectl node address --advertise 10.2.0.1 --server 10.2.0.2")]
     Address(AddressArguments),
-    /// Run the node that was enrolled on this machine, in the foreground
+    /// Run the enrolled node in the foreground
     #[command(after_help = "Example:\n  nodectl node run --data-dir /var/lib/nodectl")]
     Run(RunArguments),
 }
 
 #[derive(Args, Debug)]
 pub struct NodeDrainArguments {
-    /// The node's name or id
+    /// Node name or ID
     pub node: String,
-    /// After this long, stop what has nowhere to go [default: never]
+    /// Stop instances that have not moved after this long [default: never]
     #[arg(long, value_name = "DURATION")]
     pub deadline: Option<String>,
-    /// Instances that are moved at a time [default: a share of them]
+    /// Number of instances to move at a time [default: a fraction of them]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub parallel: Option<u32>,
     #[command(flatten)]
@@ -267,7 +267,7 @@ pub struct NodeDrainArguments {
 
 #[derive(Args, Debug)]
 pub struct NodeLabelArguments {
-    /// The node's name or id
+    /// Node name or ID
     pub node: String,
     /// KEY=VALUE, or KEY- to remove it
     #[arg(required = true)]
@@ -278,7 +278,7 @@ pub struct NodeLabelArguments {
 
 #[derive(Args, Debug)]
 pub struct LeaveArguments {
-    /// The node that leaves [default: this machine's]
+    /// Node to remove [default: the local node]
     #[arg(long, value_name = "NODE")]
     pub node: Option<String>,
     #[command(flatten)]
@@ -287,7 +287,7 @@ pub struct LeaveArguments {
 
 #[derive(Args, Debug)]
 pub struct NodeArguments {
-    /// The node's name or id
+    /// Node name or ID
     pub node: String,
     #[command(flatten)]
     pub output: OutputArguments,
@@ -295,17 +295,17 @@ pub struct NodeArguments {
 
 #[derive(Subcommand, Debug)]
 pub enum ClusterVerb {
-    /// Leader, nodes, and how much runs
+    /// Show the leader, nodes and fault tolerance
     #[command(after_help = "Example:\n  nodectl cluster status")]
     Status(OutputOnly),
 }
 
 #[derive(Args, Debug)]
 pub struct SimulateArguments {
-    /// A node, or a zone (zone-b, zone:b); may be given several times
+    /// Node or zone (zone-b, zone:b) to lose (repeatable)
     #[arg(long, value_name = "NODE|ZONE")]
     pub lose: Vec<String>,
-    /// Nodes that join: 3x8GB, 3x8GB,4cpu, or 3x8GB@b in zone b
+    /// Nodes to add: 3x8GB, 3x8GB,4cpu, or 3x8GB@b for zone b
     #[arg(long, value_name = "NxMEMORY")]
     pub add: Vec<String>,
     #[command(flatten)]
@@ -314,23 +314,23 @@ pub struct SimulateArguments {
 
 #[derive(Subcommand, Debug)]
 pub enum ServiceVerb {
-    /// Write a systemd unit that runs this program's node: the one that `init --no-run` or `join
-    /// --no-run` has enrolled in the data folder, else one alone
+    /// Install a systemd unit for the node enrolled by `init --no-run` or `join --no-run`, or for a
+    /// standalone node if there is none
     #[command(after_help = "Examples:\n  nodectl service install --print     only show the unit\n  \
-        nodectl init --no-run && nodectl service install\n  \
-        nodectl service install --http 0.0.0.0:80    a node alone")]
+     nodectl init --no-run && nodectl service install\n  \
+     nodectl service install --http 0.0.0.0:80    a standalone node")]
     Install(ServiceInstallArguments),
 }
 
 #[derive(Args, Debug)]
 pub struct ServiceInstallArguments {
-    /// Show the unit and write nothing
+    /// Print the unit without installing it
     #[arg(long)]
     pub print: bool,
-    /// Where the node keeps everything
+    /// Data directory
     #[arg(long, value_name = "DIR", default_value = "/var/lib/nodectl", value_hint = ValueHint::DirPath)]
     pub data_dir: PathBuf,
-    /// Where the proxy of a node alone listens [default: 127.0.0.1:8080]
+    /// HTTP listen address of a standalone node [default: 127.0.0.1:8080]
     #[arg(long, value_name = "ADDR")]
     pub http: Option<SocketAddr>,
     #[command(flatten)]

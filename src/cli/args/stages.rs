@@ -8,65 +8,64 @@ use std::path::PathBuf;
 
 #[derive(Args, Debug)]
 pub struct DevArguments {
-    /// A folder with an index.html or a nodectl.toml, deployed once the node is up
+    /// Directory with an index.html or a nodectl.toml to deploy once the node is up
     #[arg(value_hint = ValueHint::DirPath)]
     pub dir: Option<PathBuf>,
-    /// Where the node keeps everything [default: /var/lib/nodectl for root, else
-    /// ~/.local/share/nodectl]
+    /// Data directory [default: /var/lib/nodectl for root, otherwise ~/.local/share/nodectl]
     #[arg(long, value_name = "DIR", value_hint = ValueHint::DirPath)]
     pub data_dir: Option<PathBuf>,
-    /// Where the proxy listens
+    /// HTTP listen address
     #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:8080")]
     pub http: SocketAddr,
     /// HTTPS listen address, or off [default: port 8443 of the --http address]
     #[arg(long, value_name = "ADDR")]
     pub https: Option<HttpsListen>,
-    /// SIGTERM ends the node and not what it runs: for the service
+    /// Leave containers and the proxy running on SIGTERM (used by the systemd service)
     #[arg(long, hide = true)]
     pub leave_running: bool,
-    /// Run that many nodes, as one cluster on this machine
+    /// Run a local cluster with this many nodes
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=20))]
     pub nodes: Option<u8>,
-    /// In how many zones they are [default: up to 3]
+    /// Number of zones [default: up to 3]
     #[arg(long, value_name = "Z", value_parser = clap::value_parser!(u8).range(1..=20), requires = "nodes")]
     pub zones: Option<u8>,
-    /// What the nodes expect of their network
+    /// Network timing profile
     #[arg(long, value_enum, default_value_t = Timing::Lan, requires = "nodes", hide = true)]
     pub timing: Timing,
-    /// How long their certificates are valid
+    /// Lifetime of node certificates
     #[arg(long, value_name = "DURATION", requires = "nodes", hide = true)]
     pub certificate_life: Option<String>,
-    /// The /24 of their network, which nobody else sees
+    /// Subnet (/24) of the cluster's isolated network
     #[arg(long, value_name = "IP", requires = "nodes", hide = true)]
     pub subnet: Option<std::net::Ipv4Addr>,
 }
 
 #[derive(Subcommand, Debug)]
 pub enum ChaosVerb {
-    /// Machines die at once, with all that runs on them
+    /// Kill machines, including their containers
     Kill(ChaosKillArguments),
-    /// Only the node process dies, and is started again; what it runs goes on
+    /// Kill and restart only the node process; containers keep running
     StopProcess(ChaosTargets),
-    /// The node process stands still (SIGSTOP)
+    /// Suspend the node process (SIGSTOP)
     Pause(ChaosPauseArguments),
-    /// What was paused goes on
+    /// Resume paused nodes
     Resume(ChaosTargets),
-    /// Switch machines off and on again
+    /// Power-cycle machines
     Restart(ChaosRestartArguments),
-    /// Cut nodes off from the others, or from those after the word `from`
+    /// Partition nodes from all others, or from those listed after `from`
     Partition(ChaosPartitionArguments),
-    /// What nodes send arrives late, or is lost
+    /// Add latency or packet loss to outgoing traffic
     #[command(after_help = "Example:\n  nodectl chaos slow node-2 zone-c --delay 50ms --loss 5%")]
     Slow(ChaosSlowArguments),
-    /// Take cuts and slowness back: of all nodes, or of some
+    /// Remove partitions, latency and packet loss
     Heal(ChaosHealArguments),
-    /// What state the machines are in
+    /// List machines and their faults
     Ls(ChaosArguments),
 }
 
 #[derive(Args, Debug)]
 pub struct ChaosArguments {
-    /// The data folder of `nodectl dev --nodes` [default: that of NODECTL_ADDR, else the default one]
+    /// Data directory of `nodectl dev --nodes` [default: from NODECTL_ADDR, or the default directory]
     #[arg(long, value_name = "DIR", value_hint = ValueHint::DirPath)]
     pub data_dir: Option<PathBuf>,
     #[command(flatten)]
@@ -87,7 +86,7 @@ pub struct ChaosKillArguments {
     /// Nodes, zones, or `leader`
     #[arg(required = true, value_name = "TARGET")]
     pub targets: Vec<String>,
-    /// Only the node process, which is started again
+    /// Kill only the node process, which then restarts
     #[arg(long)]
     pub process: bool,
     #[command(flatten)]
@@ -99,7 +98,7 @@ pub struct ChaosPauseArguments {
     /// Nodes, zones, or `leader`
     #[arg(required = true, value_name = "TARGET")]
     pub targets: Vec<String>,
-    /// Everything on it: proxy and containers, too
+    /// Include the proxy and containers
     #[arg(long)]
     pub machine: bool,
     #[command(flatten)]
@@ -111,7 +110,7 @@ pub struct ChaosRestartArguments {
     /// Nodes, zones, or `leader`
     #[arg(required = true, value_name = "TARGET")]
     pub targets: Vec<String>,
-    /// With an empty disk: it joins anew
+    /// Wipe the disk and rejoin the cluster
     #[arg(long)]
     pub empty: bool,
     #[command(flatten)]
@@ -123,10 +122,10 @@ pub struct ChaosPartitionArguments {
     /// Nodes, zones, or `leader`; after the word `from`, the other side
     #[arg(required = true, value_name = "TARGET")]
     pub targets: Vec<String>,
-    /// They hear the others, and are not heard
+    /// Block only the targets' outgoing traffic
     #[arg(long)]
     pub one_way: bool,
-    /// What is sent is refused; without, it is lost in silence
+    /// Reject packets instead of dropping them
     #[arg(long)]
     pub reject: bool,
     #[command(flatten)]
@@ -138,10 +137,10 @@ pub struct ChaosSlowArguments {
     /// Nodes, zones, or `leader`
     #[arg(required = true, value_name = "TARGET")]
     pub targets: Vec<String>,
-    /// How much later each packet arrives; two slow nodes are twice that apart, there and back
+    /// Delay added to each outgoing packet
     #[arg(long, value_name = "DURATION", value_parser = parse_delay_ms, required_unless_present = "loss")]
     pub delay: Option<u32>,
-    /// How much of it never arrives
+    /// Percentage of packets to drop
     #[arg(long, value_name = "PERCENT", value_parser = parse_percent)]
     pub loss: Option<u8>,
     #[command(flatten)]
@@ -156,12 +155,12 @@ fn parse_delay_ms(text: &str) -> Result<u32, String> {
         }
         (None, None) => None,
     };
-    millis.ok_or_else(|| "give it in milliseconds or seconds: 50ms, 2s".into())
+    millis.ok_or_else(|| "expected a duration such as 50ms or 2s".into())
 }
 
 fn parse_percent(text: &str) -> Result<u8, String> {
     let number = text.trim_end_matches('%').trim_end().parse().ok();
-    number.filter(|percent| *percent <= 100).ok_or_else(|| "give a part of a hundred: 30%".into())
+    number.filter(|percent| *percent <= 100).ok_or_else(|| "expected a percentage such as 30%".into())
 }
 
 #[derive(Args, Debug)]

@@ -173,7 +173,7 @@ impl<'a> Asking<'a> {
                 }
                 let sent_all = part.from.iter().all(|from| *from == name);
                 alone |= !sent_all;
-                self.note(n, format!("it sent other bytes ({actual} for {digest})"), sent_all);
+                self.note(n, format!("digest mismatch (got {actual}, expected {digest})"), sent_all);
             }
         }
         Err(self.nobody(digest))
@@ -230,7 +230,7 @@ impl<'a> Asking<'a> {
 
     fn note(&self, n: usize, why: String, is_out: bool) {
         let met = &mut self.met()[n];
-        tracing::debug!(peer = self.peers[n].name(), why, "a blob was not fetched from it");
+        tracing::debug!(peer = self.peers[n].name(), why, "could not fetch a blob from a peer");
         met.failures += 1;
         met.is_out |= is_out;
         met.last = Some(why);

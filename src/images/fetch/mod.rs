@@ -153,7 +153,7 @@ impl Asking<'_> {
         let size = document::pointer(parsed.config()).map_err(refused)?.1;
         if size > self.limits.max_document_bytes {
             let most = self.limits.max_document_bytes;
-            let reason = format!("its configuration has {size} bytes, and {most} are the limit");
+            let reason = format!("its configuration has {size} bytes; the limit is {most}");
             return Err(Error::Refused { what: what.to_owned(), reason });
         }
         let config_bytes = self.document(&config, Some(size))?;
@@ -258,7 +258,7 @@ fn distinct<'a>(image: &'a Image, limits: &Limits) -> Result<Vec<&'a Layer>, Fau
     for layer in &image.layers {
         if layer.blob_bytes > limits.max_archive_bytes {
             let most = limits.max_archive_bytes;
-            refuse!("layer {} has {} bytes, and {most} are the limit", layer.blob, layer.blob_bytes);
+            refuse!("layer {} has {} bytes; the limit is {most}", layer.blob, layer.blob_bytes);
         }
         match seen.insert(&layer.blob, layer) {
             None => layers.push(layer),

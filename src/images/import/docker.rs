@@ -55,7 +55,7 @@ pub(super) fn find(source: &Source, listing: &[u8], limits: &Limits) -> Result<V
 fn find_one(source: &Source, saved: &Saved, limits: &Limits) -> Result<Found, Fault> {
     let config_name = &saved.config;
     let Some(config_bytes) = source.read_document(config_name, limits)? else {
-        refuse!("the configuration {} is listed and absent", shown(config_name.as_bytes()));
+        refuse!("the configuration {} is listed but missing", shown(config_name.as_bytes()));
     };
     let config_digest = digest_bytes(&config_bytes);
     check_own_name(config_name, &config_digest)?;
@@ -66,7 +66,7 @@ fn find_one(source: &Source, saved: &Saved, limits: &Limits) -> Result<Found, Fa
         refuse!("manifest.json has {} layers, rootfs.diff_ids {}", listed.len(), diff_ids.len());
     }
     if listed.len() > limits.max_layers {
-        refuse!("the image has {} layers, and {} are the limit", listed.len(), limits.max_layers);
+        refuse!("the image has {} layers; the limit is {}", listed.len(), limits.max_layers);
     }
     let mut layers = Vec::new();
     for (name, diff_id) in listed.iter().zip(&diff_ids) {
@@ -101,7 +101,7 @@ fn layer(source: &Source, name: &str, diff_id: &Digest, limits: &Limits) -> Resu
     let opened =
         source.open_member(name, limits).map_err(|fault| fault.within("a layer of manifest.json"))?;
     let Some(member) = opened else {
-        refuse!("the layer {} is listed and absent", shown(name.as_bytes()));
+        refuse!("the layer {} is listed but missing", shown(name.as_bytes()));
     };
     let compression = Compression::of(&member.start()?)?;
     // Uncompressed, a layer's own digest is its diff id, which the load then verifies. A

@@ -182,7 +182,7 @@ impl Read for Reported<'_> {
             let bytes = std::mem::take(&mut self.unreported);
             let heard = bytes == 0 || self.events.send(Event::Read(bytes)).is_ok();
             if !heard {
-                return Err(io::Error::other("the load was given up"));
+                return Err(io::Error::other("the import was cancelled"));
             }
         }
         Ok(read)

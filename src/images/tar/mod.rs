@@ -234,10 +234,7 @@ impl<'a, R: Read> Reader<'a, R> {
     fn extension(&mut self, header: &Header) -> Result<Vec<u8>, Fault> {
         let size = number::size(&header.as_old().size, "size")?;
         if size > self.limits.max_header_bytes {
-            refuse!(
-                "an extension header has {size} bytes, and {} are the limit",
-                self.limits.max_header_bytes
-            );
+            refuse!("an extension header has {size} bytes; the limit is {}", self.limits.max_header_bytes);
         }
         self.start_payload(size)?;
         let mut content = vec![0; usize::try_from(size).unwrap_or_default()];
@@ -321,7 +318,7 @@ fn kind_of(entry_type: EntryType, path: &[u8]) -> Result<Kind, Fault> {
         EntryType::Directory => Kind::Folder,
         EntryType::Fifo => Kind::Fifo,
         EntryType::Char | EntryType::Block => Kind::Device,
-        odd => refuse!("{} is of a kind that no layer has ({:?})", shown(path), odd.as_byte() as char),
+        odd => refuse!("{} has an unsupported entry type ({:?})", shown(path), odd.as_byte() as char),
     })
 }
 

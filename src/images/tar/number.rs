@@ -67,7 +67,7 @@ fn octal(field: &[u8], name: &str) -> Result<i128, Fault> {
     for digit in text {
         match digit {
             b'0'..=b'7' => number = number << 3 | i128::from(digit - b'0'),
-            _ => refuse!("a header's {name} is no number: {}", shown(text)),
+            _ => refuse!("a header's {name} is not a number: {}", shown(text)),
         }
     }
     Ok(number)

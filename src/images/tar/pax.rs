@@ -90,7 +90,7 @@ pub(super) fn decimal(value: &[u8], what: &str) -> Result<u64, Fault> {
         .filter(|number| *number <= i64::MAX as u64);
     match number {
         Some(number) => Ok(number),
-        None => refuse!("a PAX {what} is no possible number: {}", shown(value)),
+        None => refuse!("a PAX {what} is not a valid number: {}", shown(value)),
     }
 }
 
@@ -111,7 +111,7 @@ fn time(value: &[u8]) -> Result<(i64, u32), Fault> {
     let (whole, fraction) = digits.split_once('.').unwrap_or((digits, ""));
     let seconds = decimal(whole.as_bytes(), "mtime")? as i64;
     if whole.is_empty() || !fraction.bytes().all(|b| b.is_ascii_digit()) {
-        refuse!("a PAX mtime is no time: {}", shown(value));
+        refuse!("a PAX mtime is not a valid time: {}", shown(value));
     }
     let nanos: u32 = format!("{:0<9}", &fraction[..fraction.len().min(9)]).parse().unwrap_or_default();
     Ok(match (negative, nanos) {

@@ -299,7 +299,7 @@ fn a_hostile_image_is_refused_whoever_has_it() {
     let cases = [
         (own.clone(), "`..`"),
         (layout.manifest(&manifest(&[mistyped])), "`..`"),
-        (layout.manifest(&manifest(&[huge])), "are the limit"),
+        (layout.manifest(&manifest(&[huge])), "the limit is"),
         (layout.manifest(&manifest(&[foreign])), "`..`"),
         (layout.manifest(&manifest(&[layer.clone(), layer])), "rootfs.diff_ids"),
         (

@@ -161,7 +161,7 @@ impl Unpacker<'_> {
 
     fn count_bytes(&mut self, size: u64) -> Result<(), Fault> {
         if size > self.limits.max_file_bytes {
-            refuse!("the file has {size} bytes, and {} are the limit", self.limits.max_file_bytes);
+            refuse!("the file has {size} bytes; the limit is {}", self.limits.max_file_bytes);
         }
         self.so_far.bytes = self.so_far.bytes.saturating_add(size);
         if self.so_far.bytes > self.limits.max_layer_unpacked_bytes {

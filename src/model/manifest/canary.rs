@@ -48,8 +48,8 @@ fn read_window(section: &Section<'_>, canary_field: &Field<'_>, deadline: Durati
         let (window, deadline) = (Span(canary.window), Span(deadline));
         let field = field.as_ref().unwrap_or(canary_field);
         field.fail(format_args!(
-            "has the release judged for {window}, and the deadline of [deploy] is {deadline}: it would always be \
-             over first; raise deadline, or write for = \"…\" with less"
+            "sets an analysis window of {window}, which does not fit in the [deploy] \
+             deadline of {deadline}: raise deadline, or shorten for = \"…\""
         ));
     }
 }
@@ -62,14 +62,17 @@ fn parse_judge(text: &str) -> Result<Vec<Condition>, String> {
 fn parse_condition(text: &str) -> Result<Condition, String> {
     let shape = || {
         format!(
-            "must be conditions such as \"errors < 1%\" or \"p95 < 500ms\", with \"and\" between them: {text:?} is none"
+            "must be conditions such as \"errors < 1%\" or \"p95 < 500ms\", joined by \"and\"; it is {text:?}"
         )
     };
     let (what, bound) = text.split_once('<').ok_or_else(shape)?;
     let (what, bound) = (what.trim(), bound.trim());
     if what == "errors" {
         let below_ppm = parse_ppm(bound).ok_or_else(|| {
-            format!("must have a part of the requests behind \"errors <\", such as 1% or 0.5%, above 0 and at most 100%: {bound:?} is none")
+            format!(
+                "needs a percentage after \"errors <\", above 0 and at most 100%, such as 1% \
+             or 0.5%; it is {bound:?}"
+            )
         })?;
         return Ok(Condition::Errors { below_ppm });
     }
@@ -77,7 +80,7 @@ fn parse_condition(text: &str) -> Result<Condition, String> {
     let percentile = percentile.filter(|percentile| (1..=99).contains(percentile)).ok_or_else(shape)?;
     match parse_duration(bound) {
         Ok(below) if !below.is_zero() => Ok(Condition::Latency { percentile, below }),
-        _ => Err(format!("must have a time behind \"{what} <\", such as 500ms: {bound:?} is none")),
+        _ => Err(format!("needs a duration after \"{what} <\", such as 500ms; it is {bound:?}")),
     }
 }
 

@@ -14,7 +14,7 @@ pub(super) fn read(field: &Field<'_>) -> Vec<ConfigSetName> {
         match ConfigSetName::new(&name) {
             Ok(set) if sets.contains(&set) => field.fail(format_args!("names {name:?} twice")),
             Ok(set) => sets.push(set),
-            Err(error) => field.fail(format_args!("names no config set: {error}")),
+            Err(error) => field.fail(format_args!("has an invalid config set name: {error}")),
         }
     }
     if sets.len() > SETS_MAX {
@@ -32,14 +32,14 @@ impl Manifest {
     ) -> ManifestError {
         let hint = match nearest(set.as_str(), known.map(ConfigSetName::as_str)) {
             Some(near) => format!("did you mean {near:?}?"),
-            None => format!("make it with `nodectl config set --set {set} KEY=VALUE`"),
+            None => format!("create it with `nodectl config set --set {set} KEY=VALUE`"),
         };
         ManifestError {
             file: self.file.clone(),
             line: self.config_line,
             key: "config".into(),
             message: format!(
-                "\"config\" names the config set {:?}, which is not there: {hint}",
+                "\"config\" refers to the config set {:?}, which does not exist: {hint}",
                 set.as_str()
             ),
         }

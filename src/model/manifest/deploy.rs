@@ -61,8 +61,7 @@ pub(super) fn read(section: &Section<'_>) -> (DeployPolicy, Vec<String>) {
     if let Some(field) = section.get("auto_promote") {
         policy.auto_promote = field.boolean().unwrap_or(policy.auto_promote);
         if !policy.strategy.tries_first() {
-            field
-                .fail("has a meaning with strategy \"canary\" or \"bluegreen\" alone: set one, or remove it");
+            field.fail("requires strategy \"canary\" or \"bluegreen\": set one, or remove it");
         }
     }
     let canary = section.get("canary");
@@ -73,13 +72,14 @@ pub(super) fn read(section: &Section<'_>) -> (DeployPolicy, Vec<String>) {
             if let Some(field) = section.get("deadline").filter(|_| canary.window >= policy.deadline) {
                 let window = Span(canary.window);
                 field.fail(format_args!(
-                    "is over before a canary is judged, after {window}: raise it, or write canary = {{ for = \"…\" }}"
+                    "expires before the canary analysis ends, after {window}: raise it, or \
+                     set canary = {{ for = \"…\" }}"
                 ));
             }
             defaults.push("canary 5% for 2m, errors < 1%".into());
             policy.canary = Some(canary);
         }
-        (_, Some(field)) => field.fail("comes with strategy = \"canary\" alone: set that, or remove it"),
+        (_, Some(field)) => field.fail("requires strategy = \"canary\": set that, or remove it"),
         (_, None) => {}
     }
     (policy, defaults)
@@ -105,17 +105,17 @@ fn share(field: &Field<'_>) -> Option<Share> {
         let count = field.integer(0..=super::process::COUNT_MAX.into(), 1)?;
         return u32::try_from(count).ok().map(Share::Count);
     }
-    field.quantity("a number of instances, such as 1, or a part of them", "\"25%\"", parse_percent)
+    field.quantity("a number of instances, such as 1, or a percentage", "\"25%\"", parse_percent)
 }
 
 fn only_rolling(field: &Field<'_>, strategy: Strategy) {
     match strategy {
         Strategy::Recreate => {
-            field.fail("has no meaning with strategy \"recreate\", which stops everything first: remove it");
+            field.fail("cannot be used with strategy \"recreate\", which stops everything first: remove it");
         }
         Strategy::BlueGreen => {
             field
-                .fail("has no meaning with strategy \"bluegreen\", which starts everything first: remove it");
+                .fail("cannot be used with strategy \"bluegreen\", which starts everything first: remove it");
         }
         Strategy::Rolling | Strategy::Canary => {}
     }

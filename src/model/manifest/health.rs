@@ -57,7 +57,7 @@ pub(super) fn read(section: &Section<'_>, spec: &mut ProcessSpec) -> Option<&'st
         && let Some(liveness) = field.section(format!("{place} liveness"), "{ http = \"/alive\" }")
     {
         if !["http", "tcp", "command"].iter().any(|key| liveness.get(key).is_some()) {
-            field.fail("asks nothing: say http = \"/alive\", tcp = true or command = [\"…\"]");
+            field.fail("defines no check: set http = \"/alive\", tcp = true or command = [\"…\"]");
         }
         let every = Health { interval: LIVENESS_INTERVAL, ..Health::default() };
         let (liveness, needs_port) = read_health(&liveness, &LIVENESS_KEYS, every);
@@ -78,7 +78,7 @@ fn read_health(section: &Section<'_>, keys: &Keys, mut health: Health) -> (Healt
     let mut checks_port = None;
     let forms: Vec<_> = ["http", "tcp", "command"].into_iter().filter_map(|key| section.get(key)).collect();
     if let [first, second, ..] = &forms[..] {
-        second.fail(format_args!("comes beside {:?}: a process has one check", first.key));
+        second.fail(format_args!("cannot be combined with {:?}: a process has one check", first.key));
     }
     for form in &forms {
         match form.key {

@@ -174,12 +174,12 @@ fn read(top: &Section<'_>, file: &str) -> Option<Manifest> {
     top.check_keys(&TOP_KEYS);
     let app = read_app(top);
     let image = top.get("image").and_then(|field| {
-        let name = field.string("an image's name", "\"shop:1.4\"")?;
+        let name = field.string("an image name", "\"shop:1.4\"")?;
         check_image_name(name).map_err(|problem| field.fail(problem)).ok()
     });
     let (build, source_build) = build::read(top);
     if let Some(field) = top.get("build").filter(|_| top.get("image").is_some()) {
-        field.fail("comes beside \"image\": an app is either built or given as an image");
+        field.fail("cannot be combined with \"image\": an app is either built or given as an image");
     }
     let env = top.get("env").and_then(|field| field.env("in [env]".into())).unwrap_or_default();
     let sets = top.get("config");
@@ -239,13 +239,13 @@ fn read_app(top: &Section<'_>) -> Option<AppName> {
         return None;
     };
     let name = field.string("a name", "\"shop\"")?;
-    AppName::new(name).map_err(|error| field.fail(format_args!("is no name: {error}"))).ok()
+    AppName::new(name).map_err(|error| field.fail(format_args!("is invalid: {error}"))).ok()
 }
 
 /// Whether the text can be an image's name at all; what it means is for the cluster to say.
 fn check_image_name(name: &str) -> Result<String, String> {
     if name.is_empty() || name.len() > 512 || name.chars().any(|c| c.is_whitespace() || c.is_control()) {
-        return Err(format!("must be an image's name, such as \"shop:1.4\"; it is {name:?}"));
+        return Err(format!("must be an image name, such as \"shop:1.4\"; it is {name:?}"));
     }
     Ok(name.to_owned())
 }
@@ -264,7 +264,7 @@ fn read_processes(top: &Section<'_>, notes: &mut Vec<String>) -> BTreeMap<Proces
         }
         for field in fields {
             if !field.is_table() && process::PROCESS_KEYS.known.contains(&field.key) {
-                field.fail(format_args!("needs its process's name: write it below [process.web]"));
+                field.fail(format_args!("belongs to a process: put it under [process.web]"));
                 continue;
             }
             let place = format!("in [process.{}]", field.key);
@@ -280,7 +280,7 @@ fn read_processes(top: &Section<'_>, notes: &mut Vec<String>) -> BTreeMap<Proces
                     note_defaults(notes, name.as_str(), &read.defaults);
                     processes.insert(name, read);
                 }
-                Err(error) => field.fail(format_args!("is no process: {error}")),
+                Err(error) => field.fail(format_args!("is not a valid process: {error}")),
             }
         }
     }
@@ -367,18 +367,18 @@ fn target(
 ) -> Option<ProcessName> {
     let Some(name) = &route.process else {
         let Some(main) = main else {
-            section.fail("no process has a port for this route to lead to: add port = 8080 to one".into());
+            section.fail("no process has a port for this route: add port = 8080 to one".into());
             return None;
         };
         if route.options.redirect.is_none() {
-            notes.push(format!("route {} leads to {main} (default)", route.name()));
+            notes.push(format!("route {} targets {main} (default)", route.name()));
         }
         return Some(main.clone());
     };
     match processes.get(name) {
         Some(process) if serves(name, process) => return Some(name.clone()),
         Some(_) => section.fail(format!(
-            "the route {} leads to process {name}, which has no port: add port = 8080 to [process.{name}]",
+            "the route {} targets process {name}, which has no port: add port = 8080 to [process.{name}]",
             route.name()
         )),
         None => {
@@ -388,7 +388,7 @@ fn target(
                 None => format!("there is {}", names().collect::<Vec<_>>().join(", ")),
             };
             section.fail(format!(
-                "the route {} leads to process {name}, which is not here: {hint}",
+                "the route {} targets process {name}, which is not defined: {hint}",
                 route.name()
             ));
         }
@@ -417,7 +417,10 @@ fn check_together(top: &Section<'_>, app: &AppName, processes: &BTreeMap<Process
             if let Some(owner) = owners.insert(volume, name) {
                 let key = format!("process.{name}.volumes");
                 top.reader.error(process.line, &key, || {
-                    format!("the volume {volume:?} of process {name} is one of {owner} already: a volume has one process")
+                    format!(
+                        "the volume {volume:?} of process {name} is already used by {owner}: a \
+                     volume belongs to one process"
+                    )
                 });
             }
         }
@@ -436,8 +439,8 @@ fn check_together(top: &Section<'_>, app: &AppName, processes: &BTreeMap<Process
     let deploy = deploy.and_then(|field| field.section("in [deploy]".into(), ""));
     if let Some(field) = deploy.and_then(|section| section.get("max_surge")) {
         field.fail(
-            "has no meaning here: every process has a volume or is exclusive, so each instance is stopped before \
-             its successor starts; remove it",
+            "has no effect here: every process has a volume or is exclusive, so each \
+             instance is stopped before its successor starts; remove it",
         );
     }
 }
@@ -452,12 +455,12 @@ fn check_strategy(top: &Section<'_>, processes: &BTreeMap<ProcessName, Process>)
     let single = processes.iter().find(|(_, process)| process.spec.stops_first());
     let Some((strategy, (name, process))) = strategy.zip(single) else { return };
     let why = match process.spec.volumes().next() {
-        Some(volume) => format!("has the volume {volume:?}, which bears one instance at a time"),
+        Some(volume) => format!("has the volume {volume:?}, which only one instance can use at a time"),
         None => "is exclusive".to_owned(),
     };
     field.fail(format_args!(
-        "is {strategy:?}, which runs both releases side by side, and process {name} {why}: use \"rolling\" or \
-         \"recreate\", or make an app of its own of {name}"
+        "is {strategy:?}, which runs both releases side by side, and process {name} {why}: \
+         use \"rolling\" or \"recreate\", or move {name} to a separate app"
     ));
 }
 

@@ -16,7 +16,7 @@ const TESTS: &str = "a value, or a test such as { in = […] }, { like = \"…\"
 
 pub(super) fn read(section: &Section<'_>) -> Placement {
     let mut placement = Placement::default();
-    if let Some(name) = section.get("pool").and_then(|field| field.string("a pool's name", "\"gpu\"")) {
+    if let Some(name) = section.get("pool").and_then(|field| field.string("a pool name", "\"gpu\"")) {
         placement.pool = if name == "*" { Pools::Any } else { Pools::Named(name.to_owned()) };
     }
     for (attribute, field) in conditions(section, "where") {
@@ -71,22 +71,26 @@ fn check_sense(section: &Section<'_>, placement: &Placement) {
     if placement.exclusive {
         for key in ["everywhere", "per_zone"] {
             if let Some(field) = section.get(key).filter(|_| placement.extent.follows_nodes()) {
-                field
-                    .fail("comes beside \"exclusive\", of which there is at most one: remove one of the two");
+                field.fail(
+                    "cannot be combined with \"exclusive\", which allows at most one \
+                     instance: remove one of the two",
+                );
             }
         }
         let many = section.get("count").filter(|_| super::process::count_of(section) > 1);
         if let Some(field) = many {
-            field.fail("must be 1 or 0 beside \"exclusive\": there is at most one of it");
+            field.fail("must be 1 or 0 with \"exclusive\", which allows at most one instance");
         }
     }
     for key in ["max_per", "unique", "group_by", "pack", "all_zones"] {
         if let Some(field) = section.get(key).filter(|_| everywhere) {
-            field.fail("has no meaning beside \"everywhere\", which is once on each node: remove it");
+            field.fail(
+                "cannot be combined with \"everywhere\", which runs one instance on each node: remove it",
+            );
         }
     }
     if let Some(field) = section.get("group_by").filter(|_| placement.extent.follows_nodes() && !everywhere) {
-        field.fail("comes beside \"per_zone\": instances are even over one of the two");
+        field.fail("cannot be combined with \"per_zone\": remove one of the two");
     }
 }
 
@@ -98,7 +102,10 @@ fn extent(section: &Section<'_>, everywhere: bool) -> Extent {
     if let [first, second, ..] = &given[..]
         && !given.iter().any(said_no)
     {
-        second.fail(format_args!("comes beside {:?}: say how many there are in one way", first.key));
+        second.fail(format_args!(
+            "cannot be combined with {:?}: set the instance count in only one way",
+            first.key
+        ));
     }
     if everywhere {
         return Extent::Everywhere;
@@ -114,7 +121,7 @@ fn conditions<'a>(section: &Section<'a>, key: &str) -> Vec<(Attribute, Field<'a>
     let Some(table) = field.section(format!("{} {key}", section.place()), example) else { return Vec::new() };
     let fields = table.fields();
     if fields.len() > CONDITIONS_MAX {
-        field.fail(format_args!("has {} conditions; there may be {CONDITIONS_MAX}", fields.len()));
+        field.fail(format_args!("has {} conditions; the limit is {CONDITIONS_MAX}", fields.len()));
         return Vec::new();
     }
     fields.into_iter().filter_map(|field| Some((attribute(&field, field.key)?, field))).collect()
@@ -163,7 +170,7 @@ fn test(field: &Field<'_>, also: &[&str]) -> Option<Test> {
 
 fn values_test(field: &Field<'_>, values: Vec<String>) -> Option<Test> {
     if values.is_empty() {
-        field.fail("must name a value: no node has one of none");
+        field.fail("must list at least one value");
         return None;
     }
     Some(Test::In(values))
@@ -206,7 +213,7 @@ fn affinity(item: &Field<'_>, away: bool) -> Option<Affinity> {
         item.string("an app or its process", "\"db\" or \"db/main\"")?
     };
     let (app, process) = target.split_once('/').map_or((target, None), |(app, p)| (app, Some(p)));
-    let no = |error: crate::model::ids::NameError| item.fail(format_args!("names no app: {error}"));
+    let no = |error: crate::model::ids::NameError| item.fail(format_args!("is not a valid app: {error}"));
     affinity.app = AppName::new(app).map_err(no).ok()?;
     affinity.process = process.map(ProcessName::new).transpose().map_err(no).ok()?;
     Some(affinity)
@@ -216,7 +223,7 @@ fn packing(field: &Field<'_>) -> Option<Packing> {
     if !field.is_string() {
         return field.boolean().map(|pack| if pack { Packing::Binpack } else { Packing::Spread });
     }
-    match field.string("a way to pack", "\"binpack\"")? {
+    match field.string("a packing strategy", "\"binpack\"")? {
         "binpack" => Some(Packing::Binpack),
         "spread" => Some(Packing::Spread),
         other => {

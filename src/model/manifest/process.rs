@@ -119,7 +119,7 @@ pub(super) fn read(name: &ProcessName, section: &Section<'_>) -> Process {
         spec.cpu_max_milli = cpu(&field);
         if let Some(max) = spec.cpu_max_milli.filter(|max| *max < spec.cpu_milli) {
             field.fail(format_args!(
-                "caps the process below what it reserves: cpu_max is {}, cpu is {}",
+                "is below the CPU reservation: cpu_max is {}, cpu is {}",
                 Cpu(max),
                 Cpu(spec.cpu_milli)
             ));
@@ -170,13 +170,16 @@ pub(super) fn read(name: &ProcessName, section: &Section<'_>) -> Process {
         spec.secret_files = super::secrets::read(&field);
         let is_in_the_way = |path: &str| path == "/run" || Path::new(path).starts_with(SECRETS_DIR);
         if let Some(mount) = spec.mounts.iter().find(|mount| is_in_the_way(&mount.path)) {
-            field.fail(format_args!("come to {SECRETS_DIR}, where {} has a volume: move that", mount.path));
+            field.fail(format_args!(
+                "are mounted at {SECRETS_DIR}, where {} has a volume: move the volume",
+                mount.path
+            ));
         }
     }
     if let Some(field) = section.get("volumes").filter(|_| spec.volumes().next().is_some()) {
         // Which slot is in which zone is not fixed: a zone's data could not be told apart.
         if matches!(spec.placement.extent, crate::model::placement::Extent::PerZone(_)) {
-            field.fail("comes beside \"per_zone\": a volume stays with its slot; use count");
+            field.fail("cannot be combined with \"per_zone\": a volume stays with its slot; use count");
         }
     }
     Process { spec, defaults, checks_port, line: section.line }
@@ -191,7 +194,7 @@ pub(super) fn count_of(section: &Section<'_>) -> u64 {
 fn cpu(field: &Field<'_>) -> Option<u64> {
     // `cpu = 2` can only mean cores, so it needs no quotes.
     let Some(text) = field.number_text() else {
-        field.string("a part of a core", "\"250m\" or \"2\"")?;
+        field.string("a number of cores", "\"250m\" or \"2\"")?;
         return None;
     };
     let milli = parse_cpu_milli(&text).map_err(|message| field.fail(message)).ok()?;
@@ -231,7 +234,7 @@ fn read_stop(section: &Section<'_>) -> StopPolicy {
     section.check_keys(&STOP_KEYS);
     let mut stop = StopPolicy::default();
     if let Some(field) = section.get("signal")
-        && let Some(name) = field.string("a signal's name", "\"TERM\"")
+        && let Some(name) = field.string("a signal name", "\"TERM\"")
     {
         match super::signal::number(name) {
             Ok(number) => stop.signal = Some(number),

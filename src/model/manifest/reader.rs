@@ -87,7 +87,7 @@ impl<'a> Reader<'a> {
         errors.sort_by_key(|error| error.line);
         if self.untold.get() > 0 {
             let line = errors.last().map_or(1, |error| error.line);
-            let message = format!("and {} more faults, once these are mended", self.untold.get());
+            let message = format!("and {} more errors", self.untold.get());
             errors.push(ManifestError { file: self.file.to_owned(), line, key: String::new(), message });
         }
         errors
@@ -389,7 +389,7 @@ impl<'a> Field<'a> {
         if words.first().is_none_or(String::is_empty) {
             self.fail("must name a program, such as [\"/app/server\"]; it is empty");
         } else if words.iter().any(|word| word.contains('\0')) {
-            self.fail("has a NUL character, which no program can be given");
+            self.fail("must not contain a NUL character");
         } else if total > COMMAND_BYTES_MAX {
             self.fail(format_args!("is longer than {COMMAND_BYTES_MAX} bytes"));
         } else {
@@ -459,9 +459,9 @@ impl<'a> Field<'a> {
 
     /// The name of a secret.
     pub fn secret(&self) -> Option<SecretName> {
-        let name = self.string("a secret's name", "\"db-password\"")?;
+        let name = self.string("a secret name", "\"db-password\"")?;
         let secret = SecretName::new(name)
-            .map_err(|error| self.fail(format_args!("names no secret: {error}")))
+            .map_err(|error| self.fail(format_args!("is not a valid secret name: {error}")))
             .ok()?;
         self.reader.mentions.borrow_mut().push((secret.clone(), self.line, self.path.clone()));
         Some(secret)

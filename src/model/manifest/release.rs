@@ -21,7 +21,7 @@ pub(super) fn add(
     let name = ProcessName::new(PROCESS_OF_RELEASE).expect("a DNS label");
     if processes.contains_key(&name) {
         return field.fail(format_args!(
-            "runs as a process named {name}, and there is a [process.{name}]: give that another name"
+            "runs as a process named {name}, which conflicts with [process.{name}]: rename that process"
         ));
     }
     let Some((command, entrypoint)) = read_command(&field) else { return };

@@ -159,8 +159,8 @@ fn transpose<T>(read: Option<Option<T>>) -> Option<Option<T>> {
 }
 
 fn read_process(field: &Field<'_>) -> Option<ProcessName> {
-    let name = field.string("a process's name", "\"web\"")?;
-    ProcessName::new(name).map_err(|error| field.fail(format_args!("is no process: {error}"))).ok()
+    let name = field.string("a process name", "\"web\"")?;
+    ProcessName::new(name).map_err(|error| field.fail(format_args!("is not a valid process: {error}"))).ok()
 }
 
 fn read_hosts(field: &Field<'_>) -> Option<Vec<Option<String>>> {
@@ -207,7 +207,7 @@ fn check_host(written: &str) -> Result<String, String> {
     }
     if is_internal(&host) {
         return Err(format!(
-            "ends in \".internal\", the names that only containers see, which every app has by itself; it is {written:?}"
+            "must not end in \".internal\", which is reserved for service discovery; it is {written:?}"
         ));
     }
     Ok(host)

@@ -85,7 +85,7 @@ impl Manifest {
             Some((_, line, key)) => (*line, key.clone()),
             None => (1, String::new()),
         };
-        let message = format!("names the secret {:?}, which is not there: {hint}", secret.as_str());
+        let message = format!("refers to the secret {:?}, which does not exist: {hint}", secret.as_str());
         ManifestError { file: self.file.clone(), line, message: format!("{key:?} {message}"), key }
     }
 }

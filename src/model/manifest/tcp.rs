@@ -24,12 +24,12 @@ pub(super) fn read(
         let Some(service) = read_one(section, processes, notes) else { continue };
         if services.iter().any(|other| other.process == service.process) {
             section.fail(format!(
-                "process {} has a [[tcp]] already: one port leads to one process, and a process has one",
+                "process {} already has a [[tcp]]: only one per process is allowed",
                 service.process
             ));
         } else if let Some(other) = services.iter().find(|o| o.port.is_some() && o.port == service.port) {
             let port = service.port.unwrap_or_default();
-            section.fail(format!("port {port} leads to process {} already: choose another", other.process));
+            section.fail(format!("port {port} is already used by process {}: choose another", other.process));
         } else if let Some(port) =
             service.public_port.filter(|port| services.iter().any(|o| o.public_port == Some(*port)))
         {
@@ -50,22 +50,23 @@ fn read_one(
     let port = section.get("port").map(|field| {
         let port = field.integer(1..=65_535, 5432).and_then(|port| u16::try_from(port).ok())?;
         if port == HTTP_PORT {
-            field.fail("is 80, which is HTTP's at an app's address: choose another, such as 8080");
+            field.fail("cannot be 80, which is reserved for HTTP: choose another, such as 8080");
             return None;
         }
         Some(port)
     });
     let process = match section.get("process") {
         Some(field) => {
-            let name = field.string("a process's name", "\"db\"")?;
-            let name =
-                ProcessName::new(name).map_err(|e| field.fail(format_args!("is no process: {e}"))).ok()?;
+            let name = field.string("a process name", "\"db\"")?;
+            let name = ProcessName::new(name)
+                .map_err(|e| field.fail(format_args!("is not a valid process: {e}")))
+                .ok()?;
             check(section, &name, processes)?;
             name
         }
         None => {
             let process = the_only_one(section, processes)?;
-            notes.push(format!("tcp: leads to {process} (the only process with a port)"));
+            notes.push(format!("tcp: targets {process} (the only process with a port)"));
             process
         }
     };
@@ -99,7 +100,7 @@ fn check(section: &Section<'_>, name: &ProcessName, processes: &BTreeMap<Process
     match processes.get(name) {
         Some(true) => return Some(()),
         Some(false) => section.fail(format!(
-            "[[tcp]] leads to process {name}, which has no port: add port = 5432 to [process.{name}]"
+            "[[tcp]] targets process {name}, which has no port: add port = 5432 to [process.{name}]"
         )),
         None => {
             let names = || processes.keys().map(ProcessName::as_str);
@@ -107,7 +108,7 @@ fn check(section: &Section<'_>, name: &ProcessName, processes: &BTreeMap<Process
                 Some(near) => format!("did you mean {near:?}?"),
                 None => format!("there is {}", names().collect::<Vec<_>>().join(", ")),
             };
-            section.fail(format!("[[tcp]] leads to process {name}, which is not here: {hint}"));
+            section.fail(format!("[[tcp]] targets process {name}, which is not defined: {hint}"));
         }
     }
     None
@@ -118,13 +119,11 @@ fn the_only_one(section: &Section<'_>, processes: &BTreeMap<ProcessName, bool>) 
         processes.iter().filter(|(_, has_port)| **has_port).map(|(name, _)| name).collect();
     match &serving[..] {
         [only] => return Some((*only).clone()),
-        [] => {
-            section.fail("no process has a port for this [[tcp]] to lead to: add port = 5432 to one".into())
-        }
+        [] => section.fail("no process has a port for this [[tcp]]: add port = 5432 to one".into()),
         several => {
             let names: Vec<&str> = several.iter().map(|name| name.as_str()).collect();
             section.fail(format!(
-                "a [[tcp]] must say which process it leads to: add process = {:?}; those with a port are {}",
+                "a [[tcp]] must specify its process: add process = {:?}; those with a port are {}",
                 names[0],
                 names.join(", ")
             ));

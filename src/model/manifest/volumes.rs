@@ -16,7 +16,7 @@ const TMPFS_BYTES_MIN: u64 = 4096;
 pub(super) fn read(field: &Field<'_>) -> Vec<Mount> {
     let elements = field.elements();
     if elements.len() > VOLUMES_MAX {
-        field.fail(format_args!("has {} entries; there may be {VOLUMES_MAX}", elements.len()));
+        field.fail(format_args!("has {} entries; the limit is {VOLUMES_MAX}", elements.len()));
         return Vec::new();
     }
     let example = "{ name = \"data\", path = \"/data\" }, or \"data:/data\"";
@@ -39,7 +39,7 @@ pub(super) fn read(field: &Field<'_>) -> Vec<Mount> {
 /// Adds a mount unless it collides with another.
 pub(super) fn add(mounts: &mut Vec<Mount>, mount: Mount) -> Result<(), String> {
     if let Some(other) = mounts.iter().find(|other| overlap(&other.path, &mount.path)) {
-        return Err(format!("a volume at {} lies over the one at {}", mount.path, other.path));
+        return Err(format!("a volume at {} overlaps the one at {}", mount.path, other.path));
     }
     if let Some(name) = mount.volume()
         && mounts.iter().any(|other| other.volume() == Some(name))
@@ -90,7 +90,7 @@ fn host(section: &Section<'_>, field: &Field<'_>) -> Option<Source> {
 fn check_name(name: &str) -> Result<(), String> {
     let plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
     if name.is_empty() || name.len() > 40 || !name.chars().all(plain) || name.starts_with('-') {
-        return Err(format!("must be a name of a-z, 0-9 and hyphen, of at most 40; it is {name:?}"));
+        return Err(format!("must be at most 40 characters of a-z, 0-9 and hyphens; it is {name:?}"));
     }
     Ok(())
 }
@@ -103,12 +103,14 @@ fn one(section: &Section<'_>) -> Option<Mount> {
         (Some(field), None, _) => volume(section, field),
         (None, Some(field), _) => {
             if let Some(size) = section.get("size") {
-                size.fail("comes beside \"tmpfs\", which says the size already: remove it");
+                size.fail("cannot be combined with \"tmpfs\", which already sets the size: remove it");
             }
             size_of(field).map(|size_bytes| Source::Tmpfs { size_bytes })
         }
         (Some(_), Some(field), _) => {
-            field.fail("comes beside \"name\": a volume is either kept on disk, with a name, or a tmpfs");
+            field.fail(
+                "cannot be combined with \"name\": a volume is either kept on disk, with a name, or a tmpfs",
+            );
             None
         }
         (None, None, _) => {
@@ -161,14 +163,14 @@ fn check_path(path: &str) -> Result<(), String> {
         return Err(format!("has an empty part, \".\" or \"..\"; it is {path:?}"));
     }
     if trimmed == "/etc" {
-        return Err("cannot be \"/etc\": files of the node are in it; a folder below it will do".into());
+        return Err("cannot be \"/etc\", which holds files managed by the node: use a subdirectory".into());
     }
     if trimmed == "/dev/shm" {
         return Err("cannot be \"/dev/shm\": set shm_size instead".into());
     }
     for own in ["/proc", "/sys", "/dev"] {
         if trimmed == own || trimmed.starts_with(&format!("{own}/")) {
-            return Err(format!("lies in {own}, which is the kernel's; it is {path:?}"));
+            return Err(format!("cannot be under {own}, which is reserved for the kernel; it is {path:?}"));
         }
     }
     Ok(())

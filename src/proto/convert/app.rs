@@ -262,12 +262,11 @@ impl From<&Health> for v1::Health {
 impl TryFrom<v1::Health> for Health {
     type Error = Error;
     fn try_from(health: v1::Health) -> Result<Self, Error> {
-        let check =
-            match health.check.ok_or_else(|| Error::unknown("check", "is of no kind that is known here"))? {
-                v1::health::Check::Tcp(_) => Check::Tcp,
-                v1::health::Check::Http(http) => Check::Http { path: http.path },
-                v1::health::Check::Command(list) => Check::Command { command: list.items },
-            };
+        let check = match health.check.ok_or_else(|| Error::unknown("check", "is of an unknown kind"))? {
+            v1::health::Check::Tcp(_) => Check::Tcp,
+            v1::health::Check::Http(http) => Check::Http { path: http.path },
+            v1::health::Check::Command(list) => Check::Command { command: list.items },
+        };
         let port = health.port.map(|port| narrow(port, "port")).transpose()?;
         Ok(Health {
             check,

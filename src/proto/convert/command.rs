@@ -30,8 +30,7 @@ impl From<&Command> for v1::Command {
 impl TryFrom<v1::Command> for Command {
     type Error = Error;
     fn try_from(command: v1::Command) -> Result<Self, Error> {
-        let action =
-            command.action.ok_or_else(|| Error::unknown("action", "is of no kind that is known here"))?;
+        let action = command.action.ok_or_else(|| Error::unknown("action", "is of an unknown kind"))?;
         Ok(Command {
             at: timestamp(command.at_ms),
             by: command.by,
@@ -366,7 +365,7 @@ impl From<&Change> for v1::Change {
 impl TryFrom<v1::Change> for Change {
     type Error = Error;
     fn try_from(change: v1::Change) -> Result<Self, Error> {
-        let kind = change.kind.ok_or_else(|| Error::unknown("kind", "is of no kind that is known here"))?;
+        let kind = change.kind.ok_or_else(|| Error::unknown("kind", "is of an unknown kind"))?;
         Ok(Change { expects: list(change.expects, "expects")?, kind: change_kind_from_wire(kind)? })
     }
 }
@@ -469,15 +468,13 @@ impl TryFrom<v1::Expect> for Expect {
     fn try_from(expect: v1::Expect) -> Result<Self, Error> {
         use v1::expect::Object;
         let version = expect.version;
-        Ok(
-            match expect.object.ok_or_else(|| Error::unknown("object", "is of no kind that is known here"))? {
-                Object::App(key) => Expect::App(AppKey::try_from(key).within("app")?, version),
-                Object::Instance(id) => Expect::Instance(InstanceId(id), version),
-                Object::NodeId(id) => Expect::Node(node_id(&id, "node_id")?, version),
-                Object::Deployment(d) => {
-                    Expect::Deployment(required(d.app, "deployment.app")?, DeploymentId(d.id), version)
-                }
-            },
-        )
+        Ok(match expect.object.ok_or_else(|| Error::unknown("object", "is of an unknown kind"))? {
+            Object::App(key) => Expect::App(AppKey::try_from(key).within("app")?, version),
+            Object::Instance(id) => Expect::Instance(InstanceId(id), version),
+            Object::NodeId(id) => Expect::Node(node_id(&id, "node_id")?, version),
+            Object::Deployment(d) => {
+                Expect::Deployment(required(d.app, "deployment.app")?, DeploymentId(d.id), version)
+            }
+        })
     }
 }

@@ -19,7 +19,7 @@ impl From<&ConfigKey> for v1::ConfigKey {
 impl TryFrom<v1::ConfigKey> for ConfigKey {
     type Error = Error;
     fn try_from(key: v1::ConfigKey) -> Result<Self, Error> {
-        let owner = key.owner.ok_or_else(|| Error::unknown("owner", "is of no kind that is known here"))?;
+        let owner = key.owner.ok_or_else(|| Error::unknown("owner", "is of an unknown kind"))?;
         let owner = match owner {
             v1::config_key::Owner::App(app) => Owner::App(name(AppName::new(&app), "app")?),
             v1::config_key::Owner::Set(set) => Owner::Set(name(ConfigSetName::new(&set), "set")?),
@@ -48,7 +48,7 @@ impl TryFrom<v1::ConfigOrigin> for Origin {
             Some(Wire::Set(set)) => Origin::Set(name(ConfigSetName::new(&set), "set")?),
             Some(Wire::Manifest(_)) => Origin::Manifest,
             Some(Wire::App(_)) => Origin::App,
-            None => return Err(Error::unknown("origin", "is of no kind that is known here")),
+            None => return Err(Error::unknown("origin", "is of an unknown kind")),
         })
     }
 }

@@ -156,7 +156,7 @@ impl TryFrom<v1::Exit> for Exit {
     type Error = Error;
     fn try_from(wire: v1::Exit) -> Result<Self, Error> {
         use v1::exit::Exit as Wire;
-        Ok(match wire.exit.ok_or_else(|| Error::unknown("exit", "is of no kind that is known here"))? {
+        Ok(match wire.exit.ok_or_else(|| Error::unknown("exit", "is of an unknown kind"))? {
             Wire::Code(code) => Exit::Code(code),
             Wire::Signal(number) => Exit::Signal(number),
             Wire::OutOfMemoryLimitBytes(limit_bytes) => Exit::OutOfMemory { limit_bytes },

@@ -49,7 +49,7 @@ impl TryFrom<v1::Outcome> for Outcome {
     type Error = Error;
     fn try_from(outcome: v1::Outcome) -> Result<Self, Error> {
         let mut made = Outcome { refused: outcome.refused, ..Outcome::default() };
-        let unknown = || Error::unknown("outcome", "is of no kind that is known here");
+        let unknown = || Error::unknown("outcome", "is of an unknown kind");
         match outcome.result.ok_or_else(unknown)? {
             Wire::Done(_) => {}
             Wire::Unchanged(_) => made.reply = Reply::Unchanged,

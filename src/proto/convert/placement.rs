@@ -87,7 +87,7 @@ impl TryFrom<v1::Constraint> for Constraint {
         let pattern = |text: String, field: &str| {
             Pattern::new(&text).map_err(|problem| Error::new(field, format!("{text:?} {problem}")))
         };
-        let test = match c.test.ok_or_else(|| Error::unknown("test", "is of no kind that is known here"))? {
+        let test = match c.test.ok_or_else(|| Error::unknown("test", "is of an unknown kind"))? {
             Wire::Equals(value) => Test::Equals(value),
             Wire::Not(value) => Test::Not(value),
             Wire::OneOf(list) => Test::In(list.items),
@@ -157,12 +157,11 @@ impl TryFrom<v1::Mount> for Mount {
     type Error = Error;
     fn try_from(mount: v1::Mount) -> Result<Self, Error> {
         use v1::mount::Source as Wire;
-        let source =
-            match mount.source.ok_or_else(|| Error::unknown("source", "is of no kind that is known here"))? {
-                Wire::Volume(v) => Source::Volume { name: v.name, size_bytes: v.size_bytes },
-                Wire::HostPath(path) => Source::Host { path },
-                Wire::Tmpfs(t) => Source::Tmpfs { size_bytes: t.size_bytes },
-            };
+        let source = match mount.source.ok_or_else(|| Error::unknown("source", "is of an unknown kind"))? {
+            Wire::Volume(v) => Source::Volume { name: v.name, size_bytes: v.size_bytes },
+            Wire::HostPath(path) => Source::Host { path },
+            Wire::Tmpfs(t) => Source::Tmpfs { size_bytes: t.size_bytes },
+        };
         Ok(Mount { path: mount.path, read_only: mount.read_only, source })
     }
 }

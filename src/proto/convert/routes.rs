@@ -124,7 +124,7 @@ fn service(wire: v1::WireService) -> Result<(ProcessKey, Service), Error> {
             attempt: wire.attempt,
             place: match wire.place {
                 Some(WirePlace::Address(text)) => {
-                    Place::Here(text.parse().map_err(|_| Error::new("address", "is no address"))?)
+                    Place::Here(text.parse().map_err(|_| Error::new("address", "is not an address"))?)
                 }
                 Some(WirePlace::NodeId(id)) => Place::On(node_id(&id, "node_id")?),
                 None => return Err(Error::new("place", "is missing")),

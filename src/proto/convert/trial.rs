@@ -84,7 +84,7 @@ impl TryFrom<v1::Condition> for Condition {
                 percentile: latency.percentile,
                 below: Duration::from_millis(latency.below_ms),
             }),
-            None => Err(Error::unknown("condition", "is of no kind that is known here")),
+            None => Err(Error::unknown("condition", "is of an unknown kind")),
         }
     }
 }

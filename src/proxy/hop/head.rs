@@ -124,7 +124,7 @@ pub fn accept(parts: &mut Parts) -> Result<Asked, &'static str> {
         return Err("it names two instances");
     }
     if host::is_refused(&parts.method) {
-        return Err("a method that is not served here");
+        return Err("unsupported method");
     }
     headers::check_length(&parts.headers)?;
     let nameless = parts.uri.authority().is_some_and(|authority| authority.as_str() == NO_HOST);
@@ -137,7 +137,7 @@ pub fn accept(parts: &mut Parts) -> Result<Asked, &'static str> {
     let path = parts.uri.path_and_query().cloned().ok_or("no path")?;
     let asterisk = parts.method == Method::OPTIONS && path.as_str() == "*";
     if !asterisk && !path.as_str().starts_with('/') {
-        return Err("a target that is no path");
+        return Err("the request target is not a path");
     }
     let upgrade = parts.headers.remove(&HOP_UPGRADE);
     let settings = parts.headers.get(UPSTREAM).map(decode_settings).unwrap_or_default();

@@ -83,7 +83,7 @@ impl Tls {
         let chain = chain.unwrap_or_default();
         let peer = pki::peer_of(chain).map_err(io::Error::other)?;
         if peer.identity.role != Role::Proxy || peer.identity.cluster != self.credentials.identity().cluster {
-            return Err(refused("it is no proxy of this cluster"));
+            return Err(refused("it is not a proxy of this cluster"));
         }
         let own = chain.first().ok_or_else(|| refused("there is no certificate"))?;
         let (_, until) = pki::validity_of(own).map_err(io::Error::other)?;

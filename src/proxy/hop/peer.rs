@@ -35,7 +35,7 @@ const SET_ASIDE_MS: u64 = 250;
 /// Why a connection to a peer can't be had.
 #[derive(Debug, thiserror::Error)]
 pub enum Unreachable {
-    #[error("the node has not said yet who this proxy is")]
+    #[error("this proxy has no certificate yet")]
     NoIdentity,
     #[error("this proxy's certificate has expired")]
     Expired,
@@ -284,7 +284,7 @@ async fn connect(
     });
     match tokio::time::timeout(HANDSHAKE_TIMEOUT, heard).await.map_err(late)? {
         Ok(()) => {}
-        Err(_) => return Err(io::Error::new(io::ErrorKind::ConnectionRefused, "it sent us away")),
+        Err(_) => return Err(io::Error::new(io::ErrorKind::ConnectionRefused, "it rejected the connection")),
     }
     let (streams, retired, tls) = (Cell::new(0), Cell::new(false), Arc::clone(tls));
     Ok(Connection { sender, streams, tls, until: met.until, retired, socket })

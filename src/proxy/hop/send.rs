@@ -34,7 +34,7 @@ pub async fn attempt(
     let limits = worker.limits();
     let backend = Rc::clone(lease.backend());
     let request = head::request(ask, backend.key).map_err(|error| {
-        tracing::debug!(%error, "a request has no spelling in HTTP/2");
+        tracing::debug!(%error, "a request cannot be represented in HTTP/2");
         Failure::Final(Problem::Malformed("its target or host can't be passed on"))
     })?;
     let tls = worker.hops.tls();
@@ -166,7 +166,7 @@ pub(super) fn read(
         }
         Word::Broken => Failure::Broken(By::App),
         Word::Late => Failure::Final(Problem::TimedOut),
-        Word::Malformed => Failure::Final(Problem::Malformed("it has no meaning in HTTP/1.1")),
+        Word::Malformed => Failure::Final(Problem::Malformed("it cannot be represented in HTTP/1.1")),
     })
 }
 

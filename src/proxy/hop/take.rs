@@ -76,10 +76,10 @@ async fn handshake(worker: Rc<Worker>, stream: TcpStream) {
     match tokio::time::timeout(HANDSHAKE_TIMEOUT, tls.accept(stream)).await {
         Ok(Ok((stream, met))) => {
             if !hops::spawn(&worker, met, |place, finish| serve(place, stream, met, finish)) {
-                tracing::debug!(node = %met.node, "a proxy of no node of this cluster was sent away");
+                tracing::debug!(node = %met.node, "rejected a proxy whose node is not in the cluster");
             }
         }
-        Ok(Err(error)) => tracing::debug!(%error, "somebody was not let in"),
+        Ok(Err(error)) => tracing::debug!(%error, "rejected a peer connection"),
         Err(_) => tracing::debug!("a handshake took too long"),
     }
 }

@@ -138,7 +138,7 @@ async fn an_unknown_command_halts_the_node_and_says_what_to_do() {
     let text = error.to_string();
     assert!(matches!(error, Error::Newer { .. }), "{text}");
     assert!(text.contains("command that is not known here"), "{text}");
-    assert!(text.contains("or newer with this data folder"), "{text}");
+    assert!(text.contains("or newer with this data directory"), "{text}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -103,7 +103,7 @@ impl ExecSession {
             Say::Started(_) => {}
             Say::Failed(why) => return Err(why.into()),
             Say::Refused(Refused { status, why }) => return Err(OpenError::Refused { status, why }),
-            _ => return Err("the helper process said something else".to_owned().into()),
+            _ => return Err("unexpected message from the helper process".to_owned().into()),
         }
         if spec.terminal.is_some() {
             let master = descriptors.pop().ok_or_else(|| "the helper process sent no terminal".to_owned())?;

@@ -81,12 +81,12 @@ impl Command {
         let (status, why) = match error.raw_os_error() {
             Some(libc::ENOENT | libc::ENOTDIR) if !is_there => (127, format!("has no command `{name}`")),
             Some(libc::ENOENT) => {
-                (126, format!("has `{name}`, and not the interpreter or loader that it names"))
+                (126, format!("has `{name}`, but not the interpreter or loader that it needs"))
             }
             Some(libc::EACCES) => (126, format!("has `{name}`, which is not executable")),
             Some(libc::ENOEXEC) => (
                 126,
-                format!("has `{name}`, which is no program for this machine and names no interpreter (#!)"),
+                format!("has `{name}`, which is neither an executable for this machine nor a script (#!)"),
             ),
             _ => (126, format!("could not execute `{name}`: {error}")),
         };

@@ -34,7 +34,7 @@ pub fn main(argv: &[OsString]) -> ExitCode {
         _ => None,
     };
     let Some((folder, pid, start_time)) = parsed else {
-        eprintln!("this verb is for nodectl itself");
+        eprintln!("this command is for internal use");
         return ExitCode::from(2);
     };
     assert_eq!(sys::thread_count(), 1, "this forks and joins namespaces: it must have one thread");

@@ -83,7 +83,7 @@ impl FromStr for Subnet {
             let prefix_len = prefix_len.parse().ok().filter(|len| (8..=29).contains(len))?;
             Some(Subnet::containing(address.parse().ok()?, prefix_len))
         });
-        parsed.ok_or_else(|| format!("{text:?} is no subnet such as 10.209.0.0/20"))
+        parsed.ok_or_else(|| format!("invalid subnet {text:?}: use a value such as 10.209.0.0/20"))
     }
 }
 

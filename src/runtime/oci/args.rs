@@ -9,7 +9,7 @@ use std::path::PathBuf;
 #[derive(Parser, Debug)]
 #[command(name = "nodectl oci", bin_name = "nodectl oci", disable_version_flag = true, max_term_width = 100)]
 pub(super) struct Arguments {
-    /// Where the state of containers is kept
+    /// Directory for container state
     #[arg(long, global = true, value_name = "DIR", default_value = "/run/nodectl-oci")]
     pub root: PathBuf,
     /// Write errors and warnings to this file as well
@@ -17,16 +17,16 @@ pub(super) struct Arguments {
     pub log: Option<PathBuf>,
     #[arg(long, global = true, value_name = "FORMAT", default_value = "text", value_parser = ["text", "json"])]
     pub log_format: String,
-    /// Accepted for other runtimes' callers
+    /// Accepted for compatibility with other runtimes
     #[arg(long, global = true, hide = true, value_name = "LEVEL")]
     pub log_level: Option<String>,
-    /// Say more than errors and warnings
+    /// Enable debug logging
     #[arg(long, global = true)]
     pub debug: bool,
-    /// Refused: this runtime makes its control groups itself
+    /// Not supported: this runtime manages cgroups directly
     #[arg(long, global = true)]
     pub systemd_cgroup: bool,
-    /// Accepted: containers are root's to make
+    /// Accepted for compatibility; creating containers requires root
     #[arg(long, global = true, hide = true, value_name = "BOOL")]
     pub rootless: Option<String>,
     /// Print this runtime's version and that of the specification
@@ -38,31 +38,31 @@ pub(super) struct Arguments {
 
 #[derive(Subcommand, Debug)]
 pub(super) enum Verb {
-    /// Make a container from a bundle; its process waits for `start`
+    /// Create a container from a bundle without starting its process
     Create(Create),
-    /// Let the process of a created container run
+    /// Start a created container
     Start(Id),
     /// Print the state of a container as JSON
     State(Id),
     /// Send a signal to a container's process
     Kill(Kill),
-    /// Remove what is left of a stopped container
+    /// Delete a stopped container
     Delete(Delete),
     /// Run a command in a running container
     Exec(Box<Exec>),
-    /// Create, start, wait for the end, delete
+    /// Create and start a container, wait for it to exit, and delete it
     Run(Run),
     /// List containers
     List(List),
-    /// Print what this runtime supports, as JSON
+    /// Print the supported features as JSON
     Features,
-    /// Write a config.json to begin with
+    /// Write a default config.json
     Spec(Spec),
     /// List the processes of a container
     Ps(Ps),
-    /// Hold all processes of a container
+    /// Suspend all processes in a container
     Pause(Id),
-    /// Let the processes of a paused container go on
+    /// Resume a paused container
     Resume(Id),
     /// Change the limits of a container
     Update(Box<Update>),
@@ -76,7 +76,7 @@ pub(super) struct Id {
 
 #[derive(Args, Clone, Debug)]
 pub(super) struct Create {
-    /// The folder with config.json
+    /// Bundle directory containing config.json
     #[arg(short, long, value_name = "DIR", default_value = ".")]
     pub bundle: PathBuf,
     /// Write the pid of the container's process to this file
@@ -85,13 +85,13 @@ pub(super) struct Create {
     /// A Unix socket that receives the terminal's master
     #[arg(long, value_name = "SOCKET")]
     pub console_socket: Option<PathBuf>,
-    /// Move the root rather than pivot to it: for roots on a ramdisk
+    /// Do not use pivot_root (for a root filesystem on a ramdisk)
     #[arg(long)]
     pub no_pivot: bool,
     /// Keep the session keyring of the caller
     #[arg(long)]
     pub no_new_keyring: bool,
-    /// Pass on so many descriptors from 3 on
+    /// Number of extra file descriptors to pass, starting at 3
     #[arg(long, value_name = "N", default_value_t = 0)]
     pub preserve_fds: u32,
     #[arg(value_name = "CONTAINER")]
@@ -102,17 +102,17 @@ pub(super) struct Create {
 pub(super) struct Run {
     #[command(flatten)]
     pub create: Create,
-    /// Return once it runs
+    /// Return once the process has started
     #[arg(short, long)]
     pub detach: bool,
-    /// Keep its state when it has ended
+    /// Keep the container's state after it exits
     #[arg(long)]
     pub keep: bool,
 }
 
 #[derive(Args, Debug)]
 pub(super) struct Kill {
-    /// To all its processes
+    /// Signal all processes in the container
     #[arg(short, long)]
     pub all: bool,
     #[arg(value_name = "CONTAINER")]
@@ -124,7 +124,7 @@ pub(super) struct Kill {
 
 #[derive(Args, Debug)]
 pub(super) struct Delete {
-    /// Kill it first; no error when there is none
+    /// Kill the container first, and ignore a missing container
     #[arg(short, long)]
     pub force: bool,
     #[arg(value_name = "CONTAINER")]
@@ -133,13 +133,13 @@ pub(super) struct Delete {
 
 #[derive(Args, Debug)]
 pub(super) struct Exec {
-    /// The process as JSON, in place of a command
+    /// JSON process specification to run instead of a command
     #[arg(short, long, value_name = "FILE")]
     pub process: Option<PathBuf>,
-    /// Give it a terminal
+    /// Allocate a terminal
     #[arg(short, long)]
     pub tty: bool,
-    /// Return once it runs
+    /// Return once the process has started
     #[arg(short, long)]
     pub detach: bool,
     #[arg(long, value_name = "FILE")]
@@ -156,15 +156,15 @@ pub(super) struct Exec {
     pub user: Option<String>,
     #[arg(short = 'g', long = "additional-gids", value_name = "GID")]
     pub additional_gids: Vec<u32>,
-    /// A capability beyond the container's own
+    /// Add a capability
     #[arg(short, long = "cap", value_name = "CAP")]
     pub cap: Vec<String>,
     #[arg(long)]
     pub no_new_privs: bool,
-    /// A control group below the container's own
+    /// Run in this sub-cgroup of the container
     #[arg(long, value_name = "PATH", default_value = "/")]
     pub cgroup: String,
-    /// Also in a paused container: the command waits for it to go on
+    /// Allow a paused container; the command runs once it resumes
     #[arg(long)]
     pub ignore_paused: bool,
     #[arg(long, value_name = "N", default_value_t = 0)]
@@ -179,7 +179,7 @@ pub(super) struct Exec {
 pub(super) struct List {
     #[arg(short, long, default_value = "table", value_parser = ["table", "json"])]
     pub format: String,
-    /// Only ids
+    /// Print only IDs
     #[arg(short, long)]
     pub quiet: bool,
 }
@@ -197,31 +197,31 @@ pub(super) struct Ps {
 
 #[derive(Args, Debug)]
 pub(super) struct Spec {
-    /// The folder to write it to
+    /// Bundle directory to write to
     #[arg(short, long, value_name = "DIR", default_value = ".")]
     pub bundle: PathBuf,
 }
 
 #[derive(Args, Debug)]
 pub(super) struct Update {
-    /// linux.resources as JSON; `-` is standard input. Other options win over it
+    /// linux.resources as JSON, or - for standard input; other options override it
     #[arg(short, long, value_name = "FILE")]
     pub resources: Option<PathBuf>,
-    /// Bytes
+    /// Memory limit in bytes
     #[arg(long)]
     pub memory: Option<i64>,
-    /// Bytes of memory that the kernel tries to leave it
+    /// Soft memory limit in bytes
     #[arg(long)]
     pub memory_reservation: Option<i64>,
-    /// Bytes of memory and swap together
+    /// Memory plus swap limit in bytes
     #[arg(long)]
     pub memory_swap: Option<i64>,
     #[arg(long = "cpu-share")]
     pub cpu_shares: Option<u64>,
-    /// Microseconds of a period
+    /// CPU time per period in microseconds
     #[arg(long)]
     pub cpu_quota: Option<i64>,
-    /// Microseconds
+    /// CPU period in microseconds
     #[arg(long)]
     pub cpu_period: Option<u64>,
     #[arg(long)]

@@ -42,7 +42,7 @@ pub fn main(argv: &[std::ffi::OsString]) -> ExitCode {
         [verb, folder] if verb == "--probe" => return probe::main(Path::new(folder)),
         [folder] => folder,
         _ => {
-            eprintln!("this verb is for nodectl itself");
+            eprintln!("this command is for internal use");
             return ExitCode::from(2);
         }
     };

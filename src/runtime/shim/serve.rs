@@ -364,7 +364,7 @@ impl Shim {
             return Err("it was started before".to_owned());
         }
         if self.lease.as_ref().is_some_and(Lease::is_over) {
-            return Err("the servers' word that it may run is too old".to_owned());
+            return Err("its exclusive lease has expired".to_owned());
         }
         std::io::Write::write_all(&mut self.created.hosts, start.hosts.as_bytes())
             .map_err(|e| format!("could not write /etc/hosts: {e}"))?;

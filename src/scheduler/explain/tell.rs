@@ -39,11 +39,11 @@ impl fmt::Display for Finding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Finding::Unknown(text) => f.write_str(text),
-            Finding::NothingWanted { app, why } => write!(f, "{app}: nothing is to run, since {why}"),
+            Finding::NothingWanted { app, why } => write!(f, "{app}: no instances are wanted because {why}"),
             Finding::Deploying { release, waits_for, gives_up_in, .. } => {
-                write!(f, "v{release} is being deployed and waits: {waits_for}")?;
+                write!(f, "v{release} is being deployed and is waiting: {waits_for}")?;
                 match gives_up_in {
-                    Some(left) => write!(f, " (it is given up in {})", Span(*left)),
+                    Some(left) => write!(f, " (deadline in {})", Span(*left)),
                     None => Ok(()),
                 }
             }
@@ -59,8 +59,8 @@ impl fmt::Display for Finding {
             }
             Finding::Held { failed, serving } => write!(
                 f,
-                "v{failed} failed and is not taken back, since auto_revert is off: v{serving} goes on serving; \
-                 deploy again or roll back"
+                "v{failed} failed and was not reverted because auto_revert is off: \
+                 v{serving} keeps serving; deploy again or roll back"
             ),
             Finding::Counts { process, ready, wanted } if ready > wanted => {
                 write!(f, "{process}: {ready} ready, {wanted} wanted")
@@ -70,11 +70,11 @@ impl fmt::Display for Finding {
             }
             Finding::Later { process, alone: true, left } => write!(
                 f,
-                "{process}: it must never run twice, so the next one starts in {} at the latest, when no other can be left",
+                "{process}: it is exclusive, so its replacement starts within {}, once the old lease has expired",
                 Span(*left)
             ),
             Finding::Later { process, left, .. } => {
-                write!(f, "{process}: what is on nodes that are down is replaced in {}", Span(*left))
+                write!(f, "{process}: instances on down nodes will be replaced in {}", Span(*left))
             }
             Finding::Unplaced(unplaced) => unplaced.fmt(f),
             Finding::Choice(candidates) => candidates.fmt(f),
@@ -91,17 +91,17 @@ impl fmt::Display for Candidates {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let refused = !self.refused.by_reason.is_empty();
         if self.open.is_empty() {
-            return write!(f, "no node would take one more: {}", self.refused);
+            return write!(f, "no node can take another instance: {}", self.refused);
         }
         let named: Vec<&str> = self.open.iter().take(NAMED).map(|name| name.as_str()).collect();
-        write!(f, "one more could go to {}", named.join(", "))?;
+        write!(f, "another instance could be placed on {}", named.join(", "))?;
         if self.open.len() > NAMED {
             write!(f, " and {} more", self.open.len() - NAMED)?;
         }
         if self.refused.bound {
-            f.write_str(", where its data is, and nowhere else")?;
+            f.write_str(", the only node with its data")?;
         } else if refused {
-            write!(f, "; not to the others: {}", self.refused)?;
+            write!(f, "; other nodes: {}", self.refused)?;
         }
         Ok(())
     }
@@ -118,12 +118,14 @@ impl fmt::Display for Standing {
             f.write_str("is stopping")?;
         } else {
             match self.phase {
-                Phase::Pending => write!(f, "was placed {since} ago and not yet taken up by its node")?,
-                Phase::Preparing => write!(f, "is being prepared since {since}{message}")?,
-                Phase::Starting => write!(f, "starts since {since} and is not ready yet{message}")?,
+                Phase::Pending => {
+                    write!(f, "was placed {since} ago and is not yet acknowledged by its node")?
+                }
+                Phase::Preparing => write!(f, "has been preparing for {since}{message}")?,
+                Phase::Starting => write!(f, "has been starting for {since} and is not ready yet{message}")?,
                 // What serves and has something to say is degraded.
-                Phase::Running if self.ready => write!(f, "runs since {since}{message}")?,
-                Phase::Running => write!(f, "runs since {since} and is not ready{message}")?,
+                Phase::Running if self.ready => write!(f, "has been running for {since}{message}")?,
+                Phase::Running => write!(f, "has been running for {since} and is not ready{message}")?,
                 Phase::Backoff => self.backoff(f)?,
                 Phase::Stopping => f.write_str("is stopping")?,
                 Phase::Stopped => f.write_str("is gone")?,
@@ -142,8 +144,8 @@ impl Standing {
         let exit = self.last_exit.as_ref().map_or_else(|| "ended".to_owned(), ToString::to_string);
         write!(f, "{exit} ({} failed in a row)", self.failures)?;
         match self.retry_in {
-            Some(wait) if wait > Duration::ZERO => write!(f, " and is started again in {}", Span(wait)),
-            _ => f.write_str(" and is started again now"),
+            Some(wait) if wait > Duration::ZERO => write!(f, " and restarts in {}", Span(wait)),
+            _ => f.write_str(" and is restarting"),
         }
     }
 }

@@ -90,7 +90,7 @@ fn init_and_join_can_hand_the_node_to_systemd() {
             return crate::skipped::skipped("needs /etc/systemd/system");
         }
         let (server, worker) = (lab.boot(1), lab.boot(2));
-        assert_contains(&server.fails("init --service --data-dir d1"), "not run by systemd");
+        assert_contains(&server.fails("init --service --data-dir d1"), "does not use systemd");
         assert!(!server.data().exists());
 
         let printed = server.shell(&format!("{FAKE_SYSTEMD} $NODECTL init --service --data-dir d1"));

@@ -138,13 +138,13 @@ fn digests() -> Vec<Case> {
             manifest["layers"].as_array_mut().unwrap().push(layer);
         }),
         descriptor("a wrong size of a manifest", "wrong size", |descriptor| descriptor["size"] = 7.into()),
-        descriptor("a manifest that is absent", "listed and absent", |descriptor| {
+        descriptor("a manifest that is absent", "listed but missing", |descriptor| {
             descriptor["digest"] = format!("sha256:{}", "0".repeat(64)).into();
         }),
-        layout("a layer that is absent", "listed and absent", |layout| {
+        layout("a layer that is absent", "listed but missing", |layout| {
             layout.files.remove(&Layout::blob_name(&one().blob));
         }),
-        layout("a configuration that is absent", "listed and absent", |layout| {
+        layout("a configuration that is absent", "listed but missing", |layout| {
             layout.files.remove(&Layout::blob_name(config(&[one()], &architecture()).to_string().as_bytes()));
         }),
     ]
@@ -171,11 +171,11 @@ fn documents() -> Vec<Case> {
             manifest["config"] = layout.blob(CONFIG, config(&[], &architecture()).to_string().as_bytes());
             manifest["layers"] = json!([]);
         }),
-        layout("too many layers", "6 layers, and 5 are the limit", |layout| {
+        layout("too many layers", "6 layers; the limit is 5", |layout| {
             let manifest = layout.image(&vec![one(); 6], &architecture());
             layout.index(&[manifest]);
         }),
-        layout("a manifest beyond the limit", "are the limit", |layout| {
+        layout("a manifest beyond the limit", "the limit is", |layout| {
             let manifest = layout.blob(MANIFEST, &vec![b' '; 5 << 20]);
             layout.index(&[manifest]);
         }),
@@ -257,7 +257,7 @@ fn media_types() -> Vec<Case> {
         descriptor("a manifest that is listed as an index", "conflicting media types", |descriptor| {
             descriptor["mediaType"] = INDEX.into();
         }),
-        descriptor("a manifest that is listed as something else", "no image", |descriptor| {
+        descriptor("a manifest that is listed as something else", "not an image", |descriptor| {
             descriptor["mediaType"] = "text/html".into();
         }),
         manifest("a chart instead of an image", "not a container image", |_, manifest| {
@@ -322,7 +322,7 @@ fn folders() -> Vec<Case> {
             symlink("../index.json", folder.join("index.json")).unwrap();
             folder
         }),
-        case("a blob that is a folder", "no regular file", |at| {
+        case("a blob that is a folder", "not a regular file", |at| {
             let folder = Layout::of(&[one()]).write_folder(&at.join("layout"));
             let blob = folder.join(Layout::blob_name(&one().blob));
             std::fs::remove_file(&blob).unwrap();
@@ -356,16 +356,16 @@ fn docker() -> Vec<Case> {
         saved("a layer's path that climbs", "has a `..`", |_, listing| {
             listing[0]["Layers"][0] = "../../../etc/passwd".into();
         }),
-        saved("a layer's path that is absolute", "listed and absent", |_, listing| {
+        saved("a layer's path that is absolute", "listed but missing", |_, listing| {
             listing[0]["Layers"][0] = "/etc/passwd".into();
         }),
         saved("a configuration's path that climbs", "has a `..`", |_, listing| {
             listing[0]["Config"] = "../x".into()
         }),
-        saved("a layer that is not there", "listed and absent", |_, listing| {
+        saved("a layer that is not there", "listed but missing", |_, listing| {
             listing[0]["Layers"][0] = "none".into()
         }),
-        saved("a configuration that is not there", "listed and absent", |_, listing| {
+        saved("a configuration that is not there", "listed but missing", |_, listing| {
             listing[0]["Config"] = "none.json".into();
         }),
         saved("a layer too many", "2 layers, rootfs.diff_ids 1", |_, listing| {

@@ -240,11 +240,11 @@ fn numbers() -> Vec<Case> {
         ),
         layer(
             "a size that is no number",
-            "is no number",
+            "is not a number",
             with(|header| header.as_old_mut().size = *b"12z4567890x\0"),
         ),
         layer("a size beyond the archive", "truncated", with(|header| header.set_size(1 << 20))),
-        layer("a file beyond the limit", "are the limit", with(|header| header.set_size(1 << 30))),
+        layer("a file beyond the limit", "the limit is", with(|header| header.set_size(1 << 30))),
         layer("a user id beyond 32 bits", "out of range", with(|header| header.set_uid(1 << 32))),
         layer(
             "the user id that means nobody asked",
@@ -282,7 +282,7 @@ fn shapes() -> Vec<Case> {
         layer("a hard link with data", "checksum is wrong", |_| {
             Tar::new().file("f", b"").entry("h", EntryType::Link, "f", b"x").end()
         }),
-        layer("an unknown kind", "a kind that no layer has", |_| {
+        layer("an unknown kind", "unsupported entry type", |_| {
             Tar::new().entry("x", EntryType::new(b'Z'), "", b"").end()
         }),
         layer("bytes after the end", LOADS, |_| {
@@ -333,7 +333,7 @@ fn sparse() -> Vec<Case> {
         ),
         layer(
             "a sparse file of eight exabytes",
-            "are the limit",
+            "the limit is",
             old([(0, 512), (1024, 512)], i64::MAX as u64),
         ),
         layer("a PAX sparse map that is no numbers", "other than numbers", |_| {

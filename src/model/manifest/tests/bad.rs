@@ -43,7 +43,7 @@ fn cases() -> Vec<(&'static str, &'static str)> {
         ("config = [\"a\", \"b\", \"a\"]", "2: \"config\" at the top level names \"a\" twice"),
         (
             "config = [\"Common\"]",
-            "2: \"config\" at the top level names no config set: config set name \"Common\" has characters other than a-z, 0-9 and hyphen",
+            "2: \"config\" at the top level has an invalid config set name: config set name \"Common\" has characters other than a-z, 0-9 and hyphen",
         ),
         ("[[job]]\nname = \"nightly\"", "2: \"job\" at the top level is not supported yet: remove it"),
         (
@@ -56,48 +56,48 @@ fn cases() -> Vec<(&'static str, &'static str)> {
         ),
         (
             "[process.release]\n[deploy]\nrelease_command = [\"/m\"]",
-            "4: \"release_command\" in [deploy] runs as a process named release, and there is a [process.release]: give that another name",
+            "4: \"release_command\" in [deploy] runs as a process named release, which conflicts with [process.release]: rename that process",
         ),
         (
             "[process.web]\n[[route]]\nhost = \"a.example\"\nprocess = \"release\"\n[deploy]\nrelease_command = [\"/m\"]",
-            "3: the route a.example/ leads to process release, which is not here: there is web",
+            "3: the route a.example/ targets process release, which is not defined: there is web",
         ),
         // Releases side by side.
         (
             "[deploy]\ncanary = { weight = 5 }",
-            "3: \"canary\" in [deploy] comes with strategy = \"canary\" alone: set that, or remove it",
+            "3: \"canary\" in [deploy] requires strategy = \"canary\": set that, or remove it",
         ),
         (
             "[deploy]\nauto_promote = false",
-            "3: \"auto_promote\" in [deploy] has a meaning with strategy \"canary\" or \"bluegreen\" alone: set one, or remove it",
+            "3: \"auto_promote\" in [deploy] requires strategy \"canary\" or \"bluegreen\": set one, or remove it",
         ),
         (
             "[process.db]\nvolumes = [{ name = \"d\", path = \"/d\" }]\n[deploy]\nstrategy = \"bluegreen\"",
-            "5: \"strategy\" in [deploy] is \"bluegreen\", which runs both releases side by side, and process db has the volume \"d\", which bears one instance at a time: use \"rolling\" or \"recreate\", or make an app of its own of db",
+            "5: \"strategy\" in [deploy] is \"bluegreen\", which runs both releases side by side, and process db has the volume \"d\", which only one instance can use at a time: use \"rolling\" or \"recreate\", or move db to a separate app",
         ),
         (
             "[process.db]\nexclusive = true\n[deploy]\nstrategy = \"canary\"",
-            "5: \"strategy\" in [deploy] is \"canary\", which runs both releases side by side, and process db is exclusive: use \"rolling\" or \"recreate\", or make an app of its own of db",
+            "5: \"strategy\" in [deploy] is \"canary\", which runs both releases side by side, and process db is exclusive: use \"rolling\" or \"recreate\", or move db to a separate app",
         ),
         (
             "[deploy]\nstrategy = \"canary\"\ndeadline = \"2m\"",
-            "4: \"deadline\" in [deploy] is over before a canary is judged, after 2m: raise it, or write canary = { for = \"…\" }",
+            "4: \"deadline\" in [deploy] expires before the canary analysis ends, after 2m: raise it, or set canary = { for = \"…\" }",
         ),
         (
             "[deploy]\nstrategy = \"canary\"\ncanary = { for = \"10m\" }",
-            "4: \"for\" in [deploy] canary has the release judged for 10m, and the deadline of [deploy] is 5m: it would always be over first; raise deadline, or write for = \"…\" with less",
+            "4: \"for\" in [deploy] canary sets an analysis window of 10m, which does not fit in the [deploy] deadline of 5m: raise deadline, or shorten for = \"…\"",
         ),
         (
             "[deploy]\nstrategy = \"canary\"\ncanary = { weight = 0, judge = \"errors < 1\" }",
-            "4: \"weight\" in [deploy] canary must be from 1 to 99; it is 0\n4: \"judge\" in [deploy] canary must have a part of the requests behind \"errors <\", such as 1% or 0.5%, above 0 and at most 100%: \"1\" is none",
+            "4: \"weight\" in [deploy] canary must be from 1 to 99; it is 0\n4: \"judge\" in [deploy] canary needs a percentage after \"errors <\", above 0 and at most 100%, such as 1% or 0.5%; it is \"1\"",
         ),
         (
             "[deploy]\nstrategy = \"bluegreen\"\nmax_surge = 1",
-            "4: \"max_surge\" in [deploy] has no meaning with strategy \"bluegreen\", which starts everything first: remove it",
+            "4: \"max_surge\" in [deploy] cannot be used with strategy \"bluegreen\", which starts everything first: remove it",
         ),
         (
             "[env]\nDB = { secret = \"Db\" }",
-            "3: \"secret\" in [env] DB names no secret: secret name \"Db\" has characters other than a-z, 0-9 and hyphen",
+            "3: \"secret\" in [env] DB is not a valid secret name: secret name \"Db\" has characters other than a-z, 0-9 and hyphen",
         ),
         (
             "[env]\nDB = { secret = \"db\", file = \"/x\" }",
@@ -121,7 +121,7 @@ fn cases() -> Vec<(&'static str, &'static str)> {
         ),
         (
             "[process.web]\nsecrets = [\"db\"]\nvolumes = [{ tmpfs = \"1MB\", path = \"/run\" }]",
-            "3: \"secrets\" in [process.web] come to /run/secrets, where /run has a volume: move that",
+            "3: \"secrets\" in [process.web] are mounted at /run/secrets, where /run has a volume: move the volume",
         ),
         (
             "[[route]]\nhost = \"a.example\"\ntcp = 1",
@@ -150,7 +150,7 @@ fn cases() -> Vec<(&'static str, &'static str)> {
         ),
         (
             "[process.web]\nwhere = { disk = [] }",
-            "3: \"disk\" in [process.web] where must name a value: no node has one of none",
+            "3: \"disk\" in [process.web] where must list at least one value",
         ),
         (
             "[process.web]\nwhere = \"ssd\"",
@@ -174,7 +174,7 @@ fn cases() -> Vec<(&'static str, &'static str)> {
         ),
         (
             "[process.web]\nnear = [\"DB\"]",
-            "3: \"near\" in [process.web] names no app: app name \"DB\" has characters other than a-z, 0-9 and hyphen",
+            "3: \"near\" in [process.web] is not a valid app: app name \"DB\" has characters other than a-z, 0-9 and hyphen",
         ),
         (
             "[process.web]\nnear = { app = \"shop\", required = true }",
@@ -186,27 +186,27 @@ fn cases() -> Vec<(&'static str, &'static str)> {
         ),
         (
             "[process.web]\ncount = 2\neverywhere = true",
-            "4: \"everywhere\" in [process.web] comes beside \"count\": say how many there are in one way",
+            "4: \"everywhere\" in [process.web] cannot be combined with \"count\": set the instance count in only one way",
         ),
         (
             "[process.web]\ncount = 2\nper_zone = 1",
-            "4: \"per_zone\" in [process.web] comes beside \"count\": say how many there are in one way",
+            "4: \"per_zone\" in [process.web] cannot be combined with \"count\": set the instance count in only one way",
         ),
         (
             "[process.web]\ncount = 2\nexclusive = true",
-            "3: \"count\" in [process.web] must be 1 or 0 beside \"exclusive\": there is at most one of it",
+            "3: \"count\" in [process.web] must be 1 or 0 with \"exclusive\", which allows at most one instance",
         ),
         (
             "[process.web]\neverywhere = true\nexclusive = true",
-            "3: \"everywhere\" in [process.web] comes beside \"exclusive\", of which there is at most one: remove one of the two",
+            "3: \"everywhere\" in [process.web] cannot be combined with \"exclusive\", which allows at most one instance: remove one of the two",
         ),
         (
             "[process.web]\neverywhere = true\nunique = \"node\"",
-            "4: \"unique\" in [process.web] has no meaning beside \"everywhere\", which is once on each node: remove it",
+            "4: \"unique\" in [process.web] cannot be combined with \"everywhere\", which runs one instance on each node: remove it",
         ),
         (
             "[process.web]\nper_zone = 1\ngroup_by = \"rack\"",
-            "4: \"group_by\" in [process.web] comes beside \"per_zone\": instances are even over one of the two",
+            "4: \"group_by\" in [process.web] cannot be combined with \"per_zone\": remove one of the two",
         ),
         (
             "[process.web]\nreschedule = \"2d\"",
@@ -219,7 +219,7 @@ fn cases() -> Vec<(&'static str, &'static str)> {
         ("[process.web]\nvolumes = [{ name = \"data\" }]", "3: a volume needs a path, such as \"/data\""),
         (
             "[process.web]\nvolumes = [{ name = \"Data\", path = \"/data\" }]",
-            "3: \"name\" in [process.web] volumes must be a name of a-z, 0-9 and hyphen, of at most 40; it is \"Data\"",
+            "3: \"name\" in [process.web] volumes must be at most 40 characters of a-z, 0-9 and hyphens; it is \"Data\"",
         ),
         (
             "[process.web]\nvolumes = [{ name = \"data\", path = \"data\" }]",
@@ -227,11 +227,11 @@ fn cases() -> Vec<(&'static str, &'static str)> {
         ),
         (
             "[process.web]\nvolumes = [{ name = \"data\", path = \"/proc/x\" }]",
-            "3: \"path\" in [process.web] volumes lies in /proc, which is the kernel's; it is \"/proc/x\"",
+            "3: \"path\" in [process.web] volumes cannot be under /proc, which is reserved for the kernel; it is \"/proc/x\"",
         ),
         (
             "[process.web]\nvolumes = [{ name = \"data\", path = \"/etc/\" }]",
-            "3: \"path\" in [process.web] volumes cannot be \"/etc\": files of the node are in it; a folder below it will do",
+            "3: \"path\" in [process.web] volumes cannot be \"/etc\", which holds files managed by the node: use a subdirectory",
         ),
         (
             "[process.web]\nvolumes = [{ name = \"data\", path = \"/\" }]",
@@ -239,15 +239,15 @@ fn cases() -> Vec<(&'static str, &'static str)> {
         ),
         (
             "[process.web]\nvolumes = [{ name = \"data\", tmpfs = \"1MB\", path = \"/data\" }]",
-            "3: \"tmpfs\" in [process.web] volumes comes beside \"name\": a volume is either kept on disk, with a name, or a tmpfs",
+            "3: \"tmpfs\" in [process.web] volumes cannot be combined with \"name\": a volume is either kept on disk, with a name, or a tmpfs",
         ),
         (
             "[process.web]\nvolumes = [{ tmpfs = \"1MB\", size = \"2MB\", path = \"/data\" }]",
-            "3: \"size\" in [process.web] volumes comes beside \"tmpfs\", which says the size already: remove it",
+            "3: \"size\" in [process.web] volumes cannot be combined with \"tmpfs\", which already sets the size: remove it",
         ),
         (
             "[process.web]\nvolumes = [{ name = \"a\", path = \"/data\" }, { tmpfs = \"1MB\", path = \"/data/tmp\" }]",
-            "3: a volume at /data/tmp lies over the one at /data",
+            "3: a volume at /data/tmp overlaps the one at /data",
         ),
         (
             "[process.web]\nvolumes = [{ name = \"a\", path = \"/a\" }, { name = \"a\", path = \"/b\" }]",
@@ -255,24 +255,24 @@ fn cases() -> Vec<(&'static str, &'static str)> {
         ),
         (
             "[process.web]\nper_zone = 1\nvolumes = [{ name = \"a\", path = \"/a\" }]",
-            "4: \"volumes\" in [process.web] comes beside \"per_zone\": a volume stays with its slot; use count",
+            "4: \"volumes\" in [process.web] cannot be combined with \"per_zone\": a volume stays with its slot; use count",
         ),
         (
             "[process.a]\nvolumes = [{ name = \"d\", path = \"/d\" }]\n[process.b]\nvolumes = [{ name = \"d\", path = \"/d\" }]",
-            "4: the volume \"d\" of process b is one of a already: a volume has one process",
+            "4: the volume \"d\" of process b is already used by a: a volume belongs to one process",
         ),
         (
             "[process.web]\nvolumes = [{ name = \"d\", path = \"/d\" }]\n[deploy]\nmax_surge = 1",
-            "5: \"max_surge\" in [deploy] has no meaning here: every process has a volume or is exclusive, so each instance is stopped before its successor starts; remove it",
+            "5: \"max_surge\" in [deploy] has no effect here: every process has a volume or is exclusive, so each instance is stopped before its successor starts; remove it",
         ),
         (
             "[process.web]\nexclusive = true\n[deploy]\nmax_surge = \"50%\"",
-            "5: \"max_surge\" in [deploy] has no meaning here: every process has a volume or is exclusive, so each instance is stopped before its successor starts; remove it",
+            "5: \"max_surge\" in [deploy] has no effect here: every process has a volume or is exclusive, so each instance is stopped before its successor starts; remove it",
         ),
         // Wrong types say what was expected, with an example.
         (
             "image = 1",
-            "2: \"image\" at the top level must be an image's name in quotes, such as \"shop:1.4\"; it is a number",
+            "2: \"image\" at the top level must be an image name in quotes, such as \"shop:1.4\"; it is a number",
         ),
         (
             "env = \"a\"",
@@ -285,7 +285,7 @@ fn cases() -> Vec<(&'static str, &'static str)> {
         ),
         (
             "[process]\ncommand = [\"/a\"]",
-            "3: \"command\" in [process] needs its process's name: write it below [process.web]",
+            "3: \"command\" in [process] belongs to a process: put it under [process.web]",
         ),
         (
             "[process]\nweb = 1",
@@ -305,7 +305,7 @@ fn cases() -> Vec<(&'static str, &'static str)> {
         ),
         (
             "[process.web]\ncpu = true",
-            "3: \"cpu\" in [process.web] must be a part of a core in quotes, such as \"250m\" or \"2\"; it is true or false",
+            "3: \"cpu\" in [process.web] must be a number of cores in quotes, such as \"250m\" or \"2\"; it is true or false",
         ),
         (
             "[process.web]\nread_only = \"yes\"",
@@ -321,18 +321,18 @@ fn cases() -> Vec<(&'static str, &'static str)> {
         ),
         (
             "[deploy]\nmax_surge = true",
-            "3: \"max_surge\" in [deploy] must be a number of instances, such as 1, or a part of them in quotes, such as \"25%\"; it is true or false",
+            "3: \"max_surge\" in [deploy] must be a number of instances, such as 1, or a percentage in quotes, such as \"25%\"; it is true or false",
         ),
         ("[deploy]\nauto_revert = 1", "3: \"auto_revert\" in [deploy] must be true or false; it is a number"),
         // Values.
         (
             "image = \"a b\"",
-            "2: \"image\" at the top level must be an image's name, such as \"shop:1.4\"; it is \"a b\"",
+            "2: \"image\" at the top level must be an image name, such as \"shop:1.4\"; it is \"a b\"",
         ),
-        ("[build]\nstatic = \"\"", "3: \"static\" in [build] must name a folder; it is \"\""),
+        ("[build]\nstatic = \"\"", "3: \"static\" in [build] must be a directory; it is \"\""),
         (
             "image = \"a\"\n[build]\nstatic = \"p\"",
-            "3: \"build\" at the top level comes beside \"image\": an app is either built or given as an image",
+            "3: \"build\" at the top level cannot be combined with \"image\": an app is either built or given as an image",
         ),
         (
             "[process.web]\ncommand = []",
@@ -340,7 +340,7 @@ fn cases() -> Vec<(&'static str, &'static str)> {
         ),
         (
             "[process.web]\ncommand = [\"a\\u0000\"]",
-            "3: \"command\" in [process.web] has a NUL character, which no program can be given",
+            "3: \"command\" in [process.web] must not contain a NUL character",
         ),
         ("[process.web]\ncount = -1", "3: \"count\" in [process.web] must be from 0 to 10000; it is -1"),
         (
@@ -357,11 +357,11 @@ fn cases() -> Vec<(&'static str, &'static str)> {
         ),
         (
             "[process.web]\ncpu = \"2 cores\"",
-            "3: \"cpu\" in [process.web] must be a part of a core, such as \"250m\", \"0.5\" or \"2\"; it is \"2 cores\"",
+            "3: \"cpu\" in [process.web] must be a number of cores, such as \"250m\", \"0.5\" or \"2\"; it is \"2 cores\"",
         ),
         (
             "[process.web]\ncpu = \"1\"\ncpu_max = \"500m\"",
-            "4: \"cpu_max\" in [process.web] caps the process below what it reserves: cpu_max is 500m, cpu is 1",
+            "4: \"cpu_max\" in [process.web] is below the CPU reservation: cpu_max is 500m, cpu is 1",
         ),
         (
             "[process.web]\nmemory = \"1MB\"",
@@ -388,7 +388,7 @@ fn cases() -> Vec<(&'static str, &'static str)> {
         ),
         (
             "[process.web]\nhealth = { http = \"/\", tcp = true }",
-            "3: \"tcp\" in [process.web] health comes beside \"http\": a process has one check",
+            "3: \"tcp\" in [process.web] health cannot be combined with \"http\": a process has one check",
         ),
         (
             "[process.web]\nhealth = { tcp = false }",
@@ -412,7 +412,7 @@ fn cases() -> Vec<(&'static str, &'static str)> {
         ),
         (
             "[process.web]\nliveness = { interval = \"5s\" }",
-            "3: \"liveness\" in [process.web] asks nothing: say http = \"/alive\", tcp = true or command = [\"…\"]",
+            "3: \"liveness\" in [process.web] defines no check: set http = \"/alive\", tcp = true or command = [\"…\"]",
         ),
         (
             "[process.worker]\nliveness = { http = \"/\" }",
@@ -444,7 +444,7 @@ fn cases() -> Vec<(&'static str, &'static str)> {
         ),
         (
             "[process.Web_1]",
-            "2: \"Web_1\" in [process] is no process: process name \"Web_1\" has characters other than a-z, 0-9 and hyphen",
+            "2: \"Web_1\" in [process] is not a valid process: process name \"Web_1\" has characters other than a-z, 0-9 and hyphen",
         ),
         (
             "[env]\n\"A=B\" = \"1\"",
@@ -507,19 +507,19 @@ fn cases() -> Vec<(&'static str, &'static str)> {
         ),
         (
             "[[route]]\npath = \"/\"\nprocess = \"wev\"",
-            "2: the route */ leads to process wev, which is not here: did you mean \"web\"?",
+            "2: the route */ targets process wev, which is not defined: did you mean \"web\"?",
         ),
         (
             "[process.web]\n[process.worker]\n[[route]]\npath = \"/\"\nprocess = \"worker\"",
-            "4: the route */ leads to process worker, which has no port: add port = 8080 to [process.worker]",
+            "4: the route */ targets process worker, which has no port: add port = 8080 to [process.worker]",
         ),
         (
             "[process.worker]\n[[route]]\npath = \"/\"",
-            "3: no process has a port for this route to lead to: add port = 8080 to one",
+            "3: no process has a port for this route: add port = 8080 to one",
         ),
         (
             "[[route]]\nhost = \"a.example\"\n[[route]]\nhost = \"A.example\"\npath = \"/\"",
-            "4: the route a.example/ stands in line 2 already",
+            "4: the route a.example/ is already defined on line 2",
         ),
         (
             "[deploy]\nstrategy = \"fast\"",
@@ -527,11 +527,11 @@ fn cases() -> Vec<(&'static str, &'static str)> {
         ),
         (
             "[deploy]\nmax_surge = \"25\"",
-            "3: \"max_surge\" in [deploy] must be a number of instances, such as 1, or a part of them, such as \"25%\"; it is \"25\"",
+            "3: \"max_surge\" in [deploy] must be a number of instances, such as 1, or a percentage, such as \"25%\"; it is \"25\"",
         ),
         (
             "[deploy]\nmax_surge = \"200%\"",
-            "3: \"max_surge\" in [deploy] must be at most \"100%\": \"200%\" is more",
+            "3: \"max_surge\" in [deploy] must be at most \"100%\"; it is \"200%\"",
         ),
         (
             "[deploy]\nmax_surge = \"0%\"",
@@ -539,31 +539,28 @@ fn cases() -> Vec<(&'static str, &'static str)> {
         ),
         (
             "[deploy]\nstrategy = \"recreate\"\nmax_surge = 1",
-            "4: \"max_surge\" in [deploy] has no meaning with strategy \"recreate\", which stops everything first: remove it",
+            "4: \"max_surge\" in [deploy] cannot be used with strategy \"recreate\", which stops everything first: remove it",
         ),
         (
             "[[route]]\nhost = \"shop.Internal\"",
-            "3: \"host\" in [[route]] ends in \".internal\", the names that only containers see, which every app has by itself; it is \"shop.Internal\"",
+            "3: \"host\" in [[route]] must not end in \".internal\", which is reserved for service discovery; it is \"shop.Internal\"",
         ),
         (
             "[process.a]\nport = 1\n[process.b]\nport = 2\n[[tcp]]\nport = 5432",
-            "6: a [[tcp]] must say which process it leads to: add process = \"a\"; those with a port are a, b",
+            "6: a [[tcp]] must specify its process: add process = \"a\"; those with a port are a, b",
         ),
-        (
-            "[process.worker]\n[[tcp]]",
-            "3: no process has a port for this [[tcp]] to lead to: add port = 5432 to one",
-        ),
+        ("[process.worker]\n[[tcp]]", "3: no process has a port for this [[tcp]]: add port = 5432 to one"),
         (
             "[process.worker]\n[[tcp]]\nprocess = \"worker\"",
-            "3: [[tcp]] leads to process worker, which has no port: add port = 5432 to [process.worker]",
+            "3: [[tcp]] targets process worker, which has no port: add port = 5432 to [process.worker]",
         ),
         (
             "[process.postgres]\nport = 5432\n[[tcp]]\nprocess = \"postgers\"",
-            "4: [[tcp]] leads to process postgers, which is not here: did you mean \"postgres\"?",
+            "4: [[tcp]] targets process postgers, which is not defined: did you mean \"postgres\"?",
         ),
         (
             "[process.a]\nport = 1\n[[tcp]]\nport = 80",
-            "5: \"port\" in [[tcp]] is 80, which is HTTP's at an app's address: choose another, such as 8080",
+            "5: \"port\" in [[tcp]] cannot be 80, which is reserved for HTTP: choose another, such as 8080",
         ),
         (
             "[process.a]\nport = 1\n[[tcp]]\nport = 70000",
@@ -571,11 +568,11 @@ fn cases() -> Vec<(&'static str, &'static str)> {
         ),
         (
             "[process.a]\nport = 1\n[[tcp]]\nport = 5\n[[tcp]]\nport = 6",
-            "6: process a has a [[tcp]] already: one port leads to one process, and a process has one",
+            "6: process a already has a [[tcp]]: only one per process is allowed",
         ),
         (
             "[process.a]\nport = 1\n[process.b]\nport = 2\n[[tcp]]\nprocess = \"a\"\nport = 5\n[[tcp]]\nprocess = \"b\"\nport = 5",
-            "9: port 5 leads to process a already: choose another",
+            "9: port 5 is already used by process a: choose another",
         ),
         (
             "[process.a]\nport = 1\n[[tcp]]\nlisten = 5",
@@ -611,7 +608,7 @@ fn the_app_s_name_is_asked_for() {
         ),
         (
             "app = \"My_Shop\"",
-            "nodectl.toml:1: \"app\" at the top level is no name: app name \"My_Shop\" has characters other than a-z, 0-9 and hyphen",
+            "nodectl.toml:1: \"app\" at the top level is invalid: app name \"My_Shop\" has characters other than a-z, 0-9 and hyphen",
         ),
     ] {
         assert_eq!(faults(text), expected);
@@ -662,7 +659,7 @@ fn hostile_texts_end_in_faults_and_not_in_a_panic() {
     }
     let told = faults(&wide);
     assert_eq!(told.lines().count(), 101);
-    assert!(told.ends_with(" faults, once these are mended"), "{told}");
+    assert!(told.ends_with(" more errors"), "{told}");
 }
 
 #[test]

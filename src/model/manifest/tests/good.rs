@@ -295,7 +295,7 @@ fn defaults_that_acted_are_told() {
         notes(written, &[]),
         [
             "web: health tcp (default)",
-            "route a.example/ leads to web (default)",
+            "route a.example/ targets web (default)",
             "deploy: strategy rolling (default)",
             "web: port 8080 (default: the image exposes none)",
         ]
