@@ -101,8 +101,8 @@ pub(super) fn concerns(state: &ClusterState, condition: &Condition, subject: &Su
     }
 }
 
-pub(super) fn to_wire(condition: Condition) -> v1::Condition {
-    v1::Condition {
+pub(super) fn to_wire(condition: Condition) -> v1::ClusterCondition {
+    v1::ClusterCondition {
         kind: condition.kind.as_str().into(),
         severity: condition.kind.severity().into(),
         node: condition.node.map(|name| name.to_string()),

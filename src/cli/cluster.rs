@@ -6,7 +6,7 @@ use super::failure::{Failure, from_status};
 use super::output::{Cell, Out, Table, Tone};
 use super::{node, views, when};
 use crate::proto::v1::{
-    AddNodes, ClusterStatusRequest, Condition, MetricsRequest, Resources, SimulateRequest, Survival,
+    AddNodes, ClusterCondition, ClusterStatusRequest, MetricsRequest, Resources, SimulateRequest, Survival,
 };
 
 pub async fn status(args: OutputOnly, client: Client) -> anyhow::Result<()> {
@@ -63,7 +63,7 @@ pub async fn status(args: OutputOnly, client: Client) -> anyhow::Result<()> {
     reply.conditions.iter().try_for_each(|condition| print_condition(&out, condition))
 }
 
-fn print_condition(out: &Out, condition: &Condition) -> anyhow::Result<()> {
+fn print_condition(out: &Out, condition: &ClusterCondition) -> anyhow::Result<()> {
     let tone = if condition.severity == "critical" { Tone::Bad } else { Tone::Warn };
     out.line(format!(
         "\n{}: {}\n  fix: {}",

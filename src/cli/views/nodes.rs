@@ -176,9 +176,9 @@ pub struct Condition {
     pub fix: String,
 }
 
-impl From<v1::Condition> for Condition {
-    fn from(condition: v1::Condition) -> Self {
-        let v1::Condition { kind, severity, node, app, message, fix } = condition;
+impl From<v1::ClusterCondition> for Condition {
+    fn from(condition: v1::ClusterCondition) -> Self {
+        let v1::ClusterCondition { kind, severity, node, app, message, fix } = condition;
         Self { kind, severity, node, app, message, fix }
     }
 }
