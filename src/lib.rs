@@ -12,6 +12,7 @@ pub mod cli; // one file for each verb; talks only gRPC
 pub mod clock; // where time, randomness and fresh ids enter
 pub mod controller; // leader-only loops: watch, plan, propose
 pub mod discovery; // names inside containers: DNS
+pub mod git; // deploys by git push
 pub mod images; // content-addressed blobs, import, unpacking
 pub mod mesh; // connections between members: dialled by identity, accepted with it
 pub mod model; // values and pure rules: ClusterState::apply, projections, the manifest

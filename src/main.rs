@@ -29,6 +29,7 @@ fn main() -> ExitCode {
         Some(runtime::oci::HOOKS_VERB) => return runtime::oci::hooks_main(&args[1..]),
         Some("oci") => return runtime::oci::main(&args[1..]),
         _ if runtime::oci::is_called(&name) => return runtime::oci::main(&args),
+        _ if nodectl::git::hook::is_called(&name) => return nodectl::git::hook::main(),
         Some("shim") => return runtime::shim::main(&args[1..]),
         Some("exec-helper") => return runtime::exec::helper::main(&args[1..]),
         Some("proxy") => return proxy::main(),

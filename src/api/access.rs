@@ -56,7 +56,7 @@ pub fn allowed(service: &str, method: &str) -> &'static [Who] {
         | ("nodectl.v1.Nodes" | "nodectl.v1.Cluster" | "nodectl.v1.Events" | "nodectl.v1.Tokens", _)
         | ("nodectl.v1.Volumes" | "nodectl.v1.Config" | "nodectl.v1.Secrets", _)
         | ("nodectl.v1.Registry", _)
-        | ("nodectl.v1.Ingress", _)
+        | ("nodectl.v1.Ingress" | "nodectl.v1.SshKeys", _)
         | ("nodectl.v1.Routing", _)
         | ("grpc.health.v1.Health", _)
         | ("grpc.reflection.v1.ServerReflection" | "grpc.reflection.v1alpha.ServerReflection", _) => PEOPLE,

@@ -35,6 +35,11 @@ pub trait Host: Send + Sync + 'static {
         super::IngressStatus::default()
     }
 
+    /// The repositories that take a `git push`.
+    fn git(&self) -> Option<std::sync::Arc<crate::git::Receiver>> {
+        None
+    }
+
     /// Creates the executor of tasks and builds; `None` if this host runs no containers.
     fn create_task_runner(&self) -> Option<crate::task::Runner> {
         None

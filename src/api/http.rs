@@ -14,7 +14,7 @@ use std::convert::Infallible;
 use tonic::body::Body;
 use tonic::service::Routes;
 
-const PREFIXES: &[&str] = &[super::metrics::PATH, super::distribution::PREFIX];
+const PREFIXES: &[&str] = &[super::metrics::PATH, super::distribution::PREFIX, super::git::PREFIX];
 
 /// The `WWW-Authenticate` value that makes docker and git send their credentials.
 pub(super) const BASIC_CHALLENGE: &str = "Basic realm=\"nodectl\"";

@@ -23,6 +23,7 @@ mod config;
 mod deploy;
 mod distribution;
 mod events;
+mod git;
 mod host;
 mod http;
 mod identity;
@@ -232,6 +233,7 @@ pub fn routes(deps: Deps, stopping: CancellationToken) -> Result<Routes, ServeEr
         .add_service(bounded!(v1::volumes_server::VolumesServer<Api>))
         .add_service(bounded!(v1::secrets_server::SecretsServer<Api>))
         .add_service(bounded!(v1::ingress_server::IngressServer<Api>))
+        .add_service(bounded!(v1::ssh_keys_server::SshKeysServer<Api>))
         .add_service(bounded!(v1::config_server::ConfigServer<Api>))
         .add_service(bounded!(v1::access_server::AccessServer<Api>))
         .add_service(
@@ -248,6 +250,7 @@ pub fn routes(deps: Deps, stopping: CancellationToken) -> Result<Routes, ServeEr
             reflection().build_v1alpha().expect("the descriptors are our own, checked by the build"),
         );
     let routes = distribution::with_registry(routes.routes(), api.clone());
+    let routes = git::with_git(routes, api.clone());
     Ok(metrics::with_page(routes, api))
 }
 
@@ -287,6 +290,7 @@ const PUBLIC_SERVICES: &[&str] = &[
     "nodectl.v1.Config",
     "nodectl.v1.Secrets",
     "nodectl.v1.Ingress",
+    "nodectl.v1.SshKeys",
     "nodectl.v1.Tasks",
     "nodectl.v1.Upgrades",
     "grpc.health.v1.Health",

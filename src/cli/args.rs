@@ -203,6 +203,12 @@ pub enum Verb {
     /// Configure the cluster domain, trusted proxies and ACME
     #[command(subcommand)]
     Ingress(super::ingress::IngressVerb),
+    /// Manage the SSH keys that may deploy with git push
+    #[command(subcommand)]
+    Key(super::git::KeyVerb),
+    /// Set up deploys with git push
+    #[command(subcommand)]
+    Git(super::git::GitVerb),
     /// List, inspect and delete volumes
     #[command(subcommand)]
     Volume(VolumeVerb),

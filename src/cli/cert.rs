@@ -162,7 +162,7 @@ pub(super) fn read_pem(path: &Path) -> anyhow::Result<Vec<u8>> {
     let problem = match bytes.len() as u64 {
         0 => "is empty".to_owned(),
         1..=FILE_BYTES_MAX => return Ok(bytes),
-        _ => format!("is too large for a PEM file: the limit is {} KiB", FILE_BYTES_MAX / 1024),
+        _ => format!("is too large for a key or certificate: the limit is {} KiB", FILE_BYTES_MAX / 1024),
     };
     Err(Failure::new(format!("{} {problem}", path.display())).into())
 }

@@ -14,6 +14,7 @@ use crate::proto::v1::instances_client::InstancesClient;
 use crate::proto::v1::nodes_client::NodesClient;
 use crate::proto::v1::registry_client::RegistryClient;
 use crate::proto::v1::secrets_client::SecretsClient;
+use crate::proto::v1::ssh_keys_client::SshKeysClient;
 use crate::proto::v1::tokens_client::TokensClient;
 use crate::proto::v1::volumes_client::VolumesClient;
 use hyper_util::rt::TokioIo;
@@ -79,6 +80,9 @@ impl Client {
     }
     pub async fn ingress(&self) -> anyhow::Result<IngressClient<Channel>> {
         Ok(IngressClient::new(self.channel().await?))
+    }
+    pub async fn ssh_keys(&self) -> anyhow::Result<SshKeysClient<Channel>> {
+        Ok(SshKeysClient::new(self.channel().await?))
     }
     pub async fn events(&self) -> anyhow::Result<EventsClient<Channel>> {
         Ok(EventsClient::new(self.channel().await?))

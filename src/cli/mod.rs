@@ -29,6 +29,7 @@ mod events;
 mod exec;
 mod failure;
 mod follow;
+mod git;
 mod help;
 mod image;
 mod image_transfer;
@@ -261,6 +262,8 @@ async fn run(verb: Verb, client: client::Client) -> anyhow::Result<ExitCode> {
         Verb::Rollback(args) => return releases::rollback(args, client).await,
         Verb::Config(verb) => return config::run(verb, client).await,
         Verb::Secret(verb) => return secret::run(verb, client).await,
+        Verb::Key(verb) => git::key(verb, client).await?,
+        Verb::Git(verb) => git::run(verb, client).await?,
         Verb::Cert(verb) => cert::run(verb, client).await?,
         Verb::Ingress(verb) => ingress::run(verb, client).await?,
         Verb::Exec(args) => return exec::run(args, client).await,

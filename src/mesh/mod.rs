@@ -19,5 +19,7 @@ pub use accept::Servers;
 pub(crate) use accept::accept_with_web;
 pub use accept::{Accepted, Entry, accept};
 pub use caller::Caller;
+pub(crate) use crowd::Crowd;
 pub use dial::{Dialer, Timing, channel_to_any, dial_pinned};
 pub use lifelines::{Lifeline, Lifelines};
+pub(crate) use tunnel::pass_on;

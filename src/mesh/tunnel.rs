@@ -52,7 +52,7 @@ pub(super) async fn wants_a_server(stream: &TcpStream) -> std::io::Result<bool> 
 }
 
 /// Joins the stream with the first of the servers that takes a connection, until both sides are done.
-pub(super) async fn pass_on(mut stream: TcpStream, servers: Servers) {
+pub(crate) async fn pass_on(mut stream: TcpStream, servers: Servers) {
     let Ok(mut far) = tokio::time::timeout(PATIENCE, reach(servers)).await else {
         return;
     };

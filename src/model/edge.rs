@@ -24,6 +24,8 @@ pub struct EdgeConfig {
     pub proxy_protocol: bool,
     /// The node is being drained, so its health endpoint fails.
     pub is_draining: bool,
+    /// Tells the node, rather than its proxy, to open the port for `git push` over SSH.
+    pub has_ssh_keys: bool,
     /// The port on which clients reach this node's HTTPS listener.
     pub https_port: Option<u16>,
 }

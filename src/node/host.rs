@@ -38,6 +38,7 @@ pub struct ThisHost {
     pub fresh: Fresh,
     pub data_dir: PathBuf,
     pub http_port: u16,
+    pub git: Arc<crate::git::Receiver>,
     pub ingress: tokio::sync::watch::Receiver<crate::api::IngressStatus>,
     /// nodectl itself: what serves static sites.
     pub program: PathBuf,
@@ -97,6 +98,10 @@ impl Host for ThisHost {
 
     fn http_port(&self) -> Option<u16> {
         Some(self.http_port)
+    }
+
+    fn git(&self) -> Option<Arc<crate::git::Receiver>> {
+        Some(self.git.clone())
     }
 
     fn ingress(&self) -> crate::api::IngressStatus {

@@ -134,6 +134,7 @@ impl Ingress {
                     self.supervisor.edge().publish(&config);
                 }
                 self.bind_tcp_ports(&config);
+                self.status.send_modify(|status| status.has_ssh_keys = config.has_ssh_keys);
                 published = Some(config);
             }
             let has_closed_ports = !self.status.borrow().closed_ports.is_empty();

@@ -8,6 +8,7 @@ mod counts;
 mod enrol;
 mod folder;
 mod gate;
+mod git;
 mod ground;
 mod health;
 mod host;

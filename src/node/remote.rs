@@ -61,6 +61,10 @@ impl Host for EveryHost {
         self.here.http_port()
     }
 
+    fn git(&self) -> Option<Arc<crate::git::Receiver>> {
+        self.here.git()
+    }
+
     fn ingress(&self) -> crate::api::IngressStatus {
         self.here.ingress()
     }

@@ -440,9 +440,11 @@ impl Node {
             data_dir: data.clone(),
             http_port: people_port,
             ingress: ingress_status,
+            git: crate::git::Receiver::new(data.join("git"), socket.clone()),
             program: program.path().to_path_buf(),
         };
         let (cluster, listener) = mesh.unzip();
+        super::git::spawn(&mut tasks, &host, vault.as_ref(), cluster.as_ref());
         super::health::spawn(&mut tasks, &host, &runtime, cluster.as_ref());
         let mesh = cluster.as_ref().zip(listener);
         let ledger = Ledger::default();

@@ -65,6 +65,10 @@ impl Authority {
         &self.certificate
     }
 
+    pub(crate) fn certificate_pem(&self) -> String {
+        super::keyring::armour("CERTIFICATE", &self.certificate)
+    }
+
     /// PKCS #8. Only for a keyring.
     pub fn key_der(&self) -> &[u8] {
         self.issuer.key().serialized_der()

@@ -6,7 +6,7 @@ use crate::model::edge::{EdgeCertificate, EdgeConfig};
 use crate::model::ids::NodeId;
 use crate::model::ingress::certificates::{CERTIFICATES, CHALLENGES, Certificate};
 use crate::model::ingress::options::IngressOption;
-use crate::model::ingress::{edge_differs, is_draining};
+use crate::model::ingress::{SSH_KEYS, edge_differs, is_draining};
 
 impl Vault {
     /// The edge configuration of `node` in `state`, or `None` if it is the same as in `previous`.
@@ -28,6 +28,7 @@ impl Vault {
             trusted_proxies: trusted.map(str::to_owned).collect(),
             proxy_protocol: IngressOption::ProxyProtocol.get(state) == Some("on"),
             is_draining: is_draining(state, node),
+            has_ssh_keys: state.settings_under(SSH_KEYS).next().is_some(),
             https_port: None,
         })
     }

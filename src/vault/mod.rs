@@ -45,6 +45,11 @@ impl Vault {
         Self(key)
     }
 
+    /// A key that all servers can compute, and that reveals nothing about the cluster key.
+    pub(crate) fn derive_key(&self, purpose: &'static str) -> Zeroizing<[u8; 32]> {
+        Zeroizing::new(blake3::derive_key(purpose, &self.0.0))
+    }
+
     /// A fresh key for values.
     pub fn new_data_key(&self, cluster: u128, now: Timestamp) -> DataKey {
         // 0 is none.

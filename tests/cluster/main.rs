@@ -15,6 +15,7 @@ mod drains;
 mod examples;
 mod exclusive;
 mod faults;
+mod git_push;
 mod harness;
 mod health;
 mod https;

@@ -25,6 +25,8 @@ pub struct IngressStatus {
     pub https_port: Option<u16>,
     /// The node belongs to `nodectl dev`, and issues its own certificates.
     pub has_local_ca: bool,
+    /// The cluster accepts `git push` over SSH.
+    pub has_ssh_keys: bool,
     /// Public TCP ports that could not be bound, with the cause.
     pub closed_ports: BTreeMap<u16, String>,
 }

@@ -27,7 +27,7 @@ fn expected(service: &str, method: &str) -> BTreeSet<Who> {
     let people = BTreeSet::from([Who::Local, Who::Operator]);
     match service.strip_prefix("nodectl.v1.").unwrap_or(service) {
         "Apps" | "Instances" | "Images" | "Nodes" | "Cluster" | "Events" | "Tokens" | "Volumes"
-        | "Config" | "Secrets" | "Ingress" | "Registry" => people,
+        | "Config" | "Secrets" | "Ingress" | "SshKeys" | "Registry" => people,
         "Access" if method == "Renew" => [Who::Operator, Who::Server, Who::Worker, Who::Expired].into(),
         "Access" => [Who::Stranger].into(),
         "Tasks" | "Upgrades" => [Who::Local, Who::Operator, Who::Server].into(),

@@ -25,6 +25,8 @@ use std::sync::Arc;
 
 /// Proxies are updated whenever a setting under this prefix changes.
 const PREFIX: &str = "ingress/";
+/// Followed by a fingerprint: the keys that may `git push`.
+pub(crate) const SSH_KEYS: &str = "ingress/ssh-key/";
 /// The options on which every app's routing rules depend.
 const DOMAIN_OPTIONS: [IngressOption; 2] = [IngressOption::Domain, IngressOption::DomainTls];
 

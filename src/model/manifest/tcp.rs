@@ -89,7 +89,7 @@ fn read_public_port(field: &Field<'_>) -> Option<u16> {
     let reserved_for = match port {
         22 => "the host's SSH server",
         80 | 443 => "HTTP routes",
-        7400..=7403 => "nodectl itself",
+        7400..=7403 | 7422 => "nodectl itself",
         _ => return Some(port),
     };
     field.fail(format_args!("is {port}, which is reserved for {reserved_for}: choose another"));

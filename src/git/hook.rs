@@ -1,0 +1,140 @@
+//! This binary as git's pre-receive hook: checks out the pushed commit and runs `nodectl deploy` on
+//! it. Git relays the output to the client, and rejects the push if the hook fails.
+
+use super::Error;
+use serde::Deserialize;
+use std::ffi::OsStr;
+use std::fs;
+use std::io::{self, BufRead, BufReader};
+use std::path::{Path, PathBuf};
+use std::process::{Command, ExitCode, Stdio};
+
+pub(super) const NAME: &str = "pre-receive";
+pub(super) const APP_VARIABLE: &str = "NODECTL_GIT_APP";
+/// An empty directory, which the node deletes afterwards.
+pub(super) const SCRATCH_VARIABLE: &str = "NODECTL_GIT_SCRATCH";
+pub(super) const BRANCHES: [&str; 2] = ["refs/heads/main", "refs/heads/master"];
+
+const MANIFEST: &str = "nodectl.toml";
+/// A tiny pack can describe an enormous tree, so the checkout has limits of its own.
+const CHECKOUT_BYTES_MAX: u64 = 2 << 30;
+const CHECKOUT_ENTRIES_MAX: usize = 200_000;
+
+/// Whether git started this process as its hook.
+pub fn is_called(program: &OsStr) -> bool {
+    Path::new(program).ends_with(NAME)
+}
+
+pub fn main() -> ExitCode {
+    match run() {
+        Ok(true) => ExitCode::SUCCESS,
+        Ok(false) => ExitCode::FAILURE,
+        Err(error) => {
+            eprintln!("error: {error}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+/// Returns whether the deploy succeeded.
+fn run() -> Result<bool, Error> {
+    let variable = |name| std::env::var(name).map_err(|_| Error::Refused(format!("{name} is not set")));
+    let (app, scratch) = (variable(APP_VARIABLE)?, PathBuf::from(variable(SCRATCH_VARIABLE)?));
+    let commit = pushed_commit(&io::read_to_string(io::stdin())?)?;
+    check_size(&commit)?;
+    let root = check_out(&commit, &scratch)?;
+    let mut deploy = Command::new("/proc/self/exe");
+    deploy.args(["deploy", ".", "--yes", "--revision", &commit]).current_dir(&root).stdin(Stdio::null());
+    deploy.env_clear().env("NODECTL_ADDR", variable("NODECTL_ADDR")?);
+    if root.join(MANIFEST).exists() {
+        adapt_manifest(&root, &app)?;
+    } else {
+        deploy.args(["--name", &app]);
+    }
+    Ok(deploy.status()?.success())
+}
+
+/// Picks the commit from git's `OLD NEW REF` lines. Tags and other branches may come along.
+fn pushed_commit(updates: &str) -> Result<String, Error> {
+    let updates = || updates.lines().filter_map(|line| line.split_once(' ')?.1.split_once(' '));
+    let found = BRANCHES.iter().find_map(|branch| updates().find(|(_, name)| name == branch));
+    match found {
+        Some((commit, _)) if commit.bytes().any(|digit| digit != b'0') => Ok(commit.to_owned()),
+        Some(_) => {
+            Err(Error::Refused("deleting the branch does not remove the app: use `nodectl app rm`".into()))
+        }
+        None => Err(Error::Refused(
+            "only main and master are deployed: push another branch with `git push REMOTE BRANCH:main`"
+                .into(),
+        )),
+    }
+}
+
+fn check_size(commit: &str) -> Result<(), Error> {
+    let mut listing =
+        Command::new("git").args(["ls-tree", "-r", "-t", "-l", commit]).stdout(Stdio::piped()).spawn()?;
+    let mut bytes = 0_u64;
+    for (count, line) in BufReader::new(listing.stdout.take().expect("piped")).lines().enumerate() {
+        let line = line?;
+        // MODE TYPE OBJECT SIZE, then a tab and the quoted path.
+        let (fields, path) = line.split_once('\t').unwrap_or_default();
+        if fields.starts_with("160000") {
+            eprintln!("warning: the submodule {path} is not part of a push and stays empty");
+        }
+        bytes =
+            bytes.saturating_add(fields.rsplit(' ').next().and_then(|size| size.parse().ok()).unwrap_or(0));
+        if bytes > CHECKOUT_BYTES_MAX || count >= CHECKOUT_ENTRIES_MAX {
+            return Err(Error::Refused(format!(
+                "the commit is too large: the limits are {} GiB and {CHECKOUT_ENTRIES_MAX} files",
+                CHECKOUT_BYTES_MAX >> 30
+            )));
+        }
+    }
+    if listing.wait()?.success() {
+        Ok(())
+    } else {
+        Err(Error::Refused(format!("could not read commit {commit}")))
+    }
+}
+
+fn check_out(commit: &str, scratch: &Path) -> Result<PathBuf, Error> {
+    // The node's own umask would make the files unreadable for an image's non-root user.
+    rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
+    let root = scratch.join("source");
+    fs::create_dir(&root)?;
+    let mut git = Command::new("git");
+    git.env("GIT_WORK_TREE", &root).env("GIT_INDEX_FILE", scratch.join("index"));
+    if !git.args(["read-tree", "--reset", "-u", commit]).status()?.success() {
+        return Err(Error::Refused(format!("could not check out commit {commit}")));
+    }
+    Ok(root.canonicalize()?)
+}
+
+/// Makes the manifest deploy `app`, and keeps its paths off the server's own files.
+fn adapt_manifest(root: &Path, app: &str) -> Result<(), Error> {
+    let confine = |relative: &str| match root.join(relative).canonicalize() {
+        Ok(path) if path.starts_with(root) => Ok(path),
+        _ => Err(Error::Refused(format!("{relative:?} is not a path inside the pushed commit"))),
+    };
+    let file = confine(MANIFEST)?;
+    let text = String::from_utf8(fs::read(&file)?)
+        .map_err(|_| Error::Refused(format!("{MANIFEST} is not UTF-8")))?;
+    let mut text = text.trim_start_matches('\u{feff}').to_owned();
+    let head: ManifestHead =
+        toml::from_str(&text).map_err(|error| Error::Refused(format!("{MANIFEST}: {error}")))?;
+    head.build.get("static").and_then(toml::Value::as_str).map(confine).transpose()?;
+    // The remote names the app, so that one repository can feed staging and production.
+    match head.app {
+        Some(written) => text.replace_range(written.span(), &format!("\"{app}\"")),
+        None => text.insert_str(0, &format!("app = \"{app}\"\n")),
+    }
+    Ok(fs::write(file, text)?)
+}
+
+/// The keys that the hook looks at; `deploy` validates the rest.
+#[derive(Deserialize)]
+struct ManifestHead {
+    app: Option<toml::Spanned<String>>,
+    #[serde(default)]
+    build: toml::Table,
+}

@@ -1,0 +1,204 @@
+//! Runs `git receive-pack` on an app's repository.
+//!
+//! The repository is only a cache that keeps the next push small. It advertises no branch, so any
+//! commit can be pushed at any time: again, an older one, or one from an unrelated history.
+
+use super::{Error, hook};
+use crate::model::ClusterState;
+use crate::model::ids::AppName;
+use std::collections::BTreeSet;
+use std::io;
+use std::path::PathBuf;
+use std::process::Stdio;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::process::{Child, Command};
+
+const CONFIG: [&str; 7] = [
+    "receive.maxInputSize=512m",
+    "receive.fsckObjects=true",
+    // Harmless, and present in the history of many long-lived projects.
+    "receive.fsck.zeroPaddedFilemode=ignore",
+    "receive.shallowUpdate=true",
+    "receive.keepAlive=2",
+    "gc.autoDetach=false",
+    "gc.pruneExpire=now",
+];
+/// The last accepted commit. Clients omit the objects that it reaches.
+const CACHED_REF: &str = "refs/nodectl/last";
+/// Longer than any build and rollout; it frees an app from a client that has stalled.
+const PUSH_TIMEOUT: Duration = Duration::from_secs(2 * 3600);
+
+/// The part of git's protocol to run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Mode {
+    /// The whole conversation, as over SSH.
+    Session,
+    /// The first HTTP request.
+    Advertise,
+    /// The second HTTP request.
+    Stateless,
+}
+
+/// One server's repositories.
+#[derive(Debug)]
+pub struct Receiver {
+    dir: PathBuf,
+    api_socket: PathBuf,
+    busy: Mutex<BTreeSet<AppName>>,
+}
+
+/// Exclusive use of one app's repository.
+pub(crate) struct Repository {
+    receiver: Arc<Receiver>,
+    app: AppName,
+    path: PathBuf,
+}
+
+impl Receiver {
+    pub(crate) fn new(dir: PathBuf, api_socket: PathBuf) -> Arc<Self> {
+        Arc::new(Self { dir, api_socket, busy: Mutex::default() })
+    }
+
+    /// Locks the repository of `app` and prepares it for a push.
+    pub(crate) async fn open(self: &Arc<Self>, app: AppName) -> Result<Repository, Error> {
+        let repository = self.lock(app)?;
+        if repository.retire_branches().await.is_err() {
+            // Absent, or damaged by a crash.
+            repository.create().await?;
+        }
+        // A link to the running binary works even if the data directory is mounted noexec.
+        let link = repository.path.join("hooks").join(hook::NAME);
+        tokio::fs::create_dir_all(repository.path.join("hooks")).await?;
+        let _ = tokio::fs::remove_file(&link).await;
+        tokio::fs::symlink(tokio::fs::canonicalize("/proc/self").await?.join("exe"), link).await?;
+        Ok(repository)
+    }
+
+    /// Deletes the repositories of apps that do not exist.
+    pub(crate) async fn prune(self: &Arc<Self>, state: &ClusterState) -> io::Result<()> {
+        let Ok(mut entries) = tokio::fs::read_dir(&self.dir).await else { return Ok(()) };
+        while let Some(entry) = entries.next_entry().await? {
+            let app = AppName::new(&entry.file_name().to_string_lossy()).ok();
+            let unused = app.filter(|app| !state.apps.keys().any(|key| key.app == *app));
+            if let Some(repository) = unused.and_then(|app| self.lock(app).ok()) {
+                tokio::fs::remove_dir_all(&repository.path).await?;
+            }
+        }
+        Ok(())
+    }
+
+    fn lock(self: &Arc<Self>, app: AppName) -> Result<Repository, Error> {
+        if !self.busy().insert(app.clone()) {
+            return Err(Error::Busy(app));
+        }
+        Ok(Repository { receiver: Arc::clone(self), path: self.dir.join(app.as_str()), app })
+    }
+
+    fn busy(&self) -> MutexGuard<'_, BTreeSet<AppName>> {
+        self.busy.lock().expect("no panic while it is locked")
+    }
+}
+
+impl Repository {
+    /// Connects the client to `git receive-pack`. Dropping the future, or a failed write to the
+    /// client, cancels a running build.
+    pub async fn receive(
+        self,
+        mode: Mode,
+        input: &mut (impl AsyncRead + Unpin),
+        output: &mut (impl AsyncWrite + Unpin),
+    ) -> Result<(), Error> {
+        let flags: &[&str] = match mode {
+            Mode::Session => &[],
+            Mode::Advertise => &["--stateless-rpc", "--advertise-refs"],
+            Mode::Stateless => &["--stateless-rpc"],
+        };
+        let scratch = tempfile::Builder::new().prefix("checkout").tempdir_in(&self.path)?;
+        let mut command = self.git();
+        command
+            .args(CONFIG.map(|setting| ["-c", setting]).concat())
+            .arg("receive-pack")
+            .args(flags)
+            .arg(&self.path);
+        command.env(hook::APP_VARIABLE, self.app.as_str()).env(hook::SCRATCH_VARIABLE, scratch.path());
+        command.env("NODECTL_ADDR", format!("unix://{}", self.receiver.api_socket.display()));
+        let mut group =
+            ProcessGroup(command.stdin(Stdio::piped()).stdout(Stdio::piped()).process_group(0).spawn()?);
+        let (mut stdin, mut stdout) =
+            group.0.stdin.take().zip(group.0.stdout.take()).expect("both are piped");
+        let feed = async {
+            // Git reports a truncated or refused pack itself. The rest is discarded, because a
+            // client reads that report only after it has sent everything.
+            let _ = tokio::io::copy(input, &mut stdin).await;
+            drop(stdin);
+            let _ = tokio::io::copy(input, &mut tokio::io::sink()).await;
+            std::future::pending::<()>().await;
+        };
+        tokio::select! {
+            copied = tokio::io::copy(&mut stdout, output) => copied?,
+            _ = tokio::time::timeout(PUSH_TIMEOUT, feed) => return Err(Error::Refused("the push took more than 2 hours".into())),
+        };
+        let status = group.0.wait().await?;
+        if status.success() {
+            Ok(())
+        } else {
+            Err(Error::Refused(format!("git receive-pack failed ({status})")))
+        }
+    }
+
+    async fn create(&self) -> Result<(), Error> {
+        let _ = tokio::fs::remove_dir_all(&self.path).await;
+        tokio::fs::create_dir_all(&self.path).await?;
+        self.run(&["init", "--quiet", "--bare", "--template="]).await.map(drop)
+    }
+
+    /// Replaces the refs of the previous push by [`CACHED_REF`].
+    async fn retire_branches(&self) -> Result<(), Error> {
+        let refs = self.run(&["for-each-ref", "--format=%(refname)"]).await?;
+        for name in refs.lines().filter(|name| *name != CACHED_REF) {
+            if hook::BRANCHES.contains(&name) {
+                self.run(&["update-ref", CACHED_REF, name]).await?;
+            }
+            self.run(&["update-ref", "-d", name]).await?;
+        }
+        Ok(())
+    }
+
+    async fn run(&self, arguments: &[&str]) -> Result<String, Error> {
+        match self.git().env("GIT_DIR", &self.path).args(arguments).stdin(Stdio::null()).output().await {
+            Ok(output) if output.status.success() => Ok(String::from_utf8_lossy(&output.stdout).into_owned()),
+            Ok(output) => Err(io::Error::other(String::from_utf8_lossy(&output.stderr).trim()).into()),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Err(Error::GitMissing),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Ignores the host's configuration, which could replace the hook or define filters for a pushed
+    /// `.gitattributes` to run.
+    fn git(&self) -> Command {
+        let mut command = Command::new("git");
+        command.env_clear().envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
+        command.env("GIT_CONFIG_NOSYSTEM", "1").env("HOME", &self.path);
+        command
+    }
+}
+
+impl Drop for Repository {
+    fn drop(&mut self) {
+        self.receiver.busy().remove(&self.app);
+    }
+}
+
+/// Terminates git and its hook on drop. SIGTERM lets git delete a partly received pack.
+struct ProcessGroup(Child);
+
+impl Drop for ProcessGroup {
+    fn drop(&mut self) {
+        // There is an id only until the child is reaped, so it cannot have been reused.
+        if let Some(leader) = self.0.id().and_then(|id| rustix::process::Pid::from_raw(id as i32)) {
+            let _ = rustix::process::kill_process_group(leader, rustix::process::Signal::TERM);
+        }
+    }
+}

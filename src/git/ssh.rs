@@ -1,0 +1,178 @@
+//! An SSH server that accepts registered public keys and runs nothing but `git-receive-pack`.
+
+use super::keys::{SSH_KEYS, fingerprint};
+use super::{Error, Mode, Receiver, app_of};
+use crate::model::ids::AppName;
+use crate::raft::Handle;
+use crate::vault::Vault;
+use russh::keys::ssh_key::private::Ed25519Keypair;
+use russh::keys::{PrivateKey, PublicKey};
+use russh::server::{
+    Auth, ChannelOpenHandle, Config, Handler, Msg, PublicKeyOffer, Session, VerifiedPublicKey,
+};
+use russh::{Channel, ChannelId, MethodKind};
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::net::TcpStream;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
+
+/// Includes the time to confirm the host key and type a passphrase.
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(120);
+/// The extended-data type of standard error (RFC 4254 §5.2).
+const STDERR: u32 = 1;
+
+/// Derived from the cluster key, so all servers share it and a restored cluster keeps it.
+pub fn host_key(vault: &Vault) -> PrivateKey {
+    Ed25519Keypair::from_seed(&vault.derive_key("nodectl git ssh host key")).into()
+}
+
+#[derive(Clone)]
+pub struct Server {
+    config: Arc<Config>,
+    raft: Handle,
+    receiver: Arc<Receiver>,
+}
+
+impl Server {
+    pub fn new(raft: Handle, vault: &Vault, receiver: Arc<Receiver>) -> Self {
+        let config = Config {
+            methods: [MethodKind::PublicKey].as_slice().into(),
+            keys: vec![host_key(vault)],
+            // Keys cannot be guessed, and an agent may offer many before the right one.
+            auth_rejection_time: Duration::from_millis(20),
+            max_auth_attempts: 30,
+            keepalive_interval: Some(Duration::from_secs(20)),
+            ..Config::default()
+        };
+        Self { config: Arc::new(config), raft, receiver }
+    }
+
+    /// Serves one connection. Until the client has logged in, completing `evicted` closes it.
+    pub async fn serve(
+        self,
+        stream: TcpStream,
+        evicted: impl Future<Output = ()>,
+    ) -> Result<(), russh::Error> {
+        stream.set_nodelay(true)?;
+        // The library's session task outlives its handle, and ends only with the socket.
+        let socket = socket2::SockRef::from(&stream).try_clone()?;
+        let (config, logged_in) = (Arc::clone(&self.config), CancellationToken::new());
+        let connection =
+            Connection { server: self, logged_in: logged_in.clone(), key: None, channel: None, push: None };
+        let result = tokio::select! {
+            ended = async { russh::server::run_stream(config, stream, connection).await?.await } => ended,
+            Some(_) = logged_in.run_until_cancelled(tokio::time::timeout(LOGIN_TIMEOUT, evicted)) => Ok(()),
+        };
+        let _ = socket.shutdown(std::net::Shutdown::Both);
+        result
+    }
+
+    fn key_name(&self, key: &PublicKey) -> Option<String> {
+        Some(self.raft.view().state.setting(&format!("{SSH_KEYS}{}", fingerprint(key)))?.value.clone())
+    }
+
+    fn verdict(&self, key: &PublicKey) -> Auth {
+        if self.key_name(key).is_some() { Auth::Accept } else { Auth::reject() }
+    }
+}
+
+struct Connection {
+    server: Server,
+    logged_in: CancellationToken,
+    key: Option<PublicKey>,
+    /// Opened, and waiting for its command.
+    channel: Option<Channel<Msg>>,
+    push: Option<(ChannelId, AbortOnDropHandle<()>)>,
+}
+
+impl Handler for Connection {
+    type Error = russh::Error;
+
+    async fn auth_publickey_offered(
+        &mut self,
+        _: &str,
+        offer: PublicKeyOffer<'_>,
+    ) -> Result<Auth, Self::Error> {
+        Ok(self.server.verdict(offer.public_key))
+    }
+
+    async fn auth_publickey(&mut self, _: &str, key: VerifiedPublicKey<'_>) -> Result<Auth, Self::Error> {
+        self.key = Some(key.public_key.clone());
+        Ok(self.server.verdict(key.public_key))
+    }
+
+    /// One channel at a time; a multiplexing client opens another connection when it is refused.
+    async fn channel_open_session(
+        &mut self,
+        channel: Channel<Msg>,
+        reply: ChannelOpenHandle,
+        _: &mut Session,
+    ) -> Result<(), Self::Error> {
+        self.logged_in.cancel();
+        if self.channel.is_none() && self.push.as_ref().is_none_or(|(_, task)| task.is_finished()) {
+            self.channel = Some(channel);
+            reply.accept().await;
+        }
+        Ok(())
+    }
+
+    async fn channel_close(&mut self, id: ChannelId, _: &mut Session) -> Result<(), Self::Error> {
+        self.channel.take_if(|channel| channel.id() == id);
+        self.push.take_if(|(channel, _)| *channel == id);
+        Ok(())
+    }
+
+    async fn shell_request(&mut self, id: ChannelId, session: &mut Session) -> Result<(), Self::Error> {
+        self.exec_request(id, b"", session).await
+    }
+
+    async fn subsystem_request(
+        &mut self,
+        id: ChannelId,
+        _: &str,
+        session: &mut Session,
+    ) -> Result<(), Self::Error> {
+        session.channel_failure(id)
+    }
+
+    async fn exec_request(
+        &mut self,
+        id: ChannelId,
+        command: &[u8],
+        session: &mut Session,
+    ) -> Result<(), Self::Error> {
+        // Checked again, because a connection can outlive its key.
+        let name = self.key.as_ref().and_then(|key| self.server.key_name(key));
+        let Some((channel, name)) = self.channel.take_if(|channel| channel.id() == id).zip(name) else {
+            return session.channel_failure(id);
+        };
+        let app = parse_command(command).inspect(|app| tracing::info!(%app, key = name, "git push over SSH"));
+        let task = tokio::spawn(push(Arc::clone(&self.server.receiver), app, channel));
+        self.push = Some((id, AbortOnDropHandle::new(task)));
+        session.channel_success(id)
+    }
+}
+
+fn parse_command(command: &[u8]) -> Result<AppName, Error> {
+    let words = shlex::split(&String::from_utf8_lossy(command)).unwrap_or_default();
+    match words.iter().map(String::as_str).collect::<Vec<_>>()[..] {
+        ["git-receive-pack", path] | ["git", "receive-pack", path] => app_of(path),
+        _ => Err(Error::Refused("your key is accepted, but this server supports only `git push`".into())),
+    }
+}
+
+async fn push(receiver: Arc<Receiver>, app: Result<AppName, Error>, channel: Channel<Msg>) {
+    let (mut reader, writer) = channel.split();
+    let (mut input, mut output) = (pin!(reader.make_reader()), pin!(writer.make_writer()));
+    let result =
+        async { receiver.open(app?).await?.receive(Mode::Session, &mut input, &mut output).await }.await;
+    // These fail only if the client has gone.
+    if let Err(error) = &result {
+        let _ = writer.extended_data_bytes(STDERR, format!("error: {error}\n")).await;
+    }
+    let _ = writer.exit_status(result.is_err().into()).await;
+    let _ = writer.eof().await;
+    let _ = writer.close().await;
+}

@@ -1,0 +1,138 @@
+//! Deploys by `git push`, with the real git and ssh clients.
+
+use super::harness::{BINARY, Node, get, on_own_network, text, wait_for};
+use super::https::{has_tools, wait_for_text};
+use super::stage::{SOON, with_nodes};
+use super::{image, workers};
+use std::net::TcpStream;
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+
+const SETUP: &str = r#"
+ssh-keygen -q -t ed25519 -N '' -C ada -f ~/key
+git config --global user.name Ada
+git config --global user.email ada@example.com
+git config --global core.sshCommand "ssh -F none -i $HOME/key -o IdentitiesOnly=yes -o BatchMode=yes \
+    -o UserKnownHostsFile=$HOME/known -o HostKeyAlias=cluster -o StrictHostKeyChecking=accept-new"
+git init -q -b main
+printf 'FROM base:1\nCOPY page /www/index.html\n' > Dockerfile
+printf 'app = "shop"\n[process.web]\nport = 8080\n' > nodectl.toml
+echo one > page
+git add . && git commit -qm one
+nodectl image load ~/image.tar
+"#;
+
+/// A developer's home directory, with a repository in `shop`.
+struct Workstation {
+    home: tempfile::TempDir,
+    socket: PathBuf,
+}
+
+impl Workstation {
+    fn new(socket: PathBuf) -> Self {
+        let workstation = Self { home: tempfile::tempdir().unwrap(), socket };
+        let home = workstation.home.path();
+        std::fs::create_dir(home.join("shop")).unwrap();
+        std::os::unix::fs::symlink(BINARY, home.join("nodectl")).unwrap();
+        image::busybox(home, "base:1", &["httpd", "-f", "-p", "8080", "-h", "/www"]);
+        workstation.sh(SETUP).unwrap();
+        workstation
+    }
+
+    /// Runs a script in the repository and returns all of its output.
+    fn sh(&self, script: &str) -> Result<String, String> {
+        let home = self.home.path();
+        let mut command = Command::new("sh");
+        command.args(["-ec", script]).current_dir(home.join("shop")).stdin(Stdio::null()).env_clear();
+        command.env("PATH", format!("{}:{}", home.display(), std::env::var("PATH").unwrap()));
+        command.env("HOME", home).env("GIT_TERMINAL_PROMPT", "0").env("GIT_CONFIG_NOSYSTEM", "1");
+        let output =
+            command.env("NODECTL_ADDR", format!("unix://{}", self.socket.display())).output().unwrap();
+        let all = text(&output.stdout) + &text(&output.stderr);
+        if output.status.success() { Ok(all) } else { Err(all) }
+    }
+
+    #[track_caller]
+    fn fails(&self, script: &str, cause: &str) {
+        let output = self.sh(script).unwrap_err();
+        assert!(output.contains(cause), "{output}");
+    }
+}
+
+fn wait_for_page(app: &str, expected: &str) {
+    let page = || get(&format!("{app}.localhost"), "/").map(|page| page.body_text());
+    wait_for_text(expected, || page().map_err(|error| error.to_string()));
+}
+
+fn wait_for_port(address: &str) {
+    wait_for("the SSH port", SOON, || TcpStream::connect(address).map_err(|error| error.to_string()));
+}
+
+#[test]
+fn a_push_over_ssh_deploys_and_a_failed_build_rejects_it() {
+    if !has_tools(&["git", "ssh"]) {
+        return;
+    }
+    on_own_network(|| {
+        let node = Node::start();
+        let ada = Workstation::new(node.data.join("api.sock"));
+        assert!(TcpStream::connect("127.0.0.1:7422").is_err(), "closed without keys");
+        ada.fails("nodectl key add ~/key", "private key");
+        ada.sh("nodectl key add ~/key.pub; nodectl git remote").unwrap();
+        wait_for_port("127.0.0.1:7422");
+        for _ in 0..2 {
+            let output = ada.sh("git push nodectl main").unwrap();
+            assert!(output.contains("shop.localhost"), "{output}");
+        }
+        ada.sh("echo two > page; git commit -qam two").unwrap();
+        ada.sh("git clone -q --depth 1 file://$PWD ../shallow; cd ../shallow; nodectl git remote -a dev; git push nodectl main").unwrap();
+        wait_for_page("dev", "two");
+
+        let push = "git add .; git commit -qm change; git push nodectl main";
+        ada.fails(&format!("echo 'RUN exit 3' >> Dockerfile; {push}"), "build failed");
+        ada.fails(
+            &format!("printf '[build]\\nstatic = \"..\"' >> nodectl.toml; {push}"),
+            "inside the pushed commit",
+        );
+        ada.fails("git push nodectl main:topic", "only main and master");
+        ada.fails("git fetch nodectl", "supports only `git push`");
+        wait_for_page("shop", "one");
+
+        ada.sh(
+            "ssh-keygen -q -t ecdsa -N '' -C bob -f ~/other; nodectl key add ~/other.pub; nodectl key rm ada",
+        )
+        .unwrap();
+        ada.fails("git push nodectl main", "Permission denied");
+    });
+}
+
+#[test]
+fn servers_and_workers_take_pushes_over_https_and_ssh() {
+    if !has_tools(&["git", "ssh"]) {
+        return;
+    }
+    with_nodes(6, |stage| {
+        stage.inside().enter();
+        let (server, worker) = (stage.addresses()["node-1"], stage.addresses()[&workers::worker(stage)]);
+        let ada = Workstation::new(stage.socket("node-1"));
+        ada.sh("nodectl git remote --https; nodectl token create --kind push > ~/token").unwrap();
+        ada.fails(
+            &format!("git push https://git:wrong@{server}:7400/git/shop.git main"),
+            "Authentication failed",
+        );
+        // Above one megabyte, git probes first and then streams the pack.
+        ada.sh("head -c 2000000 /dev/urandom > large; git add .; git commit -qm large").unwrap();
+        ada.sh("git -c credential.helper='!echo password=$(cat ~/token); :' push nodectl main").unwrap();
+        wait_for_text("\none", || workers::get_at(worker, "shop.localhost"));
+
+        ada.sh("nodectl key add ~/key.pub; echo two > page; git commit -qam two").unwrap();
+        for node in [stage.addresses()["node-2"], server, worker] {
+            // All nodes share one entry in the known hosts, so a differing host key would fail here.
+            wait_for_text("your key is accepted", || {
+                ada.sh(&format!("! git ls-remote ssh://git@{node}:7422/shop"))
+            });
+        }
+        ada.sh(&format!("git push ssh://git@{worker}:7422/shop main")).unwrap();
+        wait_for_text("\ntwo", || workers::get_at(worker, "shop.localhost"));
+    });
+}
