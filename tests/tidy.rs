@@ -1,4 +1,4 @@
-//! Holds the code to ARCHITECTURE.md: which room may import which, what pure rooms may not
+//! Holds the code to ARCHITECTURE.md: which module may import which, what pure modules may not
 //! name, where `unsafe` may stand, that every file says what it is. It reads the sources as
 //! tokens (comments, strings and white space gone), so a path is seen wherever it stands.
 
@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 
 /// Decisions are pure here: no clock, no randomness, no IO, no order but that of the keys.
 const PURE: [&str; 2] = ["model", "scheduler"];
-/// Names that code in pure rooms may not use, each with the reason.
+/// Names that code in pure modules may not use, each with the reason.
 const BANNED: [(&str, &str); 13] = [
     ("tokio", "decisions are not async: return an action, let the caller perform it"),
     ("await", "decisions are not async: return an action, let the caller perform it"),
@@ -21,30 +21,30 @@ const BANNED: [(&str, &str); 13] = [
     ("rand", "random values are arguments: see clock.rs"),
     ("HashMap", "its order differs from run to run: use BTreeMap"),
     ("HashSet", "its order differs from run to run: use BTreeSet"),
-    ("std::fs", "no IO in pure rooms"),
-    ("std::process", "no IO in pure rooms"),
-    ("std::thread", "no threads in pure rooms"),
-    ("TcpStream", "no IO in pure rooms"),
-    ("TcpListener", "no IO in pure rooms"),
-    ("UdpSocket", "no IO in pure rooms"),
+    ("std::fs", "no IO in pure modules"),
+    ("std::process", "no IO in pure modules"),
+    ("std::thread", "no threads in pure modules"),
+    ("TcpStream", "no IO in pure modules"),
+    ("TcpListener", "no IO in pure modules"),
+    ("UdpSocket", "no IO in pure modules"),
 ];
-/// The one room whose code may be unsafe.
+/// The one module whose code may be unsafe.
 const UNSAFE: &str = "runtime";
 
 // ---- The table of ARCHITECTURE.md ----
 
 type Table = BTreeMap<String, BTreeSet<String>>;
 
-/// The rows below `| Room | May import |`; cells hold names in backquotes, all else is prose.
+/// The rows below `| Module | May import |`; cells hold names in backquotes, all else is prose.
 fn import_table(markdown: &str) -> Table {
-    let mut lines = markdown.lines().skip_while(|line| !line.starts_with("| Room | May import"));
+    let mut lines = markdown.lines().skip_while(|line| !line.starts_with("| Module | May import"));
     let mut table = Table::new();
     for row in lines.by_ref().skip(2).take_while(|line| line.starts_with('|')) {
         let cells: Vec<&str> = row.split('|').collect();
         let quoted =
             |cell: &str| cell.split('`').skip(1).step_by(2).map(str::to_owned).collect::<BTreeSet<_>>();
-        for room in quoted(cells[1]) {
-            table.insert(room, quoted(cells[2]));
+        for module in quoted(cells[1]) {
+            table.insert(module, quoted(cells[2]));
         }
     }
     table
@@ -52,27 +52,27 @@ fn import_table(markdown: &str) -> Table {
 
 // ---- The rules ----
 
-/// The room's imports that the table does not allow.
+/// The module's imports that the table does not allow.
 fn forbidden_imports(
-    room: &str,
+    module: &str,
     names: &Names,
     table: &Table,
-    rooms: &BTreeSet<String>,
+    modules: &BTreeSet<String>,
 ) -> Vec<(usize, String)> {
     let nothing = BTreeSet::new();
-    let allowed = table.get(room).unwrap_or(&nothing);
+    let allowed = table.get(module).unwrap_or(&nothing);
     let allows = |path: &[String]| {
         let named = |allowed: &String| {
             let allowed: Vec<&str> = allowed.split("::").collect();
             path.len() >= allowed.len() && path.iter().zip(&allowed).all(|(a, b)| a == b)
         };
-        path[0] == room || allowed.iter().any(named)
+        path[0] == module || allowed.iter().any(named)
     };
     let mut wrong: Vec<(usize, String)> = names
         .paths
         .iter()
-        .filter(|(_, path)| path.first().is_some_and(|first| rooms.contains(first)) && !allows(path))
-        .map(|(line, path)| (*line, format!("{room} may not import {}", path.join("::"))))
+        .filter(|(_, path)| path.first().is_some_and(|first| modules.contains(first)) && !allows(path))
+        .map(|(line, path)| (*line, format!("{module} may not import {}", path.join("::"))))
         .collect();
     wrong.dedup();
     wrong
@@ -88,7 +88,7 @@ fn banned_names(names: &Names) -> Vec<(usize, String)> {
                 None => token.text == banned,
             };
             if hit {
-                wrong.push((token.line, format!("{banned} in a pure room: {reason}")));
+                wrong.push((token.line, format!("{banned} in a pure module: {reason}")));
             }
         }
     }
@@ -106,7 +106,7 @@ fn architecture() -> String {
 }
 
 /// Folders of `src/`, and its files but the two roots.
-fn rooms() -> BTreeSet<String> {
+fn modules() -> BTreeSet<String> {
     let entries = fs::read_dir(root().join("src")).expect("src is there");
     let names = entries.map(|entry| entry.expect("an entry").file_name().to_string_lossy().into_owned());
     names
@@ -130,32 +130,33 @@ fn sources(folder: &Path, found: &mut Vec<PathBuf>) {
 /// `src/scheduler/explain/tell.rs` is `["scheduler", "explain", "tell"]`.
 fn module_of(path: &Path) -> Vec<String> {
     let inside = path.strip_prefix(root().join("src")).expect("below src").with_extension("");
-    let mut module: Vec<String> = inside.iter().map(|part| part.to_string_lossy().into_owned()).collect();
-    if module.last().is_some_and(|last| last == "mod") {
-        module.pop();
+    let mut module_path: Vec<String> =
+        inside.iter().map(|part| part.to_string_lossy().into_owned()).collect();
+    if module_path.last().is_some_and(|last| last == "mod") {
+        module_path.pop();
     }
-    module
+    module_path
 }
 
-/// Each source with its module and names; files that only tests compile are left out.
+/// Each source with its module path and names; files that only tests compile are left out.
 fn sources_with_names() -> Vec<(PathBuf, Vec<String>, Names)> {
     let mut files = Vec::new();
     sources(&root().join("src"), &mut files);
     let mut tests: BTreeSet<Vec<String>> = BTreeSet::new();
     let mut all = Vec::new();
     for path in files {
-        let module = module_of(&path);
+        let module_path = module_of(&path);
         let source = fs::read_to_string(&path).expect("a readable source");
-        let names = names(&source, &module);
+        let names = names(&source, &module_path);
         tests.extend(
             names
                 .test_modules
                 .iter()
-                .map(|name| module.iter().cloned().chain([name.clone()]).collect::<Vec<_>>()),
+                .map(|name| module_path.iter().cloned().chain([name.clone()]).collect::<Vec<_>>()),
         );
-        all.push((path, module, names));
+        all.push((path, module_path, names));
     }
-    all.retain(|(_, module, _)| !(1..=module.len()).any(|n| tests.contains(&module[..n])));
+    all.retain(|(_, module_path, _)| !(1..=module_path.len()).any(|n| tests.contains(&module_path[..n])));
     all
 }
 
@@ -170,32 +171,32 @@ fn report(wrong: Vec<(PathBuf, usize, String)>) {
 }
 
 #[test]
-fn rooms_import_only_what_the_table_allows() {
-    let (table, rooms) = (import_table(&architecture()), rooms());
+fn modules_import_only_what_the_table_allows() {
+    let (table, modules) = (import_table(&architecture()), modules());
     let mut wrong = Vec::new();
-    for (path, module, names) in sources_with_names() {
-        let Some(room) = module.first().filter(|room| rooms.contains(*room)) else { continue };
-        let found = forbidden_imports(room, &names, &table, &rooms);
+    for (path, module_path, names) in sources_with_names() {
+        let Some(module) = module_path.first().filter(|module| modules.contains(*module)) else { continue };
+        let found = forbidden_imports(module, &names, &table, &modules);
         wrong.extend(found.into_iter().map(|(line, what)| (path.clone(), line, what)));
     }
     report(wrong);
 }
 
 #[test]
-fn the_table_and_the_folders_name_the_same_rooms() {
-    let (text, rooms) = (architecture(), rooms());
+fn the_table_and_the_folders_name_the_same_modules() {
+    let (text, modules) = (architecture(), modules());
     let table: BTreeSet<String> = import_table(&text).into_keys().collect();
-    assert_eq!(table, rooms, "the table of ARCHITECTURE.md, and src/");
-    for room in &rooms {
-        assert!(text.contains(&format!("### `{room}`")), "ARCHITECTURE.md has no paragraph on {room}");
+    assert_eq!(table, modules, "the table of ARCHITECTURE.md, and src/");
+    for module in &modules {
+        assert!(text.contains(&format!("### `{module}`")), "ARCHITECTURE.md has no paragraph on {module}");
     }
 }
 
 #[test]
-fn pure_rooms_name_no_clock_no_randomness_no_io() {
+fn pure_modules_name_no_clock_no_randomness_no_io() {
     let mut wrong = Vec::new();
-    for (path, module, names) in sources_with_names() {
-        if module.first().is_some_and(|room| PURE.contains(&room.as_str())) {
+    for (path, module_path, names) in sources_with_names() {
+        if module_path.first().is_some_and(|module| PURE.contains(&module.as_str())) {
             wrong.extend(banned_names(&names).into_iter().map(|(line, what)| (path.clone(), line, what)));
         }
     }
@@ -207,7 +208,8 @@ fn unsafe_code_stands_in_the_runtime_alone() {
     let mut files = Vec::new();
     sources(&root().join("src"), &mut files);
     let mut wrong = Vec::new();
-    for path in files.into_iter().filter(|path| module_of(path).first().is_none_or(|room| room != UNSAFE)) {
+    for path in files.into_iter().filter(|path| module_of(path).first().is_none_or(|module| module != UNSAFE))
+    {
         let source = fs::read_to_string(&path).expect("a readable source");
         let found = tokens(&source).into_iter().filter(|token| token.text == "unsafe");
         wrong.extend(found.map(|token| (path.clone(), token.line, "unsafe outside runtime".to_owned())));
@@ -227,14 +229,14 @@ fn every_file_says_what_it_is() {
 
 // ---- The checker itself ----
 
-fn found(room: &str, module: &[&str], source: &str) -> Vec<(usize, String)> {
+fn found(module: &str, module_path: &[&str], source: &str) -> Vec<(usize, String)> {
     let table = import_table(
-        "# x\n| Room | May import | Not |\n|---|---|---|\n| `model` | nothing of ours | `raft` |\n\
+        "# x\n| Module | May import | Not |\n|---|---|---|\n| `model` | nothing of ours | `raft` |\n\
          | `api`, `controller` | `model`, `raft::handle` | |\n| `raft` | `model` | |\n\nprose",
     );
-    let rooms = table.keys().cloned().collect();
-    let module: Vec<String> = module.iter().map(|part| (*part).to_owned()).collect();
-    forbidden_imports(room, &names(source, &module), &table, &rooms)
+    let modules = table.keys().cloned().collect();
+    let module_path: Vec<String> = module_path.iter().map(|part| (*part).to_owned()).collect();
+    forbidden_imports(module, &names(source, &module_path), &table, &modules)
 }
 
 #[test]

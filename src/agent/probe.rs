@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// PRODUCT manifest: while starting, every 100 ms.
+/// Probe interval until the first success.
 const WHILE_STARTING: Duration = Duration::from_millis(100);
 /// The first questions come sooner still: most servers listen within some milliseconds, and
 /// each one saved is one off every deploy.

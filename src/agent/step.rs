@@ -32,7 +32,7 @@ pub struct Step {
 
 /// Makes the tracks' next moves. `confirmed`: what may be started of exclusive processes, each time
 /// anew: this node's view may be old, and another copy may run elsewhere. `may_stop` is false until the view has reached the index
-/// that this node last acted on: an old view stops nothing (HOUSE idea 5).
+/// that this node last acted on: an old view stops nothing.
 pub fn step(
     assigned: &Assignments,
     tracks: &mut BTreeMap<InstanceId, Track>,

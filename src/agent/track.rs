@@ -11,7 +11,7 @@ use std::time::Duration;
 /// An attempt that was ready for this long makes earlier failures history: the time in
 /// which a crash that repeats itself would have repeated itself.
 const HEALTHY_WHILE: Duration = Duration::from_secs(30);
-/// PRODUCT R3: 1 s, growing, to 5 min.
+/// Restart backoff grows from 1 s to 5 min.
 const FIRST_DELAY: Duration = Duration::from_secs(1);
 const LONGEST_DELAY: Duration = Duration::from_secs(300);
 /// Liveness is laxer than readiness: an instance is taken out of routing after `unhealthy` bad answers

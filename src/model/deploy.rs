@@ -14,7 +14,7 @@ use super::trial::{Split, Weights};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// The last releases of an app that are kept (PRODUCT D1).
+/// The last releases of an app that are kept.
 const RELEASES_KEPT: usize = 50;
 /// Finished deployments of an app that are kept: they explain the releases.
 const DEPLOYMENTS_KEPT: usize = 50;

@@ -12,7 +12,7 @@ use super::state::ClusterState;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// Releases of an app whose images stay on the nodes that run it (PRODUCT D1).
+/// Releases of an app whose images stay on the nodes that run it.
 const RELEASES_AT_HAND: usize = 5;
 
 impl ClusterState {

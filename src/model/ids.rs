@@ -161,7 +161,7 @@ impl std::str::FromStr for NodeId {
 }
 
 /// Orders views of the state: a restored cluster is a new incarnation, so its lower
-/// indexes are not taken for the past (HOUSE idea 5).
+/// indexes are not taken for the past.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
 pub struct ViewVersion {
     pub incarnation: u64,

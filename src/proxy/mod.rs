@@ -1,6 +1,6 @@
 //! The process that faces the internet: the same binary, started as `nodectl proxy`, without
 //! privileges, and with no keys but those for hops and HTTPS. It serves its last routing table whether or not a node
-//! process is there (HOUSE.md ideas 6 and 8).
+//! process is there.
 //!
 //! ```text
 //!  node process (root)                         proxy process (its own user, no privileges)

@@ -171,7 +171,7 @@ impl World {
         if self.server(node).memory.wake != token || self.server(node).memory.proposed.is_some() {
             return;
         }
-        // The clock of the cluster, as HOUSE's idea 11 has it; not this node's.
+        // Cluster time, not this node's clock.
         let now = self.cluster_now();
         let steady = std::time::Duration::from_millis(self.now);
         let server = self.server(node);

@@ -1,4 +1,4 @@
-//! Whether peers are there: the fast one of the two speeds (HOUSE.md idea 4). One connection to
+//! Fast failure detection for routing. One connection to
 //! each peer that has backends here, for the whole process, not for each worker; one HTTP/2 PING
 //! on it each interval. Silence, a refusal or a reset make the peer suspected, for this proxy
 //! alone and without asking anybody; the next answer makes it trusted again. What the workers
