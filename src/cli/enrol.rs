@@ -105,7 +105,7 @@ pub fn run(args: RunArguments) -> anyhow::Result<MemberOptions> {
         listen: SocketAddr::from(([0, 0, 0, 0], PORT)),
         advertise: None,
         http: SocketAddr::from(([0, 0, 0, 0], 80)),
-        https: HttpsListen::Default,
+        https: None,
         hop: SocketAddr::from(([0, 0, 0, 0], PORT + 1)),
         certificate_life: None,
         no_run: false,
