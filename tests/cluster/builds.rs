@@ -212,5 +212,30 @@ fn buildpacks_build_a_repository_and_its_procfile_lists_the_processes() {
         project.ok("config set COLOR=blue");
         assert_eq!(project.in_app("echo $COLOR"), "blue");
         assert_eq!(project.builds(), builds);
+
+        project.shell("rm nodectl.toml; echo 'web: httpd -f -p $PORT -h /www' > Procfile");
+        project.ok("deploy --yes --stack stack");
+        wait_for_page("/", "hello from busybox");
+        assert!(project.expect("run -a shop --process worker", 1).contains("the app has web\n"));
+    });
+}
+
+#[test]
+fn a_cloud_native_builder_is_driven_through_oci_layouts() {
+    on_own_network(|| {
+        let project = Project::new();
+        project.write("Dockerfile", include_str!("../fixtures/builds/builder.dockerfile"));
+        project.ok("build -t run --target run");
+        project.ok("build -t builder");
+        project.write("page", "from the app");
+        let output = project.ok("deploy --builder builder --build-arg BP_OPTION=on");
+        assert!(
+            output.contains("1000 0.12 on from the app") && output.contains("Process types: web\n"),
+            "{output}"
+        );
+        wait_for_page("/", "hello from busybox");
+        assert!(
+            project.expect("build --builder base", 1).contains("is not a Cloud Native Buildpacks builder")
+        );
     });
 }

@@ -151,6 +151,7 @@ impl Api {
                 env: app_config(state, &tenant, &owner, wanted.manifest)?,
                 buildpacks: wanted.buildpacks,
                 stack: wanted.stack,
+                builder: wanted.builder,
                 run_image: wanted.run_image,
             }),
             None => return Err(Fault::Invalid("a build needs a Dockerfile or a buildpack".into())),

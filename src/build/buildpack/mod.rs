@@ -1,6 +1,7 @@
-//! Builds with Heroku buildpacks. The build is a generated Dockerfile around `compile.sh`, so it has
-//! the same isolation, limits and cache as any other.
+//! Builds with Heroku buildpacks (`compile.sh`) or a Cloud Native Buildpacks builder. Either build is
+//! a generated Dockerfile, so it has the same isolation, limits and cache as any other.
 
+mod cloud_native;
 mod procfile;
 
 use super::dockerfile::{self, Image, Options, Workspace};
@@ -30,6 +31,8 @@ const LANGUAGES: [(&str, &[&str]); 9] = [
 pub(crate) struct Plan {
     pub buildpacks: Vec<String>,
     pub stack: String,
+    /// Selects Cloud Native Buildpacks.
+    pub builder: String,
     pub run_image: String,
     /// The app's config, which buildpacks read from their environment directory.
     pub env: BTreeMap<String, String>,
@@ -56,7 +59,20 @@ pub(crate) fn build(
     std::fs::rename(workspace.context, context.data().join("app"))?;
     write_platform(&context.data(), plan, options)?;
     let workspace = Workspace { context: &context.data(), ..workspace };
+    if plan.builder.is_empty() {
+        build_heroku(workspace, plan, &arguments, revision, options)
+    } else {
+        cloud_native::build(workspace, plan, options)
+    }
+}
 
+fn build_heroku(
+    workspace: Workspace<'_>,
+    plan: &Plan,
+    arguments: &[String],
+    revision: &str,
+    options: &Options,
+) -> Result<Image> {
     let stack = if plan.stack.is_empty() { DEFAULT_STACK } else { &plan.stack };
     let heroku_version = stack.strip_prefix("heroku/heroku:").map(|tag| tag.trim_end_matches("-build"));
     let run_image = match (plan.run_image.as_str(), heroku_version) {
@@ -67,7 +83,6 @@ pub(crate) fn build(
     workspace.executor.log(&format!("-----> Building on {stack}"));
     let base = Image::load(workspace.store, workspace.executor.image(stack)?)?;
     let (uid, gid) = base.owner(base.config.text("User"))?;
-    let mut options = Options { is_generated: true, ..options.clone() };
     let variables = [
         ("BUILD_IMAGE", stack),
         ("RUN_IMAGE", run_image),
@@ -76,12 +91,8 @@ pub(crate) fn build(
         ("STACK", &format!("heroku-{}", heroku_version.unwrap_or("24"))),
         ("SOURCE_VERSION", revision),
     ];
-    options.args.extend(variables.map(|(name, value)| (name.to_owned(), value.to_owned())));
-    let mounts =
-        options.secrets.keys().map(|id| format!("--mount=type=secret,target=/tmp/platform/env/{id} "));
-    let command = mounts.collect::<String>() + &json!(arguments).to_string();
-    let text = include_str!("heroku.dockerfile").replace("{command}", &command);
-    let mut image = dockerfile::build(workspace, "buildpack", &text, &options)?;
+    let mut image =
+        build_template(workspace, include_str!("heroku.dockerfile"), &json!(arguments), &variables, options)?;
 
     let files = image.tree()?;
     let mut processes = procfile::defaults(&files.read_text("app/.release.yml")?)?;
@@ -89,6 +100,29 @@ pub(crate) fn build(
     let processes = processes.into_iter().map(|(name, line)| (name, procfile::command(&line))).collect();
     set_processes(workspace, &mut image, &processes);
     Ok(image)
+}
+
+/// Builds one of our Dockerfile templates. Its `RUN` step gets the secrets in its environment directory.
+fn build_template(
+    workspace: Workspace<'_>,
+    template: &str,
+    command: &serde_json::Value,
+    args: &[(&str, &str)],
+    options: &Options,
+) -> Result<Image> {
+    let mut options = Options { is_generated: true, ..options.clone() };
+    options.args.extend(args.iter().map(|&(name, value)| (name.to_owned(), value.to_owned())));
+    let mounts: String = options
+        .secrets
+        .keys()
+        .map(|id| format!("--mount=type=secret,target=/tmp/platform/env/{id} "))
+        .collect();
+    dockerfile::build(
+        workspace,
+        "buildpack",
+        &template.replace("{command}", &format!("{mounts}{command}")),
+        &options,
+    )
 }
 
 fn set_processes(workspace: Workspace<'_>, image: &mut Image, processes: &BTreeMap<String, Vec<String>>) {

@@ -18,11 +18,15 @@ pub(super) fn parse(text: &str) -> Result<BTreeMap<String, String>> {
         let Some((name, command)) = line.split_once(':').filter(|(_, command)| !command.is_empty()) else {
             fail!("Procfile:{number}: expected NAME: COMMAND, such as `web: npm start`");
         };
-        let name = name.trim().to_lowercase().replace('_', "-");
+        let name = process_name(name);
         ProcessName::new(&name).map_err(|error| Failure::of(&error).at(format!("Procfile:{number}")))?;
         processes.insert(name, command.trim().to_owned());
     }
     Ok(processes)
+}
+
+pub(super) fn process_name(process_type: &str) -> String {
+    process_type.trim().to_lowercase().replace('_', "-")
 }
 
 /// Returns the default `web` process. Other defaults, such as `console`, are not meant to keep running.

@@ -32,7 +32,7 @@ pub struct BuildArguments {
     #[arg(short, long, value_name = "NAME[:TAG]")]
     tag: Vec<String>,
     /// Same as --dockerfile
-    #[arg(short, long, conflicts_with_all = ["dockerfile", "buildpack", "stack"])]
+    #[arg(short, long, conflicts_with_all = ["dockerfile", "buildpack", "stack", "builder"])]
     file: Option<PathBuf>,
     #[command(flatten)]
     output: OutputArguments,
@@ -79,6 +79,9 @@ pub struct BuildOptions {
     /// The image that buildpacks run on [default: heroku/heroku:24-build]
     #[arg(long, value_name = "IMAGE", conflicts_with_all = ["dockerfile", "target"], help_heading = HEADING)]
     stack: Option<String>,
+    /// Build with this Cloud Native Buildpacks builder (experimental)
+    #[arg(long, value_name = "IMAGE", conflicts_with_all = ["dockerfile", "target", "buildpack", "stack"], help_heading = HEADING)]
+    builder: Option<String>,
     /// Run every step, even if it is cached
     #[arg(long, help_heading = HEADING)]
     no_cache: bool,
@@ -97,7 +100,7 @@ impl BuildOptions {
     }
 
     fn selects_buildpack(&self) -> bool {
-        !self.buildpack.is_empty() || self.stack.is_some()
+        !self.buildpack.is_empty() || self.stack.is_some() || self.builder.is_some()
     }
 }
 

@@ -110,8 +110,10 @@ impl Project {
             )?));
         }
         let has_target = options.target.is_some() || settings.target.is_some();
-        let wants_buildpack =
-            settings.buildpacks.is_some() || settings.stack.is_some() || settings.run_image.is_some();
+        let wants_buildpack = settings.buildpacks.is_some()
+            || settings.stack.is_some()
+            || settings.builder.is_some()
+            || settings.run_image.is_some();
         match source::find_dockerfile(root) {
             _ if wants_buildpack && !has_target => Ok(None),
             Some(name) => Ok(Some(source::confine(root, name)?)),
@@ -137,6 +139,8 @@ impl Project {
         Method::Buildpack(v1::BuildpackBuild {
             buildpacks: given.or(settings.buildpacks).unwrap_or_default(),
             stack: options.stack.clone().or(settings.stack).unwrap_or_default(),
+            builder: if options.selects_buildpack() { options.builder.clone() } else { settings.builder }
+                .unwrap_or_default(),
             run_image: settings.run_image.unwrap_or_default(),
             manifest: self.manifest.as_ref().map(|(_, source)| source.clone()),
         })

@@ -12,6 +12,7 @@ const BUILD_KEYS: Keys = Keys {
         "target",
         "buildpack",
         "stack",
+        "builder",
         "run_image",
         "context",
         "args",
@@ -21,7 +22,7 @@ const BUILD_KEYS: Keys = Keys {
         "disk",
         "timeout",
     ],
-    later: &["builder"],
+    later: &[],
     elsewhere: &[],
 };
 
@@ -33,6 +34,7 @@ pub(crate) struct SourceBuild {
     pub target: Option<String>,
     /// An empty list asks for detection.
     pub buildpacks: Option<Vec<String>>,
+    pub builder: Option<String>,
     pub stack: Option<String>,
     pub run_image: Option<String>,
     pub args: BTreeMap<String, String>,
@@ -52,7 +54,8 @@ pub(super) fn read(top: &Section<'_>) -> (Option<Static>, Option<SourceBuild>) {
     let Some(section) = table else { return (None, None) };
     section.check_keys(&BUILD_KEYS);
     check_exclusive(&section, &["static"], &BUILD_KEYS.known[1..]);
-    check_exclusive(&section, &["dockerfile", "target"], &["buildpack", "stack", "run_image"]);
+    check_exclusive(&section, &["dockerfile", "target"], &["buildpack", "stack", "builder", "run_image"]);
+    check_exclusive(&section, &["builder"], &["buildpack", "stack"]);
     match section.get("static") {
         Some(field) => (name(&field, "a folder", "\"public\"").map(|folder| Static { folder }), None),
         None => (None, Some(read_source(&section))),
@@ -69,6 +72,7 @@ fn read_source(section: &Section<'_>) -> SourceBuild {
             true => field.strings("a list of buildpacks", "[\"heroku/python\"]"),
             false => Some(vec![name(&field, "a buildpack", "\"heroku/python\"")?]),
         }),
+        builder: text("builder", "an image", "\"heroku/builder:24\""),
         stack: text("stack", "an image", "\"heroku/heroku:24-build\""),
         run_image: text("run_image", "an image", "\"heroku/heroku:24\""),
         args: string_table(section, "args", "args = { VERSION = \"1.4\" }"),

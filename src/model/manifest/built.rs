@@ -10,30 +10,58 @@ use std::collections::BTreeMap;
 pub(crate) const PROCESSES_LABEL: &str = "nodectl.processes";
 pub(crate) const REVISION_LABEL: &str = "nodectl.revision";
 const REVISION_VARIABLE: &str = "NODECTL_REVISION";
+/// Marks a process whose command came from the image, so that the next image replaces it.
+const PROCFILE_VARIABLE: &str = "NODECTL_PROCFILE";
 
 /// The source revision of a release; empty if unknown.
 pub(crate) fn revision(spec: &AppSpec) -> &str {
     spec.processes.values().find_map(|process| process.env.get(REVISION_VARIABLE)).map_or("", String::as_str)
 }
 
+type Commands = BTreeMap<String, Vec<String>>;
+
 impl Resolved {
     /// Adds the image's processes and revision. Commands in the manifest take precedence.
     pub(crate) fn with_labels(mut self, labels: &BTreeMap<String, String>) -> Result<Self, String> {
-        if let Some(json) = labels.get(PROCESSES_LABEL) {
-            self.add_processes(
-                serde_json::from_str(json)
-                    .map_err(|error| format!("invalid image label {PROCESSES_LABEL}: {error}"))?,
-            )?;
+        let commands =
+            labels.get(PROCESSES_LABEL).map(|json| serde_json::from_str::<Commands>(json)).transpose();
+        let commands = commands.map_err(|error| format!("invalid image label {PROCESSES_LABEL}: {error}"))?;
+        self.forget_previous_image(commands.as_ref());
+        if let Some(commands) = commands {
+            self.add_processes(commands)?;
         }
         if let Some(revision) = labels.get(REVISION_LABEL).filter(|revision| !revision.is_empty()) {
             for process in self.spec.processes.values_mut() {
                 process.env.insert(REVISION_VARIABLE.into(), revision.clone());
             }
         }
+        if self.spec.processes.is_empty() {
+            return Err(
+                "the new image has none of the app's processes; list them in a Procfile or in nodectl.toml"
+                    .into(),
+            );
+        }
         Ok(self)
     }
 
-    fn add_processes(&mut self, mut commands: BTreeMap<String, Vec<String>>) -> Result<(), String> {
+    /// A deploy without a manifest starts from the current release, which has the old image's values.
+    fn forget_previous_image(&mut self, commands: Option<&Commands>) {
+        let AppSpec { processes, routes, tcp, .. } = &mut self.spec;
+        let is_only = processes.values().filter(|process| !process.once).count() == 1;
+        processes.retain(|name, process| {
+            process.env.remove(REVISION_VARIABLE);
+            if process.env.remove(PROCFILE_VARIABLE).is_none() {
+                return true;
+            }
+            process.command = None;
+            let is_routed = routes.iter().any(|route| route.process == *name)
+                || tcp.iter().any(|service| service.process == *name);
+            let is_listed = commands.map_or(is_only, |commands| commands.contains_key(name.as_str()));
+            !process.once && (is_listed || is_routed || name.as_str() == "web")
+        });
+    }
+
+    fn add_processes(&mut self, mut commands: Commands) -> Result<(), String> {
         if commands.len() > PROCESSES_MAX {
             return Err(format!("the Procfile has more than {PROCESSES_MAX} processes"));
         }
@@ -48,6 +76,7 @@ impl Resolved {
                 .or_insert_with(|| ProcessSpec { port, ..ProcessSpec::default() });
             if !has_command(process) {
                 process.command = Some(command);
+                process.env.insert(PROCFILE_VARIABLE.into(), "1".into());
                 // Procfile apps do not expect to be PID 1, which ignores SIGTERM by default.
                 process.container.init = true;
                 self.notes.push(format!("{name}: command from the Procfile or buildpack"));
@@ -70,7 +99,8 @@ impl Resolved {
         }
         let main = main_process(spec).or_else(|| spec.processes.keys().next());
         if let Some((main, command)) = main.zip(release_command) {
-            let process = release::of_main(&spec.processes[main], command);
+            let mut process = release::of_main(&spec.processes[main], command);
+            process.env.insert(PROCFILE_VARIABLE.into(), "1".into());
             spec.processes.entry(parse(PROCESS_OF_RELEASE)?).or_insert(process);
         }
         Ok(())

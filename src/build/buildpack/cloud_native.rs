@@ -1,0 +1,110 @@
+//! Builds with Cloud Native Buildpacks by running the builder image's own lifecycle.
+//!
+//! The lifecycle reads the run image from an OCI layout and writes the app's image to another, so it
+//! needs neither a registry nor credentials. Both layouts omit the layers that the store already has.
+
+use super::{Plan, build_template, procfile, set_processes};
+use crate::build::dockerfile::{Image, Options, Workspace};
+use crate::build::executor::{Result, fail};
+use crate::build::layer::{Attributes, Writer};
+use crate::images::{Limits, Store};
+use crate::model::ids::Digest;
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+use std::path::Path;
+
+const CREATOR: [&str; 6] = [
+    "/cnb/lifecycle/creator",
+    "-layout",
+    "-layout-dir=/layout",
+    "-cache-dir=/tmp/cache",
+    "-run-image=nodectl.invalid/run:latest",
+    "nodectl.invalid/app:latest",
+];
+const RUN_LAYOUT: &str = "layout/nodectl.invalid/run/latest";
+const APP_LAYOUT: &str = "layout/nodectl.invalid/app/latest";
+
+pub(super) fn build(workspace: Workspace<'_>, plan: &Plan, options: &Options) -> Result<Image> {
+    let Workspace { store, executor, .. } = workspace;
+    executor.log(&format!("-----> Building with {}", plan.builder));
+    let builder = Image::load(store, executor.image(&plan.builder)?)?;
+    let metadata = json_label(&builder, "io.buildpacks.builder.metadata");
+    let defaults = [&metadata["images"][0]["image"], &metadata["stack"]["runImage"]["image"]];
+    let mut names =
+        std::iter::once(plan.run_image.as_str()).chain(defaults.into_iter().filter_map(Value::as_str));
+    let Some(run_image) = names.find(|name| !name.is_empty()) else {
+        fail!("{} is not a Cloud Native Buildpacks builder: it names no run image", plan.builder);
+    };
+    let (run_image, _pin) = executor.image(run_image)?;
+    write_run_layout(workspace, &run_image)?;
+    let variables = [("BUILD_IMAGE", plan.builder.as_str())];
+    let built = build_template(
+        workspace,
+        include_str!("cloud_native.dockerfile"),
+        &json!(CREATOR),
+        &variables,
+        options,
+    )?;
+
+    let mut image = import_app(store, &built)?;
+    let declared = procfile::parse(&built.tree()?.read_text("workspace/Procfile")?)?;
+    let mut processes = processes(&image);
+    // Buildpacks also offer alternatives to `web`, such as `task`, which are not meant to run beside it.
+    processes.retain(|name, _| name == "web" || declared.contains_key(name));
+    image.config.fields["Entrypoint"] = json!(["/cnb/lifecycle/launcher"]);
+    set_processes(workspace, &mut image, &processes);
+    Ok(image)
+}
+
+/// The launcher's arguments for each process type.
+fn processes(image: &Image) -> BTreeMap<String, Vec<String>> {
+    let metadata = json_label(image, "io.buildpacks.build.metadata");
+    let entry = |process: &Value| {
+        let words = ["command", "args"].into_iter().filter_map(|key| process[key].as_array()).flatten();
+        // Without `--`, the launcher runs the command through a shell.
+        let words =
+            (process["direct"] == true).then_some("--").into_iter().chain(words.filter_map(Value::as_str));
+        Some((
+            procfile::process_name(process["type"].as_str()?),
+            words.map(str::to_owned).collect::<Vec<_>>(),
+        ))
+    };
+    metadata["processes"].as_array().into_iter().flatten().filter_map(entry).collect()
+}
+
+fn json_label(image: &Image, name: &str) -> Value {
+    serde_json::from_str(image.config.fields["Labels"][name].as_str().unwrap_or_default()).unwrap_or_default()
+}
+
+fn write_run_layout(workspace: Workspace<'_>, digest: &Digest) -> Result<()> {
+    let store = workspace.store;
+    let config = store.image(digest)?.config_digest;
+    let manifest = store.read_blob(digest)?;
+    let parsed: Value = serde_json::from_slice(&manifest).unwrap_or_default();
+    let media_type = parsed["mediaType"].as_str().unwrap_or("application/vnd.oci.image.manifest.v1+json");
+    let descriptor = json!({ "mediaType": media_type, "digest": digest.as_str(), "size": manifest.len() });
+    let mut writer = Writer::new(workspace.context.to_owned(), &[], u64::MAX)?;
+    for (name, content) in [
+        ("oci-layout".to_owned(), json!({ "imageLayoutVersion": "1.0.0" }).to_string().into_bytes()),
+        (
+            "index.json".to_owned(),
+            json!({ "schemaVersion": 2, "manifests": [descriptor] }).to_string().into_bytes(),
+        ),
+        (format!("blobs/sha256/{}", digest.hex()), manifest),
+        (format!("blobs/sha256/{}", config.hex()), store.read_blob(&config)?),
+    ] {
+        writer.file(&Path::new(RUN_LAYOUT).join(name), &content[..], &Attributes::file(0o644))?;
+    }
+    Ok(())
+}
+
+fn import_app(store: &Store, built: &Image) -> Result<Image> {
+    let Some(layout) = built.tree()?.get(APP_LAYOUT)? else { fail!("the lifecycle exported no image") };
+    if layout.clone().walk()?.iter().any(|(_, node)| !node.metadata.is_file() && !node.metadata.is_dir()) {
+        fail!("the exported image layout contains links or special files");
+    }
+    let Some(imported) = store.import(&layout.path, &Limits::default(), &mut |_| {})?.pop() else {
+        fail!("the exported image layout is empty");
+    };
+    Image::load(store, (imported.manifest, imported.pin))
+}
