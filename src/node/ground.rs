@@ -82,8 +82,9 @@ impl Ground {
             Ground::Worker(link) => {
                 let mut held = link.held();
                 let (assign, assignments) = watch::channel(held.borrow_and_update().assignments.clone());
+                let shutdown = tasks.shutdown.clone();
                 tasks.spawn("assignments", Policy::Essential, async move {
-                    while held.changed().await.is_ok() {
+                    while let Some(Ok(())) = shutdown.run_until_cancelled(held.changed()).await {
                         let new = held.borrow_and_update().assignments.clone();
                         assign.send_if_modified(|old| {
                             let changed = *old != new;
@@ -136,8 +137,11 @@ impl Ground {
             }
             Ground::Worker(link) => {
                 let held = |held: &Held| Some((held.table.clone(), held.assignments.clone()));
-                let work =
-                    async move { publish::routes(link.held(), held, agent, patience, known, publish).await };
+                let shutdown = tasks.shutdown.clone();
+                let work = async move {
+                    let routes = publish::routes(link.held(), held, agent, patience, known, publish);
+                    shutdown.run_until_cancelled(routes).await.unwrap_or(Ok(()))
+                };
                 tasks.spawn("routes", Policy::Essential, work);
             }
         }
