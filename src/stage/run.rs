@@ -62,6 +62,13 @@ pub fn main<F>(options: Options, on_up: impl FnOnce(Up) -> F) -> ExitCode
 where
     F: Future<Output = anyhow::Result<()>>,
 {
+    run_in_foreground(options, Box::new(|up| Box::pin(on_up(up))))
+}
+
+type OnUp<'a> = Box<dyn FnOnce(Up) -> futures_util::future::LocalBoxFuture<'a, anyhow::Result<()>> + 'a>;
+
+/// Not generic: otherwise its gRPC server and clients are compiled again in the binary crate.
+fn run_in_foreground(options: Options, on_up: OnUp<'_>) -> ExitCode {
     crate::telemetry::start();
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
     match prepare(&options).and_then(|(lock, listeners, runtime)| {

@@ -18,7 +18,7 @@ use std::path::Path;
 fn is_root() -> bool {
     let is_root = rustix::process::geteuid().is_root();
     if !is_root {
-        eprintln!("skipped: needs root");
+        crate::skipped::skipped("needs root");
     }
     is_root
 }
@@ -27,7 +27,7 @@ fn has_tool(name: &str) -> bool {
     let found = std::env::var_os("PATH")
         .is_some_and(|path| std::env::split_paths(&path).any(|folder| folder.join(name).is_file()));
     if !found {
-        eprintln!("skipped: needs {name}");
+        crate::skipped::skipped(&format!("needs {name}"));
     }
     found
 }
@@ -47,7 +47,7 @@ fn in_own_mounts(test: impl FnOnce() + Send + 'static) {
     use nix::sched::{CloneFlags, unshare};
     let thread = std::thread::spawn(move || {
         if let Err(error) = unshare(CloneFlags::CLONE_NEWNS) {
-            eprintln!("skipped: needs mount namespaces ({error})");
+            crate::skipped::skipped(&format!("needs mount namespaces ({error})"));
             return;
         }
         let none = None::<&str>;

@@ -238,7 +238,7 @@ fn a_full_disk_is_told_as_such_and_leaves_nothing() {
 /// Not a test of its own: what the next one kills.
 #[test]
 #[ignore = "run by the test below, in a process of its own"]
-fn load_and_collect_until_killed() {
+fn child_process_loads_and_collects() {
     let Some(at) = std::env::var_os("NODECTL_TEST_FOLDER").map(PathBuf::from) else { return };
     let store = open(&at);
     std::fs::write(at.join("started"), "").unwrap();
@@ -263,7 +263,7 @@ fn a_killed_process_leaves_whole_images_or_none() {
     archive(at, "b", &[layer_of("shared"), layer_of("b")]);
     for round in 0..12u64 {
         let _ = std::fs::remove_file(at.join("started"));
-        let name = "images::tests::store::load_and_collect_until_killed";
+        let name = "images::tests::store::child_process_loads_and_collects";
         let mut child = Command::new(std::env::current_exe().unwrap())
             .args(["--exact", name, "--ignored", "--test-threads", "1"])
             .env("NODECTL_TEST_FOLDER", at)
