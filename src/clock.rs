@@ -1,4 +1,4 @@
-//! Where time, randomness and fresh ids enter the program; everywhere else they are values.
+//! The only source of time, randomness and new IDs; other modules receive them as values.
 
 use crate::model::ids::NodeId;
 use crate::model::time::Timestamp;

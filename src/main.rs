@@ -1,5 +1,5 @@
-//! `nodectl`: what a node starts of itself is matched first, then `dev` goes to `node` and
-//! everything else to `cli`.
+//! Entry point: dispatches internal helper commands first, then node commands to `node` and the
+//! rest to `cli`.
 
 mod start;
 

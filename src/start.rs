@@ -1,5 +1,5 @@
-//! From what was typed about nodes of a cluster to the nodes: the glue between `cli`, `node`
-//! and `stage`, which don't know each other.
+//! Starts nodes from parsed options. Connects `cli`, `node` and `stage`, which do not import each
+//! other.
 
 use nodectl::cli::{self, How, MemberOptions, MemberUp, RecoverOptions, StageOptions, StageUp};
 use nodectl::model::members::Wish;

@@ -1,4 +1,4 @@
-//! What an instance says of itself when it is asked, in whatever form.
+//! Interprets an instance's response to a health check.
 
 /// Texts are for people, and follow `is not ready: ` or `serves, but `.
 #[derive(Clone, Debug, PartialEq, Eq)]

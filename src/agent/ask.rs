@@ -1,4 +1,4 @@
-//! One question to an instance, in each of the forms that a manifest knows.
+//! Runs a single HTTP, TCP or command health check against an instance.
 
 use super::Answer;
 use crate::model::app::ProbeTarget;

@@ -1,4 +1,4 @@
-//! The runtime and the images behind the agent's verbs.
+//! Implements the agent's container operations with the runtime and the image store.
 
 mod tasks;
 

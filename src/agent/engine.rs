@@ -1,6 +1,5 @@
-//! The agent without its effects: what it holds, what it makes of each thing that it is told,
-//! and what is to be done then. Sync and without a clock: `run.rs` performs, and the simulator
-//! (tests/sim) drives this very code under virtual time.
+//! The agent's state machine: events in, actions out. It is synchronous and has no clock. `run.rs`
+//! performs the actions, and the simulator (tests/sim) drives the same code under virtual time.
 //!
 //! ```text
 //!  assign ─┐

@@ -1,6 +1,5 @@
-//! The last lines of a container go to everybody who may see what became of its app, and into the replicated
-//! state. What they quote of the app's secrets does not: a password in the address of a database that does not
-//! answer is the usual case.
+//! Redacts secrets from a container's last log lines before they enter the replicated state and
+//! status output. The usual case is a password in the URL of an unreachable database.
 
 use super::containers::Given;
 use zeroize::Zeroizing;

@@ -1,5 +1,5 @@
-//! The servers' word on what may run of processes that must never run twice: which instances,
-//! and when they were asked. Who asks is the node's; the shims hold their containers to it.
+//! Leases for exclusive instances: which ones may run, and when the lease was requested. The node
+//! renews leases and the shims enforce them.
 
 use crate::model::ids::InstanceId;
 use crate::model::placement::EXCLUSIVE_FRESH;

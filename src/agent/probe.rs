@@ -1,5 +1,5 @@
-//! Asks an instance how it is: every 100 ms until its first success, then at its interval; and from then on
-//! whether it is alive, where that is a question of its own.
+//! Schedules health checks: every 100 ms until the first success, then at the configured interval.
+//! A separate liveness check, if any, starts after that success.
 
 use super::track::Seen;
 use super::{Answer, Containers};

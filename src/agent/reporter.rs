@@ -1,6 +1,5 @@
-//! Carries reports to the cluster: the newest for each instance, one batch under way at a
-//! time, again and again until it is taken. Others on this node need not wait for that: they see
-//! it as it is put.
+//! Sends the latest status report of each instance to the cluster, one batch at a time, retrying
+//! until accepted. Local consumers see reports immediately.
 
 use super::StatusSink;
 use crate::model::command::Report;

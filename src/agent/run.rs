@@ -1,5 +1,5 @@
-//! The agent's loop: wait for something to happen, tell the engine, perform what it says.
-//! Whatever takes time runs in a task of its own and comes back as a [`Seen`].
+//! The agent's event loop: passes events to the engine and performs its actions. Slow work runs in
+//! separate tasks and returns as a [`Seen`].
 
 use super::engine::{Effect, Engine, Memory, Moment};
 use super::leases::Confirmed;

@@ -1,5 +1,5 @@
-//! The agent's decision: what is assigned, what is known of each instance, and the time in;
-//! what to do out. Pure; `run.rs` performs it.
+//! Decides the agent's next actions from the assignments, instance state and time. Pure; `run.rs`
+//! performs them.
 
 use super::track::{State, Track};
 use crate::model::ids::InstanceId;

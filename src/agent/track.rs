@@ -1,4 +1,4 @@
-//! What the agent knows of one instance, and how each thing it sees changes that. Pure.
+//! The agent's per-instance state and its transitions. Pure.
 
 use super::Answer;
 use crate::model::app::{Check, ProcessSpec};

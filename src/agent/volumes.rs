@@ -1,4 +1,4 @@
-//! What becomes of the volumes that lie on this node: pure, and the loop that does it.
+//! Reconciles this node's volumes: a pure decision and the loop that applies it.
 //!
 //! A node deletes nothing on hearsay. A folder knows at which log index its volume was made, so a
 //! view that is as new and does not have it says that it was removed; an older one only does not

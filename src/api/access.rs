@@ -1,4 +1,4 @@
-//! Who may call what: one table, and what is not in it is denied.
+//! The API authorization table. Calls that are not listed are denied.
 
 use crate::mesh::Caller;
 use crate::pki::Role;

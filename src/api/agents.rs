@@ -1,4 +1,4 @@
-//! What nodes say to the servers: that they live, what they are, what their agents saw.
+//! Handles heartbeats, registration and status reports from nodes.
 
 use super::identity::{check_session, may_lease, must_claim, session_of};
 use super::stream::Reply;

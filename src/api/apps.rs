@@ -1,4 +1,4 @@
-//! Apps: deploy, scale, restart, stop, start, remove, and the watches of what comes of it.
+//! The Apps service: deploy, scale, restart, stop, start, remove and status watches.
 
 use super::host::Host;
 use super::stream::{Reply, stopped};

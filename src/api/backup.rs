@@ -1,4 +1,4 @@
-//! Backups: the newest state that a quorum confirms, and this server's keys, sealed on the way out.
+//! Streams an encrypted backup of the latest quorum-confirmed state and this server's keys.
 
 use super::members::Gatekeeper;
 use super::stream::Reply as Pieces;

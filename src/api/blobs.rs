@@ -1,5 +1,5 @@
-//! The blobs of this node for the others: reading them, being told to keep an image, and to free
-//! what nobody needs. The other side is `blobs_remote.rs`.
+//! The Blobs service: serves blobs to other nodes, stores replicas and collects garbage. The client
+//! is in `blobs_remote.rs`.
 //!
 //! A server may fetch anything; a worker what its own instances are made of and nothing else.
 

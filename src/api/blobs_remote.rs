@@ -1,4 +1,4 @@
-//! Another node's blobs, as `images` fetches them and as the servers speak of them.
+//! Client for another node's Blobs service.
 
 use super::MESSAGE_BYTES_MAX;
 use super::host::{Freed, HostError};

@@ -1,6 +1,5 @@
-//! Whether as many instances as are asked for could run at all, were there nothing else on the nodes: what
-//! could not is refused before anything changes. Whether they have a place as things are now is the
-//! scheduler's to say.
+//! Rejects instance counts that would not fit even on empty nodes, before anything changes. The
+//! scheduler decides whether they fit under the current load.
 
 use super::{Fault, plan};
 use crate::model::ClusterState;

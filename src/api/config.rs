@@ -1,4 +1,4 @@
-//! Configs: of apps, and of sets that apps share.
+//! The Config service: app variables and shared config sets.
 
 use super::roll::Roll;
 use super::{Api, Fault, target, tenant};

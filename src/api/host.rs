@@ -1,5 +1,5 @@
-//! What the API asks of the machine that it runs on: its images and its instances. The node
-//! room answers over `images` and `runtime`, which this room does not know.
+//! The API's interface to the host's images and instances. `node` implements it, so this module
+//! does not depend on `images` or `runtime`.
 //!
 //! Every text in a [`HostError`] is read by a person.
 

@@ -1,4 +1,4 @@
-//! Images: upload, list, inspect, remove, and the collection of what nothing uses.
+//! The Images service: upload, list, inspect, remove and garbage collection.
 
 use super::host::{Loaded, Progress, Secured, Step};
 use super::stream::Reply;

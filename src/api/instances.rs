@@ -1,4 +1,4 @@
-//! What goes on inside an instance: a command in it, and (in `logs.rs`) what it writes.
+//! The Instances service: exec here, logs in `logs.rs`.
 
 use super::host::{self, ExecRequest, ExecSession, TerminalSize};
 use super::stream::Reply;

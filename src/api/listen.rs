@@ -1,4 +1,4 @@
-//! Connections of a Unix socket, one after another, whatever happens to one of them.
+//! Accepts connections on a Unix socket, continuing after errors.
 
 use std::io;
 use std::time::Duration;

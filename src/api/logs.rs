@@ -1,5 +1,4 @@
-//! Logs of one or many instances as one stream: what is kept in the order of its times, then
-//! what comes as it comes.
+//! Merges instance logs into one stream: stored lines in time order, then live lines.
 //!
 //! ```text
 //!   instance ─┐                      ┌─▶ kept: merged by time

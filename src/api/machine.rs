@@ -1,5 +1,4 @@
-//! What a node offers the servers: the logs and commands of its own instances. And the other
-//! side: a host that asks the node on which an instance is.
+//! The Machine service, which gives servers logs and exec for a node's instances, and its client.
 
 use super::host::{
     ExecInput, ExecOutput, ExecRequest, ExecSession, Host, HostError, LogItem, LogLine, LogQuery, LogSource,

@@ -1,4 +1,4 @@
-//! The way into the cluster: joining, logging in, renewing certificates, and the tokens for it.
+//! Handles joins, logins, certificate renewal and tokens.
 
 use super::{Api, Fault};
 use crate::clock;

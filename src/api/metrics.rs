@@ -1,5 +1,4 @@
-//! Metrics: over gRPC for people, and as a page for what collects them (`GET /metrics`), which shows
-//! a token of its kind, good for nothing else.
+//! Serves metrics over gRPC and at `GET /metrics`, which scrapers access with a metrics-only token.
 
 use super::http::{mount, query};
 use super::{Api, Fault, nodes};

@@ -1,4 +1,4 @@
-//! The gRPC server: messages to the model and back, and nothing of its own to decide.
+//! The gRPC server. It translates between messages and the model, which makes the decisions.
 //!
 //! ```text
 //!   CLI ──unix socket──▶ serve_unix ─▶ Apps Instances Images Nodes Cluster Events

@@ -1,4 +1,4 @@
-//! Nodes and the cluster as a whole.
+//! The Nodes and Cluster services.
 
 use super::{Api, Fault, View};
 use crate::model::ClusterState;

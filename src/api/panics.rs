@@ -1,4 +1,4 @@
-//! A handler that panics fails its own call: the caller is told, the node goes on.
+//! Turns a handler panic into an error for that call, so the node keeps running.
 
 use futures_util::FutureExt;
 use std::panic::AssertUnwindSafe;

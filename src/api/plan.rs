@@ -1,5 +1,4 @@
-//! `plan`: what a deploy would do. Prepared as a deploy is, and foreseen by the scheduler; nothing
-//! is proposed.
+//! Previews a deploy: prepares it as usual and runs the scheduler without proposing anything.
 
 use super::deploy::Prepared;
 use super::{Api, Fault};

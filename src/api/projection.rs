@@ -1,5 +1,4 @@
-//! The stream by which a worker follows the state: its assignments, its routing table, where the
-//! servers are; whole at first, then what changed.
+//! Streams a worker's assignments, routing table and server addresses: a full copy, then deltas.
 //!
 //! ```text
 //!   view ─► Projections::at ─► Arc<Common>            once a view, by the stream that comes first

@@ -1,4 +1,4 @@
-//! `raft::Handle` as the API's store: its errors in the words of one who called the API.
+//! Implements the API's store for `raft::Handle` and translates its errors for API clients.
 
 use super::store::{Leader, Store, StoreError, Watch};
 use crate::model::cluster::condition::Condition;

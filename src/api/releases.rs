@@ -1,4 +1,4 @@
-//! The releases of an app: what there is, how two differ, and the way back to one.
+//! Lists, compares and rolls back releases.
 
 use super::plan::{image_difference, told};
 use super::{Api, Fault, show, target, tenant};

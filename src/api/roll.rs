@@ -1,5 +1,5 @@
-//! Releases of what has changed under apps: a config, a set, a secret. The manifest is that of the
-//! release that there is; the image and the counts stay.
+//! Creates releases after a config or secret change, keeping the current manifest, image and
+//! counts.
 
 use super::deploy::{MERGE_TRIES, content_hash};
 use super::{Api, Fault, capacity, show, target};

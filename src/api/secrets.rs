@@ -1,4 +1,4 @@
-//! Secrets: sealed here, before they are proposed; nothing of this API shows a value.
+//! The Secrets service. Values are encrypted before they are proposed and are never returned.
 
 use super::roll::Roll;
 use super::{Api, Fault, StoreError, tenant};

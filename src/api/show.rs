@@ -1,5 +1,4 @@
-//! State → what a person sees of an app: numbers, URLs, and what is wrong in sentences with
-//! what to try. Pure.
+//! Derives an app's status from the state: counts, URLs and problems with suggested fixes. Pure.
 
 use super::ingress::report::IngressReport;
 use super::{Fault, target};

@@ -1,4 +1,4 @@
-//! What would happen if: the scheduler's plan on the real state, and nothing changed by it.
+//! Simulates node loss or addition by running the scheduler on a copy of the state.
 
 use super::{Api, Fault, nodes};
 use crate::model::ClusterState;

@@ -1,5 +1,5 @@
-//! What the API asks of the replicated state. `raft::Handle` answers in a node; the tests
-//! answer from memory with the same `ClusterState::apply`.
+//! The API's interface to the replicated state. Nodes use `raft::Handle`; tests use an in-memory
+//! store with the same `ClusterState::apply`.
 
 use crate::model::command::{Action, Rejection, Reply};
 use crate::model::ids::RaftId;

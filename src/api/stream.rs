@@ -1,4 +1,4 @@
-//! Streams to clients: boxed, ended when the server stops, and told apart from a clean end.
+//! Boxed response streams that end with an error when the server stops.
 
 use super::{Api, Fault};
 use futures_util::{Stream, StreamExt, stream};

@@ -1,5 +1,4 @@
-//! What a target means in the cluster as it is: the app, its process, its instances. Says
-//! what may have been meant where there is no such thing.
+//! Resolves a target to an app, process or instances, and suggests similar names on a miss.
 
 use super::Fault;
 use crate::model::ClusterState;

@@ -1,5 +1,5 @@
-//! Uploads wait in files of their own until they are imported. Whatever happens to one, its
-//! file is removed; what a killed node left is removed when the next one starts.
+//! Spools uploads to temporary files until import. Files are always removed; those left by a killed
+//! node are removed at the next start.
 
 use super::Fault;
 use std::io;

@@ -1,4 +1,4 @@
-//! Volumes: what there is, whose it is, what it takes; and their end by name.
+//! The Volumes service: list, inspect and delete.
 
 use super::host::HostError;
 use super::{Api, Fault, target, tenant};

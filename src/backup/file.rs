@@ -1,4 +1,4 @@
-//! The file: a readable header, and sealed pieces of what follows it.
+//! The backup file format: a plaintext header followed by encrypted chunks.
 
 use super::key::{Recipient, RecoveryKey};
 use crate::proto::v1;

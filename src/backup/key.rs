@@ -1,5 +1,5 @@
-//! The recovery key: printed once when a cluster is made, kept by its operator on paper or in a
-//! safe; the cluster has the public half, and can seal to it what it cannot read again.
+//! The recovery key. It is printed once at cluster creation and kept by the operator. The cluster
+//! has only the public key, so it can encrypt backups but not decrypt them.
 
 use data_encoding::BASE32_NOPAD;
 use hpke::kem::X25519HkdfSha256;

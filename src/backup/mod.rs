@@ -1,6 +1,5 @@
-//! Backups: the cluster's state and its keys in one file, sealed to a recovery key that only its
-//! operator has. What is in the state is `raft`'s to write and read, whose keys they are `pki`'s;
-//! here is the file around them.
+//! Backup files: the cluster's state and keys, encrypted to the operator's recovery key. `raft`
+//! serializes the state and `pki` owns the keys; this module provides the container format.
 //!
 //! ```text
 //! "nodectl-backup 1\n" · length · header (readable) · { length · sealed piece } … the last, marked

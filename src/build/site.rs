@@ -1,4 +1,4 @@
-//! What of a folder belongs to its site. Reads names and kinds, no content.
+//! Selects the files of a directory that belong to a static site. Reads only metadata.
 
 use super::Error;
 use crate::images::Limits;

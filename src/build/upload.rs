@@ -1,4 +1,4 @@
-//! A site's folder that came as a tar, as clients send it: laid out again, then built.
+//! Extracts an uploaded tar of a static site and builds its image.
 
 use super::{Error, static_site};
 use crate::images::{Imported, Limits, Store};

@@ -1,4 +1,4 @@
-//! Where the node's API is: what was typed, else the login, else the socket of the default data folder.
+//! Resolves the API address: `--addr`, then the saved login, then the default socket.
 
 use super::failure::Failure;
 use super::login::{self, Login};

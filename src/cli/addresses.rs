@@ -1,4 +1,4 @@
-//! `nodectl node address`: where the node of this machine is, and where it looks for the others.
+//! `nodectl node address`: shows or changes the local node's addresses and known servers.
 
 use super::args::{AddressArguments, OutputArguments};
 use super::enrol::{PORT, address_with};

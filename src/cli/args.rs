@@ -1,5 +1,5 @@
-//! The command line as it is typed: verbs, flags, and their help. Nothing here acts; what a
-//! verb does is in the file that carries its name.
+//! Command-line definitions: commands, flags and help. Each command is implemented in the file of
+//! the same name.
 
 mod apps;
 mod cluster;

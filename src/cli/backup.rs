@@ -1,5 +1,4 @@
-//! `backup`, `restore`, `recover`: what the cluster holds as a file, and how it goes on after a loss
-//! that it does not survive by itself.
+//! The disaster recovery commands: `backup`, `restore` and `recover`.
 
 use super::args::{MemberArguments, OutputArguments};
 use super::client::{Client, request};

@@ -1,5 +1,4 @@
-//! The connection to a node: opened when a verb first needs it, over a Unix socket or the mesh, and why
-//! it could not be.
+//! Connects to a node on first use, over a Unix socket or the mesh, and explains connection errors.
 
 use super::address::{self, Address};
 use super::failure::Failure;

@@ -1,5 +1,5 @@
-//! `nodectl deploy`: find out what is to be deployed, show what that changes (`deploy_plan.rs`), send it,
-//! start the rollout. Following it is in `deploy_watch.rs`; what a manifest means is the server's to say.
+//! `nodectl deploy`: resolves the source, previews the changes (`deploy_plan.rs`), uploads and
+//! starts the rollout. `deploy_watch.rs` follows it. The server interprets the manifest.
 
 use super::args::{DeployArguments, WhatArguments};
 use super::build::{self, Checkout, Project};

@@ -1,4 +1,4 @@
-//! The last word on a rollout: what serves now, or why the new release does not.
+//! Prints a rollout's result: the serving release, or the reason the new one failed.
 
 use super::deploy::{took_ms, took_text};
 use super::deploy_watch::Rollout;

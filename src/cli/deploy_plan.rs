@@ -1,4 +1,4 @@
-//! What a deploy will change, shown before it does; and what somebody should say yes to first.
+//! Previews a deploy's changes and asks for confirmation when needed.
 
 use super::failure::Failure;
 use super::output::{Out, Tone, plain, say};

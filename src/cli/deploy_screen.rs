@@ -1,5 +1,4 @@
-//! A rollout while it goes on, for people: drawn over and over on a terminal; elsewhere, such as in the log
-//! of a CI job, a line for each thing that has happened.
+//! Displays rollout progress: redrawn in place on a terminal, one line per event elsewhere.
 
 use super::output::{Out, Tone, plain, say, shows_progress};
 use super::words;

@@ -1,6 +1,5 @@
-//! A rollout followed to its end, through whatever happens to the node that is asked: live lines for a person
-//! (`deploy_screen.rs`), NDJSON for a program, and a last word (`deploy_end.rs`). The rollout is the cluster's:
-//! leaving it does not stop it.
+//! Follows a rollout across reconnects, printing progress (`deploy_screen.rs`) or NDJSON, then the
+//! result (`deploy_end.rs`). Disconnecting does not stop the rollout.
 
 use super::client::Client;
 use super::deploy_end::{Old, finish};

@@ -1,4 +1,4 @@
-//! What `nodectl dev` says once its node is up, and the folder that it deploys.
+//! Prints the startup messages of `nodectl dev` and deploys its directory.
 
 use super::args::DeployArguments;
 use super::client::Client;

@@ -1,5 +1,4 @@
-//! `init`, `join`, `node run`, `leave`: what was typed about a node of a cluster, what it says
-//! once it is up.
+//! Option parsing and startup messages for `init`, `join`, `node run` and `leave`.
 
 use super::args::{InitArguments, JoinArguments, MemberArguments, RunArguments};
 use super::client::{Client, request};

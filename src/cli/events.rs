@@ -1,5 +1,4 @@
-//! `nodectl events`: what happened, oldest first; with `-f` what happens, across restarts of the
-//! node.
+//! `nodectl events`: lists events, oldest first; `-f` follows them across node restarts.
 
 use super::args::EventsArguments;
 use super::client::Client;

@@ -1,5 +1,5 @@
-//! `nodectl exec`: a command inside an instance, with this process's input, output, terminal and
-//! signals in its hands; its exit status becomes ours.
+//! `nodectl exec`: runs a command in an instance, forwarding stdio, the terminal, signals and the
+//! exit status.
 //!
 //! ```text
 //! stdin thread ─┐                                ┌─> stdout

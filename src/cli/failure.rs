@@ -1,5 +1,4 @@
-//! How things go wrong: one kind of failure with its exit status, and tonic's statuses in plain
-//! words. What reaches a person says what to try next.
+//! CLI errors with exit codes and hints, and the translation of gRPC statuses into them.
 
 use super::output::{fold, stderr_width};
 use crate::proto::EXIT_STATUS_KEY;

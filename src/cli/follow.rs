@@ -1,4 +1,4 @@
-//! Streams that outlive the connection: when to try again, and what is worth trying again.
+//! Reconnection policy for streams: retry timing and retryable errors.
 
 use super::failure::{self, Failure};
 use super::output::{Tone, say};

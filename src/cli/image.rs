@@ -1,4 +1,4 @@
-//! `nodectl image`: bring images in, look at them, free their space.
+//! `nodectl image`: loads, lists, inspects and removes images.
 
 use super::args::{ImageArguments, ImageGcArguments, ImageLoadArguments, OutputOnly};
 use super::client::{Client, request};

@@ -1,4 +1,4 @@
-//! `restart`, `stop`, `start`, `abort`, `promote`, `pause`, `resume`: one request each, and what to look at next.
+//! `restart`, `stop`, `start`, `abort`, `promote`, `pause`, `resume`: one request each.
 
 use super::args::TargetOnly;
 use super::client::{Client, request};

@@ -1,4 +1,4 @@
-//! `nodectl login`, and what it keeps: a certificate with its key, and where the servers are.
+//! `nodectl login` and the saved credentials: certificate, key and server addresses.
 
 use super::args::LoginArguments;
 use super::enrol::{address, read_token};

@@ -1,5 +1,5 @@
-//! `nodectl logs`: the lines of one or more instances, each with its name where there are
-//! several; with `-f` on across restarts of the node, without a line lost or shown twice.
+//! `nodectl logs`: prints logs, prefixed by instance when there are several. `-f` resumes across
+//! node restarts without losing or repeating lines.
 
 use super::args::LogsArguments;
 use super::client::{Client, request};

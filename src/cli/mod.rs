@@ -1,5 +1,5 @@
-//! The command line: one file for each verb, and it talks only gRPC. What lives elsewhere: the
-//! node itself (`dev` is parsed here and handed back to main, which owns the dispatch).
+//! The command-line client: one file per command, using only gRPC. Commands that run a node, such
+//! as `dev`, are parsed here and returned to `main` for dispatch.
 //!
 //! Start reading at `args.rs` (what can be typed), then `run` below. `output.rs` says how things
 //! look to people, `views.rs` how they look as JSON, `failure.rs` how they go wrong.

@@ -1,4 +1,4 @@
-//! `nodectl node`: what nodes there are, and whether anything is placed on them.
+//! `nodectl node`: lists, cordons, drains, labels and removes nodes.
 
 use super::args::{LeaveArguments, NodeArguments, NodeDrainArguments, NodeLabelArguments, ReadArguments};
 use super::client::{Client, request};

@@ -1,5 +1,4 @@
-//! How things look: tables with aligned columns for people, JSON for programs, colours only
-//! where a person looks, and the notes beside the answer, on standard error.
+//! Output formatting: aligned tables, JSON, colour on terminals, and notes on standard error.
 
 use super::args::OutputArguments;
 use clap::ValueEnum;

@@ -1,4 +1,4 @@
-//! `nodectl plan`: what a deploy would change, and where its instances would be.
+//! `nodectl plan`: previews a deploy's changes and placements.
 
 use super::args::{OutputArguments, WhatArguments};
 use super::client::{Client, request};

@@ -1,4 +1,4 @@
-//! `nodectl releases` and `rollback`: what was released, and the way back to it.
+//! `nodectl releases` and `nodectl rollback`.
 
 use super::args::OutputArguments;
 use super::client::{Client, request};

@@ -1,5 +1,5 @@
-//! What a change does to the apps that it concerns: asked for with `--deploy`, shown app by app,
-//! and followed where it is one.
+//! Handles `--deploy` for config and secret changes: reports each affected app, and follows the
+//! rollout if there is only one.
 
 use super::client::Client;
 use super::deploy_watch::{self, Rollout};

@@ -1,4 +1,4 @@
-//! `nodectl secret`: values that are read from standard input or typed unseen, and never shown again.
+//! `nodectl secret`: manages secrets. Values come from standard input or a hidden prompt.
 
 use super::args::OutputArguments;
 use super::client::{Client, RESEAL_WITHIN, request, request_within};

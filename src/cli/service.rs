@@ -1,5 +1,4 @@
-//! `nodectl service install`: the systemd unit that runs a node, and why its lines are as they
-//! are.
+//! `nodectl service install`: generates and installs the node's systemd unit.
 
 pub mod enable;
 

@@ -1,5 +1,4 @@
-//! The signals that `exec` is sent: most are handed to the command, some are about our own
-//! terminal.
+//! Signal handling for `exec`: forwards most signals and handles those for the local terminal.
 
 use super::output::{Tone, say};
 use super::terminal::{self, RawMode};

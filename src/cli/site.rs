@@ -1,5 +1,5 @@
-//! A folder as a tar: the same folder gives the same bytes, whoever packs it and when. What is
-//! not to be published stays out: hidden files (.git, .env) except .well-known.
+//! Packs a directory into a reproducible tar. Hidden files (.git, .env) are excluded, except
+//! .well-known.
 
 use super::failure::Failure;
 use std::fs::{self, File};

@@ -1,4 +1,4 @@
-//! `dev --nodes` (what was asked, what is said once it is up) and `chaos`.
+//! The client side of `nodectl dev --nodes` and `nodectl chaos`.
 
 use super::args::{ChaosArguments, ChaosVerb, DeployArguments, DevArguments};
 use super::client::{Client, request};

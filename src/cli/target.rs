@@ -1,5 +1,5 @@
-//! The one grammar of targets: `shop`, `shop/web`, `shop/web.3`; and which app is meant when
-//! none is named. The server checks names again; here it is about a quick, exact answer.
+//! Parses targets (`shop`, `shop/web`, `shop/web.3`) and finds the default app. The server
+//! validates names again; checking here gives a faster error.
 
 use super::args::TargetArguments;
 use super::failure::Failure;

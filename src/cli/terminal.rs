@@ -1,4 +1,4 @@
-//! The user's terminal in raw mode: entered once, and left again however the command ends.
+//! Puts the terminal in raw mode and restores it however the command ends.
 
 use super::failure::Failure;
 use crate::proto::v1::TerminalSize;

@@ -1,4 +1,4 @@
-//! `nodectl token`: what lets nodes and people in.
+//! `nodectl token`: creates, lists, revokes and rotates tokens.
 
 use super::args::{OutputOnly, TokenArguments, TokenCreateArguments};
 use super::client::{Client, request};

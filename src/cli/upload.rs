@@ -1,5 +1,5 @@
-//! Streams that are sent: a thread reads and packs, the call takes chunks from it as fast as the
-//! node does. What fails while reading cancels the call: an archive is never cut short silently.
+//! Streams uploads from a reader thread with backpressure. A read error cancels the call, so an
+//! archive is never silently truncated.
 
 use super::output::{Out, shows_progress};
 use bytes::{Bytes, BytesMut};

@@ -1,4 +1,4 @@
-//! `nodectl version`: of this program, and of the node that it speaks with.
+//! `nodectl version`: prints the client and node versions.
 
 use super::args::OutputOnly;
 use super::client::{Client, request};

@@ -1,6 +1,6 @@
-//! What `-o json` prints. These names are a promise: they are written by hand, apart from the
-//! wire types, and `tests/cli` pins them. Times are RFC 3339 in UTC, sizes `_bytes`, durations
-//! `_ms`; what is absent is null or an empty list, never left out.
+//! The `-o json` output types. Field names are stable: they are defined separately from the wire
+//! types and pinned by `tests/cli`. Times are RFC 3339 in UTC, sizes end in `_bytes` and durations
+//! in `_ms`. Missing values are null or an empty list, never omitted.
 
 mod apps;
 mod nodes;

@@ -1,4 +1,4 @@
-//! `nodectl volume`: the data of instances, where it lies, and its end.
+//! `nodectl volume`: lists, inspects and deletes volumes.
 
 use super::args::{VolumeArguments, VolumeLsArguments};
 use super::client::{Client, request};

@@ -1,4 +1,4 @@
-//! Times and sizes for people and for JSON: ages, RFC 3339 in UTC, durations, bytes.
+//! Formats and parses ages, RFC 3339 timestamps, durations and sizes.
 
 use jiff::Timestamp;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};

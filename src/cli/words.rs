@@ -1,4 +1,4 @@
-//! The API's states in words: one word for programs (JSON), and one for people with its colour.
+//! Maps API states to JSON values and to coloured display text.
 
 use super::output::Tone;
 use super::when;

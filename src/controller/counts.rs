@@ -1,7 +1,6 @@
-//! What releases that share their app's requests have answered, on all nodes together: what a trial is
-//! judged by. Nodes say with their heartbeats what their proxies have counted since they began; here it
-//! becomes sums of the cluster over time. In memory alone: a new leader begins anew, and its judge
-//! sees less for a while. The time is handed in.
+//! Aggregates per-release request counters for canary analysis. Nodes send cumulative proxy
+//! counters with their heartbeats, and this module sums them over time. The sums are kept in
+//! memory, so a new leader starts with less data. Time is an argument.
 
 use super::judge::Counts;
 use crate::model::ids::{AppKey, NodeId, ReleaseNumber};

@@ -1,6 +1,5 @@
-//! Which nodes are suspected to be gone, from the times of their heartbeats: an adaptive
-//! detector (Hayashibara et al., "The φ accrual failure detector", 2004). Pure: it is handed
-//! times, and keeps no clock; who hears the heartbeats and who proposes what follows is not here.
+//! Adaptive failure detector over node heartbeat times (Hayashibara et al., "The φ accrual failure
+//! detector", 2004). Pure: the caller supplies times and acts on the result.
 //!
 //! A node's φ is how surprising its silence is: 1 means that one silence in ten of this length
 //! was only lateness, 8 one in a hundred million. Intervals are taken as normally distributed,

@@ -1,6 +1,6 @@
-//! Whether a release that is on trial does as well as the one that serves. Pure: two sums of the same
-//! time, what was asked for, and how long it has been looked at. What follows from the verdict is the
-//! scheduler's; where the sums come from is whoever implements [`Counts`].
+//! Canary analysis: compares a canary's counters with the serving release's over the same window,
+//! against the configured thresholds. Pure. [`Counts`] supplies the data and the scheduler acts on
+//! the verdict.
 //!
 //! Each condition is one question: is the part of bad answers below so much? Of `errors < 1%` the errors
 //! are bad, and 1 % is allowed; of `p95 < 500ms` what took longer, and 5 % is.

@@ -1,7 +1,7 @@
-//! Which servers vote: one change at a time, from what stands, until nothing is left to change.
-//! Up to five voters, spread over the zones, learners first; a voter that is lost is replaced
-//! after a while, never left out without another in its place. One that is no server any more (removed,
-//! or its store is lost) loses its vote first: it is dead weight in every majority.
+//! Plans Raft membership changes, one at a time. There are up to five voters, spread over zones and
+//! added as learners first. A lost voter is demoted after a delay, and only with a replacement. A
+//! removed server, or one that lost its store, is demoted first because it counts against every
+//! quorum.
 
 use crate::model::ids::Zone;
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,8 +1,6 @@
-//! Leader-only loops: they watch the state, ask the scheduler and propose what it says.
-//! Level-triggered: whatever woke the loop, it rereads the state and makes it right, so that
-//! start-up, failover and the happy day are one path. No judgement of its own: that is
-//! `scheduler`'s. Collecting what is finished (instances of which nothing is left, apps
-//! without instances) is part of the plan.
+//! Leader-only loops that watch the state, run the scheduler and propose its changes. They are
+//! level-triggered, so startup, failover and normal operation share one path. All decisions are
+//! made by `scheduler`, including the cleanup of finished instances and removed apps.
 //!
 //! ```text
 //!  store.changed() --+                                   +--> store.apply(term, changes)

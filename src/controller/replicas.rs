@@ -1,5 +1,5 @@
-//! Where images are kept: every image that is needed on two nodes in different zones, as far as
-//! nodes are up. Pure: from what is recorded, the next copies to make and records to drop.
+//! Plans image replication: each needed image on two live nodes in different zones where possible.
+//! Pure; returns the copies to make and the records to drop.
 
 use crate::model::ClusterState;
 use crate::model::command::HolderChange;

@@ -1,4 +1,4 @@
-//! The sync half of the controller: what to do next, given the state, who leads and the time.
+//! The controller's synchronous step: decides the next action from the state, leadership and time.
 
 use super::judge::{self, Counts, Uncounted};
 use super::waits::Waits;

@@ -1,6 +1,6 @@
-//! How long a leader itself has seen that a node is down, or that a copy may be left of an
-//! exclusive process. Its own clock counts, which nobody sets: cluster time, with which commands
-//! are stamped, jumps when the servers' clocks do. A new leader begins to count anew. Pure.
+//! Tracks how long the leader has seen a node down or an exclusive process fenced. It uses the
+//! leader's monotonic clock, because cluster time jumps with the servers' clocks. A new leader
+//! restarts the timers. Pure.
 
 use crate::model::ClusterState;
 use crate::model::command::{Change, ChangeKind};

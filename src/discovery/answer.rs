@@ -1,4 +1,4 @@
-//! One question, and what becomes of it. Pure.
+//! Decides how to answer one DNS query. Pure.
 //!
 //! Answers are built from the question's own bytes, so its case comes back as it was asked (0x20),
 //! and carry no compressed names: they have a handful of records. What RFC 1035 lets a server

@@ -1,6 +1,5 @@
-//! Names inside containers: DNS for `internal.`, answered from the routing table, and everything
-//! else asked of the host's own name servers. It runs in the proxy process, on sockets that the
-//! node made.
+//! DNS for containers: answers `internal.` from the routing table and forwards other queries to the
+//! host's name servers. Runs in the proxy process, on sockets created by the node.
 //!
 //! ```text
 //! container ─ gateway:53 ─(nft)─► serve.rs ─► answer.rs ─ ours ────► names.rs: the table's apps

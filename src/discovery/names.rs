@@ -1,4 +1,4 @@
-//! What a name means: the table's apps, by name and by address. Pure.
+//! Forward and reverse lookup of the apps in the routing table. Pure.
 
 use crate::model::routes::RoutingTable;
 use crate::model::routes::internal::{DOMAIN, Internal, number_of, range};

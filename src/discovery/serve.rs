@@ -1,5 +1,5 @@
-//! Questions as they come: by packets here, by streams in `tcp.rs`. What is ours is answered at once;
-//! what is not waits for the host's name servers, so many at a time, and so many of one container.
+//! Serves DNS over UDP (TCP is in `tcp.rs`). Internal names are answered immediately; other queries
+//! are forwarded, with global and per-container concurrency limits.
 
 use super::answer::{self, Verdict};
 use super::names::Names;

@@ -1,5 +1,4 @@
-//! Questions by streams (RFC 7766): each with its length before it, one after the other. Who is
-//! slow is sent away.
+//! Serves DNS over TCP (RFC 7766), one query at a time. Slow clients are disconnected.
 
 use super::answer::{Verdict, failed};
 use super::serve::Desk;

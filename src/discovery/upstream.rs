@@ -1,4 +1,4 @@
-//! The host's name servers: who they are, and a question asked of them.
+//! Finds the host's name servers and forwards queries to them.
 //!
 //! Each question has a socket and an id of its own, so that who wants to answer in a server's place
 //! has to guess both (RFC 5452); an answer counts when its source, id and question are right. Nothing

@@ -1,5 +1,5 @@
-//! Indexes, manifests and configurations: from verified bytes to values that hold together.
-//! Pure. (OCI image-spec: image-index.md, manifest.md, config.md; Docker's schema 2.)
+//! Parses and validates image indexes, manifests and configurations. Pure. (OCI image-spec:
+//! image-index.md, manifest.md, config.md; Docker's schema 2.)
 
 use super::error::{Fault, refuse, shown};
 use super::limits::Limits;

@@ -1,6 +1,5 @@
-//! What can go wrong with an image, in the words its owner reads. `Error` is the room's
-//! face; `Fault` is what the readers deep inside say before anyone knows which file it is
-//! about.
+//! Image errors. `Error` is the public type; low-level readers return `Fault`, which lacks the file
+//! context.
 
 use super::platform::Platform;
 use crate::model::ids::Digest;

@@ -1,5 +1,5 @@
-//! How large an image may be. The defaults admit every honest image that we know of and
-//! stop a hostile one long before it hurts the machine.
+//! Image size limits. The defaults allow all known legitimate images and stop a malicious one
+//! before it exhausts the machine.
 
 /// Bounds on one image. Sizes are of what is read or written, whichever the name says.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -1,4 +1,4 @@
-//! Image names as people type them, and the one form in which they are kept. Pure.
+//! Parses and normalizes image names. Pure.
 //!
 //! ```text
 //! shop                          shop:latest

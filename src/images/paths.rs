@@ -1,5 +1,4 @@
-//! Names inside a layer, checked once: what an entry's path, a link's target and a
-//! whiteout may be. Pure; nothing here touches a file system.
+//! Validates entry paths, link targets and whiteouts in a layer. Pure.
 //!
 //! Whiteouts: OCI image-spec, layer.md#whiteouts.
 

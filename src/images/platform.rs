@@ -1,5 +1,5 @@
-//! Which of an image's platforms this machine runs. Pure, but for asking the CPU what it
-//! is. Names are Go's (OCI image-spec, image-index.md#platform-variants).
+//! Selects the image platform for this machine. Pure except for CPU detection. Names follow Go (OCI
+//! image-spec, image-index.md#platform-variants).
 
 use std::fmt;
 

@@ -1,5 +1,5 @@
-//! Where an image is loaded from: a folder, or a tar archive whose members are read in
-//! place. Members are found by exact name, never by walking links of the file system.
+//! Reads an import source: a directory, or a tar archive read in place. Members are found by exact
+//! name, never by walking links of the file system.
 
 use super::error::{Doing, Fault, refuse, shown};
 use super::limits::Limits;

@@ -1,5 +1,4 @@
-//! Byte streams of layers: hashed, copied and inflated in one pass, and stopped when they
-//! grow out of proportion.
+//! Hashes, copies and decompresses layers in one pass, with a limit on the compression ratio.
 //!
 //! ```text
 //! source ─► Metered (blob digest, copy to the store) ─► inflate ─► Metered (diff id) ─► tar

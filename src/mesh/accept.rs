@@ -1,4 +1,4 @@
-//! Accepting members: TCP, a bounded handshake, and from then on a stream that knows whose it is.
+//! Accepts mesh connections: performs a bounded TLS handshake and attaches the peer's identity.
 
 use super::caller::Caller;
 use super::crowd::{Crowd, Guest};

@@ -1,4 +1,4 @@
-//! Who makes a call.
+//! The identity of an API caller.
 
 use crate::pki::{Identity, Peer};
 use std::fmt;

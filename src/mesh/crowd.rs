@@ -1,6 +1,5 @@
-//! A bound on those who are let in before it is known who they are. The newest always comes in; where
-//! there are too many, the oldest goes: members and those who join are done in a moment, and only
-//! who dawdles is ever the oldest.
+//! Limits unauthenticated connections by evicting the oldest. Legitimate peers finish quickly, so
+//! only stalled connections are evicted.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};

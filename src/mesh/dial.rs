@@ -1,5 +1,4 @@
-//! Reaching a member by who it is. Addresses are hints: all that are known are tried, and what
-//! answers must be the one that was meant.
+//! Dials a member by identity: tries all known addresses and verifies the peer that responds.
 
 use super::tunnel::{ANY_SERVER, THIS_NODE};
 use crate::model::ids::NodeId;

@@ -1,4 +1,4 @@
-//! The live connections by whose they are, so that a member that is removed is cut off on them too.
+//! Tracks open connections by member, so that removing a member closes them.
 
 use crate::pki::Identity;
 use std::collections::BTreeMap;

@@ -1,5 +1,5 @@
-//! The connections between the members of a cluster: dialled by identity, at whatever address
-//! answers; accepted with the caller's identity known; ended when their member is gone.
+//! Authenticated connections between cluster members. They are dialled by identity and closed when
+//! the member is removed.
 //!
 //! ```text
 //!   Dialer ─ NodeId ─► addresses (hints) ─► TCP ─► TLS: is it the one that is meant? ─► HTTP/2

@@ -1,5 +1,5 @@
-//! What a user asks for: an app, the immutable releases of it, and what a release says of
-//! its processes. Made by `manifest.rs` and by `--image`; placed by the scheduler.
+//! Apps, their immutable releases and process specifications. Built from a manifest or `--image`,
+//! and placed by the scheduler.
 
 mod container;
 

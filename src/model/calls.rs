@@ -1,4 +1,4 @@
-//! Calls: a command that is carried to the log more than once is carried out once.
+//! Idempotency: a command that reaches the log more than once is applied once.
 //!
 //! Whoever forwards a command to a leader that dies does not learn what became of it. It asks the
 //! next leader with the same call, and gets the outcome of the first time, if there was one

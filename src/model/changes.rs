@@ -1,4 +1,5 @@
-//! The controller's changes: each rechecks what it read, and is refused alone when that moved.
+//! Applies the controller's changes. Each is rejected individually if the state it read has
+//! changed.
 
 use super::apply::Effects;
 use super::command::{Change, ChangeKind, Expect};

@@ -1,5 +1,5 @@
-//! Everything that may change the state. A command is a value: whoever makes it has read the
-//! clock, checked the caller and resolved the names; `apply` only decides.
+//! The commands that change the state. A command is a value: whoever makes it has read the clock,
+//! checked the caller and resolved the names; `apply` only decides.
 
 use super::app::{AppSpec, DeploymentStatus, Stage};
 use super::calls::Call;

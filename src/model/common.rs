@@ -1,7 +1,5 @@
-//! What the routing tables of all nodes have in common. A node's table differs from it in three
-//! things: backends that are on the node itself have their addresses, the node is not among its
-//! own peers, and its zone is named. So a change is worked out once, here, and each node's
-//! share of it is put on top while it is told.
+//! The part of the routing table shared by all nodes, computed once per change. Each node's table
+//! then adds the addresses of local backends, omits the node from its peers, and sets its zone.
 //!
 //! ```text
 //!   ClusterState ─ Changed::between ─► CommonTable::follow        once a state

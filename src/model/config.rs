@@ -1,6 +1,5 @@
-//! Config: the variables of an app or of a set that apps share, with their history; and what a
-//! release's environment is merged of. Precedence: sets in their order < the manifest's `[env]` < the
-//! app's own; shallow, each variable by itself.
+//! Variables of apps and shared config sets, their history, and merging into a release's
+//! environment. Precedence per variable: sets in order < the manifest's `[env]` < the app's config.
 
 use super::app::AppSpec;
 use super::ids::{AppKey, AppName, ConfigSetName, SecretName, TenantName};

@@ -1,4 +1,4 @@
-//! Configs in the state: changed, removed, and merged for a release.
+//! Applies config changes and removals, and merges config for a release.
 
 use super::app::AppSpec;
 use super::apply::Effects;

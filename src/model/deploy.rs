@@ -1,4 +1,4 @@
-//! Releases and their deployments: made, gone back to, ended, forgotten.
+//! Applies commands that create, roll back, end and prune releases and deployments.
 
 use super::app::{App, AppSpec, Deployment, DeploymentStatus, Release, Stage, Strategy};
 use super::apply::Effects;

@@ -1,5 +1,4 @@
-//! What a release says, one line for each key as a manifest spells it; and what differs between
-//! two. For people who are about to deploy.
+//! Describes a release as manifest keys and values, and diffs two releases for deploy previews.
 
 use super::app::{AppSpec, Check, DeployPolicy, ProcessSpec, Share, Strategy, UserNamespace};
 use super::config::Origin;

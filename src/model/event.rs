@@ -1,4 +1,4 @@
-//! What happened, for people and for watchers that resume: a bounded ring beside the state.
+//! Cluster events, kept in a bounded ring buffer next to the state so that watchers can resume.
 
 use super::ids::{AppKey, InstanceId, NodeId};
 use super::time::Timestamp;

@@ -1,5 +1,5 @@
-//! Which nodes hold which image: facts that change when an image is loaded, copied or let go, not
-//! when a node merely has a copy of what it runs.
+//! Records which nodes hold replicas of each image. Copies cached only to run instances are not
+//! recorded.
 //!
 //! A node frees nothing that it is recorded to hold; what nobody is recorded to hold (the record
 //! is not made yet, or was lost with its node) is freed nowhere while it is needed.

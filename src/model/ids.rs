@@ -1,4 +1,4 @@
-//! Names and ids as types. Names are checked once, where they enter; inside they are facts.
+//! Typed names and IDs, validated once on construction.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;

@@ -1,5 +1,5 @@
-//! One copy of a process bound to a node: what is wanted of it (written only by the leader)
-//! and what was seen of it (written only by its agent).
+//! An instance of a process on a node: its desired state (written by the leader) and observed state
+//! (written by its agent).
 
 use super::ids::{AppKey, InstanceId, NodeId, ProcessKey, ProcessName, ReleaseNumber};
 use super::time::Timestamp;

@@ -1,5 +1,5 @@
-//! What `apply` gives an app for its name inside: a number, of which its address is made, and the
-//! ports of its TCP services. Both stay for as long as the app does, through every release.
+//! Assigns an app's internal address number and TCP service ports. Both are stable for the app's
+//! lifetime.
 
 use super::app::{App, AppSpec};
 use super::command::Rejection;

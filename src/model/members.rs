@@ -1,5 +1,5 @@
-//! Who may take part: tokens, operators, the way in and the way out. The secrets themselves are
-//! never here, only what proves that somebody knows one.
+//! Cluster membership: tokens, operators, joins and removals. Only hashes of token secrets are
+//! stored.
 
 use super::apply::Effects;
 use super::command::{NodeFacts, Rejection, Reply};

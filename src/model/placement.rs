@@ -1,6 +1,5 @@
-//! Where the instances of a process may run, should run, and how many of them there are: what
-//! a manifest says of it, as values. The scheduler's filters and scores read them; nothing is
-//! decided here but what a constraint says of one node.
+//! Placement constraints, preferences and count modes, as read by the scheduler's filters and
+//! scores. The only logic here is matching a constraint against one node.
 
 use super::ids::{AppName, ProcessName};
 use super::node::Node;

@@ -1,6 +1,6 @@
-//! Bugs on purpose: tests/sim plants one at a time and must notice it, so that nobody has to
-//! believe that it would. The switch is a thread's own, only tests turn it, and only a build
-//! with debug assertions has it: in a release it is the constant `false`.
+//! Deliberate bugs that tests/sim enables one at a time to prove that it detects them. The switch
+//! is thread-local and exists only with debug assertions; in release builds it is the constant
+//! `false`.
 //!
 //! To add one: name it here, ask [`is_planted`] where it would be made, and say in
 //! `tests/sim/planted.rs` which invariant has to notice.

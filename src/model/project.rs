@@ -1,4 +1,4 @@
-//! Projections: what one consumer needs of the state, derived from a snapshot and nothing else.
+//! Derives each consumer's projection from a state snapshot.
 
 use super::app::{App, AppSpec, ProcessSpec, Release, Stage, Strategy};
 use super::ids::{AppKey, InstanceId, NodeId, ProcessKey, ProcessName, ReleaseNumber, ViewVersion};

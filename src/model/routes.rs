@@ -1,7 +1,6 @@
-//! What one node's proxy needs to know, and nothing else: rules in order, the ready backends
-//! behind each, and the other nodes' proxies, through which it reaches those that are not its
-//! own; how a rule matches, and the difference between two tables. The proxy room sees these
-//! values, never the cluster state.
+//! A node's routing table: ordered rules, their ready backends, and peer proxies for remote
+//! backends. Also rule matching and table deltas. The proxy sees only these types, never the
+//! cluster state.
 
 pub mod counted;
 pub mod internal;

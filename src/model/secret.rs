@@ -1,6 +1,5 @@
-//! Secrets as the cluster keeps them: sealed values by version, and the keys that they are sealed
-//! under, which are sealed themselves. What opens them is `vault`'s; here is nothing in the clear but
-//! [`SecretValue`], which only passes through.
+//! Stored secrets: encrypted values by version, and their wrapped data keys. `vault` decrypts them.
+//! The only plaintext type is [`SecretValue`], which is never stored.
 
 use super::app::AppSpec;
 use super::ids::{AppKey, ProcessName, SecretName, TenantName};

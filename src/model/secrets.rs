@@ -1,4 +1,4 @@
-//! Secrets in the state: set, removed, sealed anew; which versions are kept, and who uses them.
+//! Applies secret updates, removals and key rotation, and tracks which versions are in use.
 
 use super::app::AppSpec;
 use super::apply::Effects;

@@ -1,6 +1,5 @@
-//! The projections of all nodes at one view, worked out together: whoever follows the state for
-//! several nodes (a server for its workers) asks here, and what a change costs is not multiplied
-//! by their number.
+//! Computes the projections of all nodes together, so that a server's cost per change does not
+//! multiply with its workers.
 
 use super::common::{Changed, CommonTable};
 use super::ids::{NodeId, ViewVersion};

@@ -1,5 +1,5 @@
-//! How a deployment goes from stage to stage, and what people say to it on the way: `promote`, `pause`,
-//! `resume`. Which stage follows is in docs/design/0009; when, the scheduler says.
+//! Deployment stage transitions, and `promote`, `pause` and `resume`. docs/design/0009 describes
+//! the stages; the scheduler decides when to advance.
 
 use super::app::{App, AppSpec, Deployment, Stage, Strategy};
 use super::apply::Effects;

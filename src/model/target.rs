@@ -1,5 +1,4 @@
-//! The one grammar for what a person points at: `shop`, `shop/web`, `shop/web.3`. Pure; what
-//! it points at in the cluster is for the API to find.
+//! Parses targets: `shop`, `shop/web`, `shop/web.3`. Pure; the API resolves them.
 
 use super::ids::{AppName, ProcessName};
 use std::fmt;

@@ -1,5 +1,5 @@
-//! `traffic v12=90 v13=10`: how an app's requests are divided between releases, for good or while one is
-//! on trial. What a split is, and how many instances it takes, is in `trial.rs`.
+//! Applies traffic splits (`traffic v12=90 v13=10`), including during a canary. The split type and
+//! its instance counts are in `trial.rs`.
 
 use super::app::{App, Deployment, Release, Stage, Strategy};
 use super::apply::Effects;

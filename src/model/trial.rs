@@ -1,6 +1,5 @@
-//! Several releases of an app side by side: what part of the requests and of the instances each has, by
-//! what one on trial is judged, and what came of that. How the stages of a deployment follow each other is
-//! in docs/design/0009.
+//! Types for running releases side by side: traffic and instance shares, canary criteria and
+//! verdicts. docs/design/0009 describes the deployment stages.
 
 use super::ids::ReleaseNumber;
 use super::quantity::Span;

@@ -1,6 +1,6 @@
-//! Named local volumes: what a process mounts, and where the data of each slot lies. A slot
-//! with a volume stays on its node: the record is made when the slot is first placed, outlives
-//! its instances, and is removed only by name.
+//! Named local volumes: mounts and the location of each slot's data. A slot with a volume stays on
+//! its node: the record is made when the slot is first placed, outlives its instances, and is
+//! removed only by name.
 
 use super::ids::{AppKey, NodeId, ProcessName};
 use super::time::Timestamp;

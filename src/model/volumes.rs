@@ -1,4 +1,4 @@
-//! What `apply` does with volumes, and with what an exclusive process leaves behind.
+//! Applies volume changes and fences for exclusive processes.
 
 use super::app::{App, ProcessSpec};
 use super::apply::Effects;

@@ -1,5 +1,5 @@
-//! Where a node is and where it looks for the others, changed while it is stopped: after a move to another
-//! network all of that may be different at once.
+//! Changes a stopped node's addresses and known servers, for example after a move to another
+//! network.
 
 use super::folder::Folder;
 use super::settings::{Settings, listen_address};

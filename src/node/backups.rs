@@ -1,5 +1,5 @@
-//! Backups that nobody has to think of: each server keeps the last few of its own, made twice a day,
-//! in its data folder. Sealed as every backup is.
+//! Automatic backups: each server writes an encrypted backup to its data directory twice a day and
+//! keeps the last few.
 
 use crate::api::{Gatekeeper, write_backup};
 use crate::backup::{SUFFIX, Sealed};

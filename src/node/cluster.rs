@@ -1,5 +1,5 @@
-//! A node's part in a cluster: its keys and their renewal, the listener of the mesh, where the
-//! others are, heartbeats.
+//! A node's cluster connectivity: keys and their renewal, the mesh listener, peer addresses and
+//! heartbeats.
 
 use super::backups;
 use super::counts;

@@ -1,5 +1,4 @@
-//! What proxies count for releases that share their app's requests, on its way to the leader: each node
-//! says it with its heartbeats, and the one that leads enters it in the ledger.
+//! Sends per-release proxy counters with heartbeats and records them in the leader's ledger.
 
 use super::tasks::{Policy, Tasks};
 use crate::api::Heartbeats;

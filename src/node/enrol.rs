@@ -1,5 +1,4 @@
-//! Becoming a node of a cluster: the first of a new one, or one more of another's. What is made
-//! is a data folder; running it is `run.rs`.
+//! Enrolls a node in a new or existing cluster by creating its data directory. `run.rs` runs it.
 
 use super::folder::{self, Folder};
 use super::machine;

@@ -1,5 +1,4 @@
-//! The data folder: who this node is, which version wrote it, and the lock that keeps a
-//! second node out.
+//! The data directory: node identity, format version and exclusive lock.
 
 use crate::clock;
 use crate::model::ids::NodeId;

@@ -1,4 +1,4 @@
-//! The agent's gate is the proxy's: an instance leaves routing before it is stopped.
+//! Connects the agent to the proxy's gate, so that an instance leaves routing before it is stopped.
 
 use crate::agent::Gate;
 use crate::model::ids::InstanceId;

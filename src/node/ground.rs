@@ -1,5 +1,5 @@
-//! What a node stands on: the replicated state itself, or the part of it that a worker is told.
-//! Agent and proxy don't learn which.
+//! State source: Raft on a server, the projection stream on a worker. The agent and proxy see no
+//! difference.
 
 use super::publish;
 use super::tasks::{Policy, Tasks};

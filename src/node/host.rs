@@ -1,4 +1,4 @@
-//! The machine behind the API: its images and its instances.
+//! Implements the API's host interface for local images and instances.
 
 use super::ground::Ground;
 use crate::agent::containers;

@@ -1,5 +1,4 @@
-//! This node's images and everybody else's: who is asked for what lacks here, what is kept for
-//! others, and what is freed.
+//! Fetches missing images from peers, stores replicas and garbage-collects the local store.
 
 use super::ground::Ground;
 use super::host::{Fresh, blocking};

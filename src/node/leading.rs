@@ -1,5 +1,5 @@
-//! What a server does for all while it leads: who lives, who votes, what time it is. Decisions are
-//! elsewhere (`controller`, `model`); this carries them out.
+//! Leader duties: node liveness, Raft membership and cluster time. Executes decisions made in
+//! `controller` and `model`.
 
 use super::cluster::{Cluster, LOOK_EVERY};
 use crate::controller::detector::{self, Detector};

@@ -1,5 +1,5 @@
-//! Asks the servers what this node may run of exclusive processes, and passes their word on: to the
-//! agent, which starts nothing without it, and to the shims, which kill without it.
+//! Renews leases for exclusive instances and passes them to the agent, which needs one to start an
+//! instance, and to the shims, which kill it on expiry.
 
 use super::ground::Ground;
 use super::tasks::{Policy, Tasks};

@@ -1,4 +1,4 @@
-//! What this machine is: the facts that a node registers with.
+//! Detects the machine facts that a node registers with.
 
 use crate::model::resources::Resources;
 use std::path::Path;

@@ -1,5 +1,5 @@
-//! What a node counts, as a page in the OpenMetrics text format. Gathered when it is asked for, from
-//! those who know; nothing is kept here. Names: https://prometheus.io/docs/practices/naming/
+//! Collects the node's metrics on request and renders them as OpenMetrics text. Naming follows
+//! <https://prometheus.io/docs/practices/naming/>.
 
 use super::ground::Ground;
 use crate::agent::containers;

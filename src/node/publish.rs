@@ -1,5 +1,4 @@
-//! Projections to their consumers: the routing table to the proxy, the assignments to the
-//! agent. Both follow the state; the newest wins.
+//! Publishes the latest routing table to the proxy and the latest assignments to the agent.
 
 use crate::agent::Agent;
 use crate::agent::reporter::Sightings;

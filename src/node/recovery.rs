@@ -1,6 +1,5 @@
-//! After a loss that the cluster does not survive by itself: going on from a backup on a machine
-//! that was none of its nodes, or from what one server still has. Both work on a stopped node's
-//! folder, and say what they found before they write.
+//! Disaster recovery: restores a backup on a new machine, or recovers from one surviving server.
+//! Both work on a stopped node's directory and report their findings before writing.
 
 use super::enrol::{Choice, advertised, check_empty, fresh_folder, keyring_dir, settings, withdraw};
 use super::folder::Folder;

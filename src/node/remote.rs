@@ -1,5 +1,5 @@
-//! The machines behind the API: this one, and through the mesh every other. Images come in here;
-//! logs and commands are asked of the node on which the instance is.
+//! Implements the API's host interface for a cluster. Images are imported locally; logs and exec go
+//! over the mesh to the instance's node.
 
 use super::host::ThisHost;
 use super::images::Images;

@@ -1,6 +1,5 @@
-//! On the leader: has images copied to where they belong, and keeps the record of who holds them
-//! true. What is to be done is `controller::replicas`'s; this carries it out, a few copies at a
-//! time, and remembers what failed a moment ago.
+//! Replicates images on the leader and updates the holder records. Executes the plan from
+//! `controller::replicas` a few copies at a time, backing off after failures.
 
 use super::images::Images;
 use crate::api::{HostError, ImageKeeper, Keeping};

@@ -1,5 +1,4 @@
-//! A node in the foreground: alone (`nodectl dev`) or as one of a cluster. It reads as the story of
-//! a start and a stop.
+//! Startup and shutdown of a foreground node, standalone (`nodectl dev`) or in a cluster.
 
 use super::cluster::Cluster;
 use super::counts;

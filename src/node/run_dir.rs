@@ -1,4 +1,4 @@
-//! Where a node keeps what its running things are started with: in memory, since secrets are among it.
+//! The run directory for container launch data. It is kept in memory because it contains secrets.
 
 use anyhow::Context;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};

@@ -1,4 +1,5 @@
-//! What opens secrets when a container starts: on a server the cluster's key, on a worker its own.
+//! Decrypts secrets at container start, with the cluster key on a server or the node's key on a
+//! worker.
 
 use super::ground::Ground;
 use crate::agent::containers::{Given, Secrets};

@@ -1,4 +1,4 @@
-//! The parts of a node that serve: its network and proxy, its API, and the loops that keep them.
+//! Starts a node's network, proxy and API, and the loops that maintain them.
 
 use super::cluster::Cluster;
 use super::ground::Served;

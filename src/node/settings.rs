@@ -1,6 +1,5 @@
-//! `node.toml` in the data folder: what an operator chose for this node when it was enrolled, and
-//! where the servers were last seen. Plain text, so that it can be read and, where the node is
-//! stopped, changed.
+//! `node.toml` in the data directory: enrollment options and last known server addresses. Operators
+//! may edit it while the node is stopped.
 
 use crate::model::edge::HttpsListen;
 use crate::model::ids::{NodeId, NodeName, RaftId, Zone};

@@ -1,4 +1,4 @@
-//! How a node is told to end.
+//! Handles shutdown signals.
 
 use std::time::Duration;
 use tokio::sync::watch;

@@ -1,4 +1,4 @@
-//! The replicated state as the controller uses it.
+//! Adapts the replicated store for the controller.
 
 use crate::controller::{self, Applied, Wake};
 use crate::model::ClusterState;

@@ -1,4 +1,4 @@
-//! Every background task of a node: its name, and what its end means.
+//! Runs a node's background tasks, each with a name and an exit policy.
 
 use futures_util::future::BoxFuture;
 use std::future::Future;

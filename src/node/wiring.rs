@@ -1,4 +1,4 @@
-//! The runtime's containers on the node's network.
+//! Attaches the runtime's containers to the node's network.
 
 use crate::runtime::network::Network;
 use crate::runtime::wiring::{Attachment, Reply, Wiring};

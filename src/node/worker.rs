@@ -1,5 +1,5 @@
-//! A worker's tie to the servers: its part of the state comes as a stream of changes, which is kept
-//! on disk for starts without a server; what it sees and that it lives goes back. Any server will do.
+//! A worker's connection to any server: receives its projection, caches it on disk for offline
+//! starts, and sends status reports and heartbeats.
 
 use super::cluster::{Cluster, until};
 use super::identity::{SessionFiles, WithSession};

@@ -1,5 +1,5 @@
-//! What a node keeps of keys, in one folder that only root reads: every node its own certificate
-//! and key; a server also the authority's key and the cluster key. Never in the log or a snapshot.
+//! A node's root-only key directory: its certificate and key, and on servers the CA key and cluster
+//! key. These never enter the log or a snapshot.
 
 use super::{Authority, Credentials, Error};
 use crate::clock;

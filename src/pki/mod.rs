@@ -1,5 +1,5 @@
-//! Who is who on the wire: the cluster's certificate authority, the identities that it vouches
-//! for, the tokens that let a machine or a person in, and the TLS settings that follow.
+//! The cluster's PKI: certificate authority, identities, join and login tokens, and TLS
+//! configuration.
 //!
 //! ```text
 //!   init ─► Authority (CA key, in each server's keyring) ── issue ──► Credentials of a node, proxy, operator

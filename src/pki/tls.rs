@@ -1,6 +1,5 @@
-//! TLS between the members of a cluster: version 1.3, and on both sides a certificate of the
-//! cluster's own authority whose URI name says who it is. Host names and the web's authorities
-//! mean nothing here: an address is a hint, the identity is what is checked.
+//! Mutual TLS 1.3 between cluster members. Both sides present a certificate from the cluster CA and
+//! are identified by its URI name. Host names and public CAs are ignored.
 
 use super::token::pin_of;
 use super::{Credentials, Error, Identity, Role, identity_of, validity_of};

@@ -1,6 +1,5 @@
-//! Tokens: what lets a machine into the cluster, or a person. `nodectl1-KIND-ID-SECRET-PIN`:
-//! the secret proves that its holder was let in, the pin proves to the holder that the other
-//! side is the cluster, before the secret is sent.
+//! Join and login tokens, `nodectl1-KIND-ID-SECRET-PIN`. The secret authenticates the holder; the
+//! pin authenticates the cluster before the secret is sent.
 
 use super::Error;
 use data_encoding::{BASE32_NOPAD, Encoding};

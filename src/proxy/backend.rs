@@ -1,5 +1,5 @@
-//! One backend as one worker knows it: the way to it, its load, its open connections, its gate,
-//! and whether it refused lately. Nothing here is shared between threads.
+//! Per-worker backend state: route, load, connection pool, gate and recent refusals. Nothing here
+//! is shared between threads.
 
 use super::body::Outgoing;
 use super::connection::MAX_HEADER_FIELDS;

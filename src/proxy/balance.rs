@@ -1,4 +1,4 @@
-//! Which backend a request goes to. Pure but for chance, which is handed in.
+//! Load balancing: selects a backend for a request. Pure; randomness is an argument.
 //!
 //! ```text
 //! shares? ─► the release whose turn it is ─┐

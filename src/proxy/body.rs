@@ -1,6 +1,5 @@
-//! The bodies that pass through, as concrete types: what goes to a backend, what goes to a
-//! client. Frames are handed on one at a time, so that each side's flow control reaches the
-//! other, and nothing is kept.
+//! Concrete body types for proxied requests and responses. Frames are handed on one at a time, so
+//! that each side's flow control reaches the other, and nothing is kept.
 
 use super::backend::{Lease, Sender};
 use super::exchange::error_chain;

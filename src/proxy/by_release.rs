@@ -1,6 +1,5 @@
-//! What each release of a service has answered: for the judge of a trial (docs/design/0009) and for
-//! dashboards. Counted once, by the proxy to which the client came, and for each attempt: a release that
-//! breaks off is not excused because another had the answer.
+//! Per-release response counters for canary analysis (docs/design/0009) and dashboards. The ingress
+//! proxy counts every attempt, so a successful retry on another release does not hide a failure.
 
 use super::stats::{LATENCY_BOUNDS_US, count};
 use super::tick;

@@ -1,6 +1,6 @@
-//! The proxy's end of the control socket. It holds the routing table as the node last sent
-//! it, and passes tables, gates and questions on to the workers. The newest connection is
-//! the node; an older one is closed. Without any, everything goes on as it is.
+//! The proxy's end of the control socket. Holds the latest routing table and forwards tables, gates
+//! and queries to the workers. A new connection replaces the old one; without one, the proxy keeps
+//! serving.
 
 use super::edge::Edge;
 use super::edge::listeners::{Listener, ListenerSet};

@@ -1,5 +1,4 @@
-//! Between the model's tables and the wire's. What comes in is checked as it enters: a name
-//! that is no name is refused here, and nowhere after.
+//! Converts routing tables between model and wire types, validating all input.
 
 use super::by_release::ReleaseStats;
 use super::{Limits, wire};

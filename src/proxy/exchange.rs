@@ -1,5 +1,5 @@
-//! A request and its backends: attempts, one after the other, until one answers. Retries happen
-//! here, and only while they can't make a request happen twice that must not.
+//! Tries a request against backends until one responds. Retries only when repeating the request is
+//! safe.
 //!
 //! ```text
 //! pick a backend ─► here: a connection (pooled or new)  ─► answered ─► done

@@ -1,7 +1,6 @@
-//! A client's socket as hyper sees it: HTTP/1 bytes pass the scanner of `framing.rs` first,
-//! and a record of how the client behaves is kept for the worker's sweep, which closes who
-//! is too slow. Why here and not by hyper's timers: one look at all connections ten times a
-//! second costs less than arming a timer for each request, and it sees stalled writes too.
+//! Wraps a client socket for hyper: validates HTTP/1 framing (`framing.rs`) and records activity so
+//! that the worker's sweep can close slow clients. Sweeping ten times a second is cheaper than a
+//! hyper timer per request and also detects stalled writes.
 //!
 //! A violation never reaches hyper. The byte at which it was found is replaced by NUL, which
 //! hyper refuses wherever a head or a chunk size is read, with 400 and a close; after it comes

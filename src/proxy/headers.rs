@@ -1,5 +1,5 @@
-//! What a proxy changes in headers (RFC 9110 §7.6, RFC 7239, and the X-Forwarded-* custom).
-//! One look at the names decides what goes; most requests then need no removal at all.
+//! Rewrites hop-by-hop and forwarding headers (RFC 9110 §7.6, RFC 7239, X-Forwarded-*). A single
+//! scan finds the headers to remove; most requests have none.
 
 use super::hop;
 use super::host::Host;

@@ -1,6 +1,5 @@
-//! An app may send any number of informational answers (RFC 9110, 15.2) before its answer, and hyper reads on as long
-//! as there are any: a worker would do nothing else. So a connection on which an answer is expected ends when too much
-//! comes before it.
+//! Limits the data an app may send before its final response. hyper reads informational responses
+//! (RFC 9110, 15.2) indefinitely, which would starve the worker.
 
 use std::io;
 use std::pin::Pin;

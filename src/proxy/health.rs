@@ -1,5 +1,4 @@
-//! What a backend's answers say of it: whether it fails where others do not, and is left out for a
-//! while, and how much of its share it has while it is new. The time is handed in.
+//! Passive backend health: outlier ejection and slow start. Time is an argument.
 //!
 //! Envoy's outlier detection and HAProxy's slow start, with their ideas of how much is enough, and
 //! one difference: it is compared. Where a database is down everybody fails, and nobody is left out.

@@ -1,4 +1,4 @@
-//! Which host a request is for (RFC 9112 §3.2, RFC 9113 §8.3.1). Pure.
+//! Determines a request's host (RFC 9112 §3.2, RFC 9113 §8.3.1). Pure.
 
 use crate::model::routes::normal_host;
 use http::header::HOST;

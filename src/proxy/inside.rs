@@ -1,6 +1,6 @@
-//! Containers' connections to apps' addresses, which the node's firewall leads here: whose address
-//! and port was meant, the kernel remembers. HTTP at port 80 goes the way of every request, all
-//! else is bytes (`stream.rs`). Who comes without having been led here is cut off.
+//! Accepts container connections to internal app addresses, redirected here by the firewall. The
+//! kernel supplies the original destination. Port 80 is proxied as HTTP and other ports as TCP
+//! (`stream.rs`). Connections that were not redirected are closed.
 
 use super::headers::Peer;
 use super::worker::Worker;

@@ -1,5 +1,4 @@
-//! One connection from the node to its proxy: frames out, frames in, and the table that was
-//! sent last, so that only differences travel.
+//! The node's control connection to its proxy. Remembers the last table so that it can send deltas.
 
 use super::edge::listeners::ListenerSet;
 use super::{ANSWER_TIMEOUT, convert, descriptors, wire};

@@ -1,5 +1,5 @@
-//! Makes the listening sockets, one for each worker on each address, and says who is in the
-//! way when it can't. The node makes and keeps them; the proxy is handed copies.
+//! Creates one listening socket per worker and address, and identifies the conflicting process if a
+//! port is in use. The node owns the sockets and passes copies to the proxy.
 
 use super::Error;
 use socket2::{Domain, Protocol, SockAddr, Socket, TcpKeepalive, Type};

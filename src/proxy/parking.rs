@@ -1,5 +1,5 @@
-//! Requests that wait because no instance is ready, while one is expected: at a first start, between the
-//! old and the new of a process that must not run twice, after a node was lost.
+//! Queues requests while no instance is ready but one is expected: on first start, while replacing
+//! an exclusive process, or after a node failure.
 //!
 //! ```text
 //!  nothing took it ─► a place in the lot (of all workers) ─► the queue (of one service, one worker)

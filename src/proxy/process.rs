@@ -1,6 +1,5 @@
-//! The proxy process, from its first instruction to its last: take over what the node hands
-//! in, give up every privilege, start a thread for each worker, then keep the control socket
-//! (`control.rs`) until asked to end.
+//! The proxy process's entry point: receives sockets from the node, drops privileges, starts the
+//! worker threads and serves the control socket (`control.rs`) until shutdown.
 
 use super::control::{self, Control};
 use super::parking::Lot;

@@ -1,5 +1,5 @@
-//! The sockets that outlive any one proxy process: the node makes and keeps them, so what waits in
-//! them is served by the next one. How they travel, and which are wanted inside.
+//! The public and internal sockets passed to the proxy. The node owns them, so queued connections
+//! survive a proxy restart.
 //!
 //! Inside, the firewall leads containers to ports of the gateway's address: what they see is port
 //! 53, and apps' addresses. So it does not matter which ports these are, and a name server of the

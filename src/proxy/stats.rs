@@ -1,5 +1,5 @@
-//! What the proxy counts: cells of one worker, and the sums over all workers that the node
-//! reads. Counters start at 0 with each proxy process.
+//! Proxy metrics: per-worker counters and the totals that the node reads. Counters start at 0 with
+//! each proxy process.
 
 use super::by_release::{ByRelease, ReleaseStats};
 use super::{convert, tick, wire};

@@ -1,6 +1,6 @@
-//! The cookie that keeps people with the release that they got. It names the app's process by a hash,
-//! since several share a host, and the release by its number: `_rel1f3a9c2d=13`. Nobody gets by a forged one
-//! what chance would not give them, and an app's own cookies stay as they are.
+//! The release affinity cookie, such as `_rel1f3a9c2d=13`. Its name contains a hash of the process,
+//! since several may share a host, and its value is the release number. A forged cookie can only
+//! select a release that already gets traffic. App cookies are untouched.
 //!
 //! A route with `sticky = true` sets a second cookie of the same form, `_ins1f3a9c2d=42`, for the instance.
 

@@ -1,4 +1,4 @@
-//! A TCP service: a client's connection, joined with one to an instance, here or by a hop.
+//! Proxies a TCP service connection to a local or remote instance.
 //!
 //! ```text
 //! pick a backend ─► connects ─► joined until both directions have ended, or one broke

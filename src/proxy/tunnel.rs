@@ -1,5 +1,4 @@
-//! After 101: bytes both ways until both sides have ended, whatever they mean. The end of
-//! one direction is passed on while the other goes on (half-close).
+//! Copies bytes in both directions after a 101 response, propagating half-close.
 
 use super::backend::Lease;
 use super::body::Active;

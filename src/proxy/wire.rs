@@ -1,5 +1,5 @@
-//! What the node and the proxy say to each other on the control socket: prost messages in
-//! frames, written by hand so that the room needs no generated code.
+//! The control protocol between node and proxy: framed prost messages, defined here so that the
+//! proxy needs no generated code.
 //!
 //! ```text
 //! 'n' 'p' version 0 | length (u32, little endian) | Frame (prost)

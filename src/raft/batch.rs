@@ -1,4 +1,4 @@
-//! Commands that wait are carried together: one message to the leader, one append to the log.
+//! Batches pending commands into one message to the leader and one log append.
 
 use super::error::ProposeError;
 use super::handle::Handle;

@@ -1,4 +1,4 @@
-//! The one small trait between the log and what keeps it (`parts.rs`).
+//! The storage trait behind the log, implemented in `parts.rs`.
 //!
 //! A disk keeps sealed records and understands none of them: log entries by their index, and a
 //! handful of named ones. One thread writes (`writer.rs`), in order; any thread may read.

@@ -1,5 +1,4 @@
-//! The envelope around every record on disk: what it is, how long it is, and whether it is
-//! still what was written.
+//! The envelope of every record on disk: kind, length and checksum.
 //!
 //! ```text
 //! 0       4        6      8        12           28

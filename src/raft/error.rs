@@ -1,4 +1,4 @@
-//! What can go wrong, as the caller sees it: one enum for opening the store, one for proposing.
+//! Errors from opening the store and proposing commands.
 
 use crate::model::command::Rejection;
 use std::path::{Path, PathBuf};

@@ -1,6 +1,5 @@
-//! A change or a read that another server was asked for: what goes to the leader, and how the
-//! leader answers. What was not written, and what may have been, is asked of the next leader: a
-//! command has a call (`model/calls.rs`), and is carried out once.
+//! Forwards writes and reads to the leader. Failed or uncertain writes are retried on the next
+//! leader; idempotency keys (`model/calls.rs`) ensure they are applied once.
 
 use super::error::{ProposeError, ReadError};
 use super::handle::{Handle, Leader};

@@ -1,5 +1,5 @@
-//! What the other rooms hold: view, watch, members, figures. To propose is in `propose.rs`, to
-//! read what is newest anywhere in `reads.rs`.
+//! The store's public handle: view, watch, membership and metrics. Writes are in `propose.rs` and
+//! linearizable reads in `reads.rs`.
 
 use super::batch::Batches;
 use super::disk::Disk;

@@ -1,5 +1,5 @@
-//! Hands each applied batch to whoever watches: the newest view, and for each watcher what was
-//! touched since it last looked. A watcher that sleeps costs a set of keys, never a queue.
+//! Notifies watchers of the latest view and the keys changed since they last polled. A slow watcher
+//! accumulates a set of keys, never a queue.
 
 use crate::model::ClusterState;
 use crate::model::command::{Command, Outcome, Touched};

@@ -1,4 +1,4 @@
-//! The mark: a small file beside the log that says how far the log is known to reach.
+//! The watermark: a small file that records how far the log is known to be durable.
 //!
 //! A log that lost its end looks like a shorter log, and sled cuts off an end that it can't
 //! read without a word. So after each sync, and before anybody hears of it, the newest log id

@@ -1,5 +1,5 @@
-//! Makes the model durable and replicated: every change is proposed, lies durably in the log,
-//! is committed and then applied, on one server as on five.
+//! The durable, replicated store. Every change is proposed, logged, committed and then applied,
+//! whether there is one server or five.
 //!
 //! ```text
 //! propose ─► openraft ─► log.rs ─► writer.rs ─► parts.rs (wal/, names.rs), mark.rs

@@ -1,5 +1,5 @@
-//! The records that are written once or seldom, in sled: whose store this is, and which
-//! snapshots are kept. What sled needs to be trusted with them:
+//! Rarely written metadata in sled: the store's identity and the list of snapshots. Using sled
+//! safely requires the following:
 //!
 //! - `flush()` does not survive a power cut (it uses sync_file_range, which commits neither the
 //!   file's length nor the drive's cache): each write is a flush and then fdatasync of sled's

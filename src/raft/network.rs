@@ -1,5 +1,5 @@
-//! The way to the other servers: openraft's requests as calls of the `Raft` service. What answers
-//! them is in `serve.rs`.
+//! Sends openraft's requests to other servers over the `Raft` service. The server side is in
+//! `serve.rs`.
 
 use super::snapshot::SnapshotFile;
 use super::types::{

@@ -1,5 +1,4 @@
-//! A store that nobody runs: what it holds, and how a new one is made of a state. For what is
-//! done when a cluster has lost its majority, or everything.
+//! Reads a stopped store and creates a new one from a state, for recovery and restore.
 
 use super::Config;
 use super::disk::{Disk, Name, Op};

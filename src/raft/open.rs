@@ -1,4 +1,5 @@
-//! From a folder to a running member: lock, version, disk, mark, checks, writer, Raft.
+//! Opens a store: takes the lock, checks the version, log and watermark, and starts the writer and
+//! Raft.
 //!
 //! ```text
 //! raft/

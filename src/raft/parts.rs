@@ -1,6 +1,5 @@
-//! The disk, of its two parts: the log, with the vote and the log's own notes, in the
-//! write-ahead log (`wal/`); whose store this is and which snapshots are kept in sled
-//! (`names.rs`).
+//! Combines the write-ahead log (`wal/`: entries, vote and log metadata) with sled (`names.rs`:
+//! store identity and snapshot list).
 //!
 //! Nothing depends on sled alone. Each of the log's files says whose it is, and a snapshot can
 //! prove itself: if sled can't be read, it is put aside and made anew from them.

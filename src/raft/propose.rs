@@ -1,5 +1,5 @@
-//! Proposes changes: here, or at whoever leads, again at the next leader where it is not known what
-//! became of them. A command has a call (`model/calls.rs`), and is carried out once.
+//! Proposes commands locally or through the leader, retrying on the next leader if the outcome is
+//! unknown. Idempotency keys (`model/calls.rs`) ensure they are applied once.
 
 use super::batch::{self, Answer};
 use super::error::ProposeError;

@@ -1,6 +1,5 @@
-//! Linearizable reads: a leader that a quorum confirms says up to where this server must have
-//! applied (read index; Raft's dissertation, 6.4). Those who wait share a round: a read joins the
-//! next one that begins after it was asked for.
+//! Linearizable reads using a read index (Raft dissertation, 6.4). Reads are batched: each joins
+//! the next round that starts after it arrived.
 
 use super::error::ReadError;
 use super::forward;

@@ -1,5 +1,4 @@
-//! Opening what a former run left: everything is read and checked once, before anything is
-//! trusted. What this can find:
+//! Validates an existing store at startup, before any of it is used. The checks detect:
 //!
 //! - a record that is not what was written (its checksum), or lies in another place;
 //! - a hole in the log, a log that does not reach from the snapshot, ids out of order;

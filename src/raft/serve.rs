@@ -1,5 +1,5 @@
-//! What a server answers the others: the `Raft` service. Each request names the RaftId that it
-//! means; a server with another store than that never answers for it.
+//! The server side of the `Raft` service. Each request carries the recipient's RaftId, and a server
+//! with a different store rejects it.
 
 use super::handle::Handle;
 use super::network::MESSAGE_BYTES_MAX;

@@ -1,6 +1,5 @@
-//! A leader that was killed is noticed before its silence is: its connections break at once, and
-//! its machine says that nobody listens any more. Then nobody need wait for the election timeout.
-//! This only starts elections; who wins them is Raft's to say.
+//! Detects a killed leader from reset and refused connections, and starts an election without
+//! waiting for the timeout. Raft still decides the winner.
 
 use super::handle::Handle;
 use super::types::TypeConfig;

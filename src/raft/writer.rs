@@ -1,7 +1,6 @@
-//! The one thread that writes to the disk. It takes everything that is waiting, writes it in
-//! order, as one write, syncs once, sets the mark, and then tells all who waited: with many
-//! writers the sync, which is the cost, is shared. What nobody waits for stays in memory until
-//! there is something to write with it.
+//! The writer thread, which implements group commit: it writes all pending operations in order,
+//! syncs once, updates the watermark and notifies the waiters. Operations with no waiter are
+//! buffered until the next write.
 
 use super::disk::{Disk, Name, Op};
 use super::mark::{Known, Mark};

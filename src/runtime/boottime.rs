@@ -1,6 +1,5 @@
-//! A moment by CLOCK_BOOTTIME: the one clock that nobody sets, that goes on while the machine is
-//! suspended, and that every process of a boot reads alike. Deadlines that outlive the process
-//! which set them are in it.
+//! Instants on CLOCK_BOOTTIME, which is monotonic, includes suspend and is shared by all processes.
+//! Used for deadlines that outlive the process that set them.
 
 use serde::{Deserialize, Serialize};
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! Where a specification becomes a container that waits for its start: the one way to libcontainer.
-//! A node's shim comes here (`shim::maker`), and so does the OCI command line (`oci::create`).
+//! Creates a container from an OCI spec without starting it. This is the only entry to
+//! libcontainer, used by the shim (`shim::maker`) and the OCI command line (`oci::create`).
 //!
 //! Called in a process of its own ([`forked`](crate::runtime::forked)): libcontainer changes its
 //! caller's control groups, oom_score_adj, dumpable flag and working folder. Other habits of

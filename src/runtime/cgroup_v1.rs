@@ -1,4 +1,4 @@
-//! Groups and limits on v1 and hybrid hosts, made by ourselves.
+//! Creates cgroups and sets limits directly on v1 and hybrid hosts.
 //!
 //! libcontainer would look each of twelve controllers up in the mount table, and join each by
 //! `cgroup.procs`, which waits for a grace period of all processors. We make the groups of the

@@ -1,6 +1,5 @@
-//! What a process of a container is held by from just before it is executed: capabilities,
-//! no_new_privs, system call filters. The container's first process and any that is executed in
-//! it later come through here.
+//! Applies capabilities, no_new_privs and seccomp filters just before exec, for both a container's
+//! first process and later ones.
 //!
 //! The order matters. Without no_new_privs only CAP_SYS_ADMIN may install a filter, and a filter
 //! may forbid whatever comes after it: so capabilities go first, all but that one, then the

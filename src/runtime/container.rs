@@ -1,4 +1,4 @@
-//! The node's handle of one container: its state as it changes, and what can be asked of it.
+//! The node's handle to one container: its current state and operations.
 
 use crate::model::ids::InstanceId;
 use crate::runtime::boottime::BootTime;

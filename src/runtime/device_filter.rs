@@ -1,6 +1,5 @@
-//! `linux.resources.devices` on the unified hierarchy: rules as a program that the kernel asks at
-//! each opening and making of a device. On v1 libcgroups writes them to files; for v2 it would need
-//! libelf.
+//! Compiles `linux.resources.devices` to a BPF device filter for cgroup v2. On v1 libcgroups writes
+//! them to files; for v2 it would need libelf.
 //!
 //! Source: runtime-spec 1.2, config-linux.md, "Allowed Device list"; `struct bpf_cgroup_dev_ctx` of
 //! linux/bpf.h. A later rule wins over an earlier one. What any container needs is allowed last, as

@@ -1,4 +1,4 @@
-//! How a container ended, told plainly, and the record of it that outlives the shim.
+//! A container's exit status, and the record of it that outlives the shim.
 
 use nix::sys::signal::Signal;
 use serde::{Deserialize, Serialize};

@@ -1,4 +1,4 @@
-//! A forked process that makes a container, tells its pid, and ends.
+//! Forks a process that creates a container, reports its PID and exits.
 //!
 //! A process of its own, since making changes the one that makes. The container's first process is
 //! not its child but ours (`as_sibling`), so that it can be waited for and outlives it.

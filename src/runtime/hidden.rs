@@ -1,5 +1,5 @@
-//! What an order holds that is not to be printed: the environment, and files with secrets. Both are
-//! overwritten when they are let go of.
+//! Wrappers for a container's environment and secret files. They are never printed and are zeroed
+//! on drop.
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fmt;

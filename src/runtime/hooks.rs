@@ -1,5 +1,4 @@
-//! Hooks of a runtime specification: programs that are told the container's state on standard
-//! input at a point of its life.
+//! Runs OCI lifecycle hooks, passing the container's state on standard input.
 //!
 //! Source: runtime-spec 1.2, config.md, "POSIX-platform Hooks"; runtime.md, "Lifecycle".
 

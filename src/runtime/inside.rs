@@ -1,5 +1,5 @@
-//! The last of a container's making, done in its own process: inside its root, with its ids, and
-//! still with all capabilities.
+//! The final setup steps in the container's own process, inside its root and with its IDs, before
+//! capabilities are dropped.
 //!
 //! libcontainer 0.7 accepts a mount's propagation and then forgets it; it knows no `tmpcopyup`,
 //! which podman asks for; it makes devices in whatever is bound at /dev; in what it makes read-only nothing can be

@@ -1,4 +1,4 @@
-//! What the agent asks for ([`Launch`]), and the order that a shim is given for it.
+//! The agent's launch request ([`Launch`]) and the container configuration sent to the shim.
 //!
 //! An order is written to the container's run folder and read by a shim of this same
 //! binary, and by nodes and exec helpers of any later version: JSON, fields are only ever

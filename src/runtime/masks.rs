@@ -1,4 +1,5 @@
-//! Masked and read-only paths (config-linux.md), made so by the container's own process once all is mounted.
+//! Applies masked and read-only paths (config-linux.md) in the container's process, after all
+//! mounts.
 //!
 //! Each is found once and then covered by its descriptor: others may change the root meanwhile.
 

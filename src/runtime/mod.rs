@@ -1,4 +1,4 @@
-//! Containers on this host: what one is made of, its shim process, logs and exec.
+//! The container runtime: container setup, shims, logs and exec.
 //!
 //! Here: everything between "run this" and a process in its namespaces. Not here: which
 //! containers should run (`agent`), where layers come from (`images`).

@@ -1,4 +1,4 @@
-//! Volumes and memory file systems of a container, as its maker mounts them.
+//! Mounts a container's volumes and tmpfs file systems.
 //!
 //! A volume's folder holds `data`, its content with unshifted ids; it is mapped into the
 //! container's user namespace by its mount, never chowned, so any later container finds it right,

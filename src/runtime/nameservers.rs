@@ -1,7 +1,6 @@
-//! What containers are told to ask for names: the node, which asks the host's own name servers in
-//! turn. Where it can't answer, those are named as well: an asker that is refused by the first goes
-//! on with the next at once. Where it can, they must not be: musl asks all at once, and takes
-//! whichever says first that there is no such name.
+//! Chooses a container's name servers. Normally only the node is listed, because musl queries all
+//! servers in parallel and accepts the first NXDOMAIN. If the node cannot serve DNS, the host's
+//! servers are listed too, and resolvers fall back to them immediately.
 
 use std::net::IpAddr;
 

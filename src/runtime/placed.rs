@@ -1,4 +1,4 @@
-//! A mount of a configuration, and how to know it again.
+//! Records the identity of a configured mount so that it can be verified later.
 //!
 //! libcontainer mounts, and keeps no descriptor. By the time that all is mounted a destination may lead to another
 //! mount: by an image's link below a later one, or since somebody who shares the root has renamed a folder. What is

@@ -1,4 +1,4 @@
-//! What node and shim say to each other: prost messages, each behind its length.
+//! The protocol between node and shim: length-prefixed prost messages.
 //!
 //! Shims outlive upgrades, so a later node talks to an older shim: fields and variants are
 //! only ever added, unknown ones are ignored, and a request that a shim doesn't know is

@@ -1,4 +1,4 @@
-//! Taking back everything that a container had on this host, whatever state it was left in.
+//! Releases all host resources of a container, whatever state it was left in.
 
 use crate::runtime::cgroup::Place;
 use crate::runtime::ids::Pool;

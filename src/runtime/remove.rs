@@ -1,6 +1,5 @@
-//! Deleting what a container has left, however deep it nested its folders: an app may make tens of
-//! thousands of levels, and what deletes them by calling itself runs out of stack or descriptors,
-//! and takes the node with it.
+//! Deletes a container's files without recursion. An app can nest tens of thousands of directories,
+//! which would exhaust the node's stack or descriptors.
 
 use rustix::fs::{AtFlags, CWD, Dir, Mode, OFlags, openat, renameat, unlinkat};
 use rustix::io::Errno;

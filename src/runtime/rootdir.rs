@@ -1,4 +1,4 @@
-//! A container's root directory, as its maker makes it in its own mount namespace.
+//! Builds a container's root filesystem in a private mount namespace.
 //!
 //! Two ideas. **Nothing leaks**: the maker unshares its mount namespace and lays a tmpfs over
 //! a folder of the host that it needs no more ([`Stage`](crate::runtime::stage::Stage)); the

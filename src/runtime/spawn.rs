@@ -1,5 +1,4 @@
-//! Helper processes of this binary, and the way back to one that lives: spawn a shim, find
-//! a shim by its run folder, ask a helper what the host can do.
+//! Spawns shims, reconnects to them through their run directories, and probes host capabilities.
 
 use crate::runtime::container::Link;
 use crate::runtime::exe::SealedExe;

@@ -1,4 +1,5 @@
-//! An order as an OCI runtime spec: pure. What Docker's defaults give, and no more.
+//! Converts a container configuration to an OCI runtime spec with Docker's default privileges.
+//! Pure.
 //!
 //! Left out on purpose: `linux.seccomp` (our executor installs compiled filters),
 //! CAP_MKNOD (device rules need an eBPF program on cgroup v2; without the capability, and

@@ -1,5 +1,5 @@
-//! Who an image's USER is: `name`, `uid`, `name:group`, `uid:gid`, looked up in the image's
-//! own /etc/passwd and /etc/group. Pure; reading those files safely is `rootdir`'s.
+//! Resolves an image's USER: `name`, `uid`, `name:group`, `uid:gid`, looked up in the image's own
+//! /etc/passwd and /etc/group. Pure; `rootdir` reads those files safely.
 
 /// A resolved user.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -1,6 +1,6 @@
-//! What a new volume begins with: a copy of the folder that the image has at its path, as Docker
-//! makes it for named volumes. Owners, modes, times, links and `user.` attributes come along;
-//! sockets and devices don't: a volume is mounted without devices.
+//! Initializes a new volume with the image's content at its mount path, as Docker does for named
+//! volumes. Owners, modes, times, links and `user.` attributes come along; sockets and devices
+//! don't: a volume is mounted without devices.
 //!
 //! Nothing runs in the image's root yet. Nothing in it is followed all the same: each name is
 //! opened in its open parent.

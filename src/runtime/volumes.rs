@@ -1,4 +1,4 @@
-//! The folders of volumes on this node, and whose each is.
+//! Manages this node's volume directories and their ownership records.
 //!
 //! ```text
 //!  DATA/volumes/TENANT/APP/NAME.SLOT/record   whose it is, and by which view

@@ -1,4 +1,4 @@
-//! What the runtime needs from a network, as one small trait: plug a namespace in, out.
+//! The runtime's network interface: attaches and detaches a namespace.
 //!
 //! The node's bridge implements it; tests, and hosts that want no network, use [`Unplugged`].
 

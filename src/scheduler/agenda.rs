@@ -1,5 +1,5 @@
-//! The agenda: which apps have to be planned again. Pure bookkeeping for whoever loops; a
-//! property test holds that planning what is on it equals planning everything.
+//! The work queue of apps that need replanning. Pure; a property test checks that planning the
+//! queue equals planning everything.
 
 use super::plan::Plan;
 use crate::model::ClusterState;

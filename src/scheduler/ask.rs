@@ -1,5 +1,5 @@
-//! What one process asks of a node: room, what the node must be, and how many of what may be
-//! there already. Made once for a process in a plan, and counted on while it is placed.
+//! A process's placement requirements: resources, constraints and per-attribute limits. Built once
+//! per plan and updated as instances are placed.
 
 use super::context::Context;
 use super::extent;

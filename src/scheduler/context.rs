@@ -1,5 +1,5 @@
-//! What a whole plan reads of the cluster: the snapshot, the time, how many nodes vanished
-//! together, and how much of each drain is under way. Counted once for a plan, when asked.
+//! Shared inputs of a plan: the snapshot, the time, simultaneous node failures and drain progress.
+//! Computed lazily, once per plan.
 
 use crate::model::ClusterState;
 use crate::model::app::ProcessSpec;

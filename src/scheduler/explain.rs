@@ -1,6 +1,5 @@
-//! `why`: what stands, what is waited for and what would help, as values with plain
-//! sentences. Derived from one snapshot: it asks `plan` what can't be placed, so that the
-//! answer is the scheduler's own.
+//! Builds `why` explanations from one snapshot: current state, blockers and remedies. It calls
+//! `plan`, so the result matches the scheduler's decisions.
 
 mod tell;
 

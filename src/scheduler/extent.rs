@@ -1,4 +1,4 @@
-//! How many instances a process wants: its count, or as many as there are nodes or zones for it.
+//! Computes a process's desired instance count: fixed, per node or per zone.
 
 use crate::model::ClusterState;
 use crate::model::app::{App, ProcessSpec};

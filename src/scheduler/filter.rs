@@ -1,5 +1,5 @@
-//! Which nodes may take an instance: a chain of filters, each of which knows one reason. What
-//! the reasons add up to when no node is left is in `refusal.rs`.
+//! Filters the nodes eligible for an instance, one rejection reason per filter. `refusal.rs`
+//! summarizes the reasons when no node remains.
 
 use super::ask::Ask;
 use crate::model::cluster::condition::Kind;

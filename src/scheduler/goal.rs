@@ -1,5 +1,5 @@
-//! What an app wants now, and how each of its instances stands to that. Everything is read
-//! from the state: no rollout is remembered anywhere else.
+//! Derives an app's desired state and classifies its instances against it. Rollout progress comes
+//! entirely from the cluster state.
 
 use super::context::Context;
 use super::extent;

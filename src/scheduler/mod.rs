@@ -1,7 +1,7 @@
-//! What should run where, and why not: pure decisions over one snapshot of the state.
-//! No clock, no IO, no async; integers and ordered maps only, so that equal input gives
-//! equal output on every machine. Nothing here remembers anything: each rollout is derived
-//! from the state anew, every time.
+//! The scheduler: pure placement and rollout decisions over one snapshot of the state. No clock, no
+//! IO, no async; integers and ordered maps only, so that equal input gives equal output on every
+//! machine. Nothing here remembers anything: each rollout is derived from the state anew, every
+//! time.
 //!
 //! ```text
 //!            goal.rs       what the app wants now, and how each instance stands to that

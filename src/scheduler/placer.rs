@@ -1,6 +1,5 @@
-//! Places the instances of one process, one after the other: zones (or what else they are
-//! grouped by) are kept in balance first; in a zone what is preferred comes first, then the node
-//! with the fewest of the process, then the one with the most room.
+//! Places a process's instances one at a time. It balances zones (or the `group_by` attribute)
+//! first, then ranks nodes by preference, fewest instances of the process, and most free capacity.
 //!
 //! A placement costs the logarithm of the number of nodes. Where nothing but balance and room
 //! decides, each zone's order of nodes by room is walked once by a process, and no further than

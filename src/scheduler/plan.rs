@@ -1,6 +1,5 @@
-//! `plan`: what the leader should change, from one snapshot. Goes through the apps in the
-//! order of their keys, and for each through its processes. Each change names what it read,
-//! so that `apply` refuses only what has become wrong meanwhile.
+//! Plans changes from one snapshot, visiting apps in key order and then their processes. Each
+//! change records the versions it read, so that `apply` rejects only stale changes.
 
 mod made_up;
 

@@ -1,5 +1,4 @@
-//! The nodes with what they have left. Made once for a plan and kept true while the plan goes
-//! on; who chooses among them is `placer.rs`.
+//! Tracks each node's free capacity during a plan. `placer.rs` chooses among the nodes.
 
 use super::ask::{Ask, Placed};
 use super::filter::{self, Offer};

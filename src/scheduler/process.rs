@@ -1,4 +1,4 @@
-//! One process of an app and its instances, each with how it stands to what is wanted now.
+//! One process's instances, classified against the desired state.
 
 use super::ask::{Ask, Placed};
 use super::context::Context;

@@ -1,5 +1,5 @@
-//! Why no node takes an instance: the refusals of all nodes, counted by reason, and the smallest
-//! change that would have helped.
+//! Explains a placement failure: node rejections counted by reason, and the smallest change that
+//! would help.
 
 use super::ask::Ask;
 use super::filter::{CHAIN, No, Offer, check};

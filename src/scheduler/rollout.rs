@@ -1,7 +1,6 @@
-//! One process, one step: which of its instances to stop and how many to start, from what
-//! stands. The counts decide: at every step at most `wanted + surge` run, and an old one is
-//! stopped only when `wanted - unavailable` ready ones stay. Which ones, and where, is
-//! decided by the spread.
+//! Plans one rollout step for a process: which instances to stop and how many to start. The counts
+//! decide: at every step at most `wanted + surge` run, and an old one is stopped only when `wanted
+//! - unavailable` ready ones stay. Which ones, and where, is decided by the spread.
 
 use super::context::Context;
 use super::goal::Why;

@@ -1,6 +1,5 @@
-//! What if: the same [`plan`], on a copy of the real state in which something was lost or
-//! added, again and again, with agents that do at once what they are told, until nothing
-//! changes. So the answer is exact as of the state that it was asked of.
+//! Simulates node loss or addition: runs [`plan`] on a modified copy of the state, with instant
+//! agents, until it converges. The result is exact for that state.
 
 use super::agenda::Agenda;
 use super::impact::Impact;

@@ -1,6 +1,5 @@
-//! How the instances of one process are spread over zones (or what else they are grouped by)
-//! and nodes, and in which order to
-//! stop some of them so that what stays is spread evenly.
+//! Tracks a process's spread over zones (or the `group_by` attribute) and nodes, and orders stops
+//! to keep it even.
 
 use crate::model::ids::NodeId;
 use crate::model::instance::Instance;

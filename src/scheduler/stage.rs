@@ -1,5 +1,5 @@
-//! Where a deployment stands, and whether its next step is due: the next stage, or its end. Also when a
-//! split of the requests takes effect. What runs in each stage is `goal.rs`'s, and in docs/design/0009.
+//! Decides when a deployment advances or ends, and when a traffic split takes effect. See `goal.rs`
+//! and docs/design/0009 for the instances in each stage.
 
 use super::context::Context;
 use super::goal::{Goal, Part};

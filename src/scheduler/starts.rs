@@ -1,4 +1,4 @@
-//! What of a process is to be started in one step: how many, and which slot each takes.
+//! Decides how many instances of a process to start in one step, and their slots.
 
 use super::context::Context;
 use super::goal::{Goal, Why};

@@ -1,4 +1,4 @@
-//! What should run and has no node: what a plan reports beside its changes.
+//! Reports the instances that a plan could not place.
 
 use super::refusal::Refusal;
 use crate::model::ids::{AppKey, NodeName, ProcessName, ReleaseNumber, Zone};

@@ -1,5 +1,5 @@
-//! Whether a rollout is over: done, or failed and why, told so that a person knows what to do. Its
-//! deadline, and the stages before it, are in `stage.rs`.
+//! Decides whether a rollout has succeeded or failed, and explains a failure. Its deadline, and the
+//! stages before it, are in `stage.rs`.
 
 use super::context::Context;
 use super::goal::Goal;

@@ -1,5 +1,4 @@
-//! What the stage asks its nodes, each over its own socket: whether it serves, who leads, and
-//! a token for the next.
+//! Queries development nodes over their sockets for readiness, the leader and join tokens.
 
 use crate::proto::v1;
 use hyper_util::rt::TokioIo;

@@ -1,4 +1,4 @@
-//! From what was typed to machines and cuts. Pure.
+//! Resolves `chaos` targets to machines and partitions. Pure.
 
 use std::collections::BTreeSet;
 

@@ -1,6 +1,5 @@
-//! People's way in: connections to one address of the host, each carried to the proxy of a
-//! machine that is on. A proxy that refuses is passed over; a connection that is up stays where
-//! it is.
+//! Forwards connections from a host address to the proxy of a running machine, skipping proxies
+//! that refuse. Established connections are not moved.
 
 use super::machine::Machine;
 use crate::runtime::network::wires::Lag;

@@ -1,7 +1,7 @@
-//! A machine from inside. `outside_main` makes its namespaces and stays as its keeper;
-//! `inside_main` is its process 1: it starts the node, reaps what it leaves, and starts it
-//! again when it ends, as a service manager would. It is told what to do on standard input, whose
-//! end is the end of the machine, and says what happens on standard output.
+//! The processes of a simulated machine. `outside_main` creates and holds its namespaces.
+//! `inside_main` is its PID 1: it starts the node, reaps orphans and restarts the node like a
+//! service manager. It reads commands from standard input, shuts down on EOF, and reports events on
+//! standard output.
 
 use anyhow::Context;
 use nix::sched::{CloneFlags, unshare};

@@ -1,4 +1,4 @@
-//! One machine from outside: switched on and off, its network, and what was done to it.
+//! Controls one simulated machine: power, network and injected faults.
 
 use super::inner::{Order, Said, Start};
 use crate::runtime::cgroup::{self, Place};

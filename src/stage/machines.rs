@@ -1,4 +1,4 @@
-//! The machines of a stage together: enrolled in order, found ready, harmed and healed.
+//! Manages all simulated machines: enrollment, readiness and fault injection.
 
 use super::machine::{Machine, State};
 use super::run::Options;

@@ -1,6 +1,6 @@
-//! Several real nodes on one machine: `nodectl dev --nodes`, and what `nodectl chaos` does to
-//! them. Each node is this same program, run as a user would run it, on a machine that is made of
-//! namespaces. What a node does is no business of this room: it starts them, and harms them.
+//! The local development cluster behind `nodectl dev --nodes` and `nodectl chaos`. Each node is
+//! this binary, run normally on a machine simulated with namespaces. This module only starts nodes
+//! and injects faults.
 //!
 //! ```text
 //!  run          the story of a start and a stop (parent, in a network namespace of its own)

@@ -1,4 +1,4 @@
-//! The story of a start and a stop.
+//! Startup and shutdown of the development cluster.
 
 use super::machine::{PREFIX_LEN, SWITCH};
 use super::machines::Machines;

@@ -1,5 +1,5 @@
-//! What this process counts of itself, for metrics: plain numbers that any room may add to, and
-//! that cost an atomic addition. They start at 0 with each process.
+//! Process-wide metrics that any module can update with an atomic addition. They start at 0 in each
+//! process.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! Opens and seals secrets: at rest under data keys, which are wrapped by the cluster's key; and on
-//! their way to the one node that is to have them.
+//! Encrypts secrets at rest, with data keys wrapped by the cluster key, and in transit to the node
+//! that needs them.
 //!
 //! ```text
 //!   value ─seal─▶ Sealed (state) ─open─▶ SecretValue ─BoxTo::seal─▶ box ─NodeKey::open─▶ container

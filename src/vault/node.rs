@@ -1,5 +1,5 @@
-//! Secrets on their way to one node: sealed to a key of its own (HPKE, RFC 9180: X25519, HKDF-SHA256,
-//! ChaCha20-Poly1305), all that it is to have in one box.
+//! Encrypts all of a node's secrets to its key in one message (HPKE, RFC 9180: X25519, HKDF-SHA256,
+//! ChaCha20-Poly1305).
 
 use super::Error;
 use crate::model::edge::EdgeConfig;

@@ -1,5 +1,4 @@
-//! Which part of a file a request gets, if any: preconditions and ranges (RFC 9110,
-//! sections 13 and 14). Pure.
+//! Evaluates preconditions and ranges (RFC 9110, sections 13 and 14). Pure.
 
 use http::header::{IF_MATCH, IF_MODIFIED_SINCE, IF_NONE_MATCH, IF_RANGE, IF_UNMODIFIED_SINCE, RANGE};
 use http::{HeaderMap, HeaderName, Method};

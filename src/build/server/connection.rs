@@ -1,5 +1,5 @@
-//! One connection: HTTP/1.1 or, by prior knowledge, HTTP/2; closed when nothing happens on
-//! it, and brought to an orderly end on shutdown.
+//! Serves one HTTP/1.1 or prior-knowledge HTTP/2 connection, with an idle timeout and graceful
+//! shutdown.
 
 use super::lookup::Site;
 use super::respond::respond;

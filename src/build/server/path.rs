@@ -1,5 +1,5 @@
-//! From a request's path to a name below the root. Pure: what comes out has no `..`, no
-//! empty or hidden part and no NUL. (The kernel confines the open all the same.)
+//! Maps a request path to a file under the root. Pure; the result has no `..`, empty or hidden
+//! component, or NUL. The kernel also confines the open.
 
 use super::super::site::is_left_out;
 use std::ffi::{OsStr, OsString};

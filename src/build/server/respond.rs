@@ -1,4 +1,4 @@
-//! One request to one response.
+//! Builds the response to a static-file request.
 
 use super::conditional::{Answer, Validators, decide};
 use super::connection::Activity;

@@ -1,4 +1,4 @@
-//! What a file's name says about its content and how long it may be kept.
+//! Derives the content type and cache policy from a file name.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;

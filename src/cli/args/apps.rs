@@ -1,4 +1,4 @@
-//! Apps and what they are made of: `deploy`, `status`, `logs`, `exec`, `volume`, `image`, `why`.
+//! Arguments of the app commands: `deploy`, `status`, `logs`, `exec`, `volume`, `image`, `why`.
 
 use super::{OutputArguments, OutputOnly, ReadArguments, TargetArguments};
 use crate::cli::target::{Target, parse_app, parse_target};

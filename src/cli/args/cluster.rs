@@ -1,4 +1,5 @@
-//! Nodes and who may become one: `init`, `join`, `login`, `token`, `node`, `cluster`, `service`.
+//! Arguments of the cluster commands: `init`, `join`, `login`, `token`, `node`, `cluster`,
+//! `service`.
 
 use super::{OutputArguments, OutputOnly, ReadArguments};
 use crate::model::edge::HttpsListen;

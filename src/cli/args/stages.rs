@@ -1,4 +1,4 @@
-//! `dev`, and what `chaos` does to its nodes.
+//! Arguments of `dev` and `chaos`.
 
 use super::{OutputArguments, Timing};
 use crate::model::edge::HttpsListen;

@@ -1,4 +1,4 @@
-//! Apps, their deployments and their instances.
+//! JSON output for apps, deployments and instances.
 
 use crate::cli::{when, words};
 use crate::proto::v1;

@@ -1,4 +1,4 @@
-//! Nodes, tokens, and the cluster as a whole.
+//! JSON output for nodes, tokens and cluster status.
 
 use crate::cli::{when, words};
 use crate::proto::v1;

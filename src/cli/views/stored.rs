@@ -1,4 +1,4 @@
-//! Images and volumes.
+//! JSON output for images and volumes.
 
 use crate::cli::when;
 use crate::proto::v1;

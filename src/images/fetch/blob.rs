@@ -1,5 +1,5 @@
-//! One blob from whoever has it: resumed where it broke off, at another if need be, and verified
-//! as a whole before anybody else sees a byte of it.
+//! Downloads one blob from peers, resuming from another peer if needed, and verifies it before
+//! making it visible.
 
 use super::super::error::Error;
 use super::super::limits::Limits;

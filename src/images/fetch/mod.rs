@@ -1,5 +1,4 @@
-//! Bringing in an image from other nodes: by its digest, from whoever has it, held to the same
-//! rules as an archive that a person loads.
+//! Fetches an image from other nodes by digest, with the same validation as an imported archive.
 //!
 //! ```text
 //! manifest ─► configuration ─► layers, some at a time: blob.rs fetches and verifies a blob whole,

@@ -1,5 +1,4 @@
-//! Images that this node makes itself: layers written by a caller, documents written here,
-//! nothing in them but what the caller gave, so that equal input is the same image.
+//! Assembles reproducible images from layers written by the caller.
 
 use super::super::document::{self, Layer, OCI_CONFIG, OCI_MANIFEST};
 use super::super::error::{Doing, Error, Fault};

@@ -1,4 +1,4 @@
-//! The layers of what is being loaded: which are new, and reading those, several at once.
+//! Finds the new layers of an import and reads them in parallel.
 
 use super::super::document::Layer;
 use super::super::error::{Doing, Fault, refuse};

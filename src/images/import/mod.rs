@@ -1,5 +1,5 @@
-//! Loading images: from a source that a user named to verified, unpacked images in the
-//! store. All or nothing: whatever is wrong, the store is as it was.
+//! Imports images: verifies and unpacks a source into the store. A failed import leaves the store
+//! unchanged.
 //!
 //! ```text
 //! source.rs ─► docker.rs / oci.rs: what images are there, and do their documents hold

@@ -1,4 +1,4 @@
-//! Removing what no image in use reaches.
+//! Garbage-collects blobs and layers that no image in use references.
 
 use super::super::document::Image;
 use super::super::error::{Doing, Error, Fault};

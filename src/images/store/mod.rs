@@ -1,4 +1,4 @@
-//! The images on this machine's disk.
+//! The on-disk image store.
 //!
 //! ```text
 //! ROOT/blobs/sha256/HEX     manifests, configurations, layers: exactly the bytes of their digest

@@ -1,4 +1,4 @@
-//! Reading a stored blob for somebody else: in pieces, from any offset, verified as a whole.
+//! Streams a stored blob in chunks from any offset, verifying its digest.
 
 use super::super::error::{Doing, Error};
 use super::super::streams::Hashed;

@@ -1,5 +1,4 @@
-//! What is on its way into the store: made in a folder of `tmp`, and either published
-//! whole or gone when this value is dropped.
+//! Stages new content under `tmp`. It is either published in full or deleted on drop.
 
 use super::super::document::Layer;
 use super::super::error::{Doing, Fault, refuse};

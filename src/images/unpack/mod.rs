@@ -1,4 +1,4 @@
-//! A layer's archive becomes a folder that overlayfs can use as a lower layer.
+//! Unpacks a layer archive into an overlayfs lower directory.
 //!
 //! Owners, modes, times and attributes are the archive's, unshifted; whiteouts become what
 //! overlayfs reads (a character device 0:0; `trusted.overlay.opaque`). Nothing is reached

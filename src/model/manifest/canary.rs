@@ -1,5 +1,5 @@
-//! `canary = { weight = 5, judge = "errors < 1% and p95 < 500ms", for = "2m" }` of `[deploy]`: on what part of
-//! the requests a release is tried, and by what it is judged.
+//! `canary = { weight = 5, judge = "errors < 1% and p95 < 500ms", for = "2m" }` of `[deploy]`: the
+//! canary's traffic share and success criteria.
 
 use super::process::duration;
 use super::reader::{Field, Keys, Section};

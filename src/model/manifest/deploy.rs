@@ -1,4 +1,4 @@
-//! `[deploy]`: how one release takes the place of another. Its `release_command` is read in `release.rs`.
+//! Parses `[deploy]`, the rollout strategy. Its `release_command` is read in `release.rs`.
 
 use super::canary;
 use super::process::duration;

@@ -1,4 +1,4 @@
-//! `nodectl.toml` → a [`Manifest`]: strict, complete, and patient in what it says of mistakes.
+//! Parses `nodectl.toml` strictly into a [`Manifest`], collecting all errors.
 //!
 //! ```text
 //!   text ──parse──▶ Manifest ──resolve(image facts)──▶ Resolved { spec, notes }

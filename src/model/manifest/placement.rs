@@ -1,4 +1,4 @@
-//! Where a process may run and should run: `where`, `max_per`, `prefer`, `near` and the others.
+//! Parses placement keys such as `where`, `max_per`, `prefer` and `near`.
 
 use super::process::duration;
 use super::reader::{Field, Keys, Section};

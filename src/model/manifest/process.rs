@@ -1,4 +1,4 @@
-//! `[process.NAME]`: what one kind of program needs.
+//! Parses `[process.NAME]`.
 
 use super::reader::{Field, Keys, Section};
 use crate::model::app::{ProcessSpec, StopPolicy, UserNamespace};

@@ -1,5 +1,4 @@
-//! Reading a TOML table key by key, keeping every fault with its line. Knows nothing of what
-//! the keys mean.
+//! Generic TOML table reader that collects errors with their line numbers.
 //!
 //! Faults are gathered, never returned early: an author sees all of them at once.
 

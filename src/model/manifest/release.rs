@@ -1,5 +1,5 @@
-//! `[deploy] release_command`: a process named `release`, made of the main one, that runs once before
-//! anything else of a release does. Migrations, mostly.
+//! Turns `[deploy] release_command` into a process named `release`, derived from the main process.
+//! It runs once before the rollout, typically for migrations.
 
 use super::process::Process;
 use super::reader::{Field, Keys, Section};

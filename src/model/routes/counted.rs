@@ -1,4 +1,4 @@
-//! What proxies count for one release of a service: few numbers, so that sums over nodes are cheap.
+//! Per-release request counters, kept small so that summing across nodes is cheap.
 
 use crate::model::ids::{AppKey, ReleaseNumber};
 use std::collections::BTreeMap;

@@ -1,5 +1,5 @@
-//! How containers reach apps by name: each app's address, the same on every node and for as long
-//! as the app is there, and what is served at it. Pure; who answers is the proxy and `discovery`.
+//! Internal app addresses and their services. An address is the same on every node and stable for
+//! the app's lifetime. Pure; the proxy and `discovery` serve them.
 
 use super::super::ids::ProcessName;
 use serde::{Deserialize, Serialize};

@@ -1,4 +1,4 @@
-//! Apps, releases, what they say of their processes, and deployments.
+//! Protobuf conversions for apps, releases, process specifications and deployments.
 
 use super::secret::{refs_from_wire, refs_to_wire};
 use super::trial::{weights_from_wire, weights_to_wire};

@@ -1,4 +1,4 @@
-//! Commands: what the log holds.
+//! Protobuf conversions for log commands.
 
 use super::config::{reads_from_wire, reads_to_wire, set_config_to_wire, set_config_values};
 use super::members::hash;

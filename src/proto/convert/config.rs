@@ -1,4 +1,4 @@
-//! Configs, and what a release's environment was merged of.
+//! Protobuf conversions for configs and the sources of a release's environment.
 
 use super::{Error, Within, ms, name, required, timestamp};
 use crate::model::config::{Changed, Config, ConfigChange, ConfigKey, ConfigRecord, Origin, Owner};

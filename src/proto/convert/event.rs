@@ -1,4 +1,4 @@
-//! Events.
+//! Protobuf conversions for events.
 
 use super::{Error, Within, ms, node_id, timestamp};
 use crate::model::event::{Event, EventKind};

@@ -1,4 +1,4 @@
-//! Instances: what is wanted of them and what was seen.
+//! Protobuf conversions for desired and observed instance state.
 
 use super::{Error, Within, known, ms, name, node_id, required, timestamp};
 use crate::model::ids::{InstanceId, ProcessName, ReleaseNumber};

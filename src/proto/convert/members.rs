@@ -1,4 +1,4 @@
-//! Tokens, operators, and what a joining node wants.
+//! Protobuf conversions for tokens, operators and requested roles.
 
 use super::{Error, hex_u128, ms, timestamp};
 use crate::model::members::{Operator, Timing, Token, TokenKind, Wish};

@@ -1,4 +1,4 @@
-//! Nodes, what they say of themselves, and the names of images.
+//! Protobuf conversions for nodes, node facts and image names.
 
 use super::{Error, digest, known, ms, name, node_id, required, timestamp};
 use crate::model::command::{ImageRecord, NodeFacts};

@@ -1,4 +1,4 @@
-//! What became of a command: for whoever forwarded it, and for the state, which remembers it.
+//! Protobuf conversions for command outcomes.
 
 use super::{Error, node_id};
 use crate::model::calls::Call;

@@ -1,4 +1,4 @@
-//! Placement and volumes.
+//! Protobuf conversions for placement and volumes.
 
 use super::{Error, Within, list, millis, ms, name, node_id, required, timestamp};
 use crate::model::ids::{AppName, ProcessName};

@@ -1,4 +1,4 @@
-//! What a worker is told: its assignments, and the routing table with its changes.
+//! Protobuf conversions for assignments, routing tables and their deltas.
 
 use super::{Error, Within, list, name, narrow, node_id, required};
 use crate::model::ids::{

@@ -1,4 +1,4 @@
-//! Secrets: what names them, and what is sealed.
+//! Protobuf conversions for secret references and ciphertexts.
 
 use super::{Error, Within, list, ms, name, required, timestamp};
 use crate::model::ids::{SecretName, TenantName};

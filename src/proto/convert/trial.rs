@@ -1,4 +1,4 @@
-//! Releases side by side: canaries and what came of them, and how requests are divided.
+//! Protobuf conversions for canaries, verdicts and traffic splits.
 
 use super::{Error, list, millis, ms, required, timestamp};
 use crate::model::app::Stage;

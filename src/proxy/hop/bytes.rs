@@ -1,7 +1,6 @@
-//! TCP connections by a hop: a request whose body and answer are bytes that do not end before
-//! that side has. As `raw.rs` has it for what left HTTP, but stricter: an end is said by a trailer,
-//! so nothing else, a stream that is reset, a connection that breaks, a proxy that vanishes, can be
-//! taken for one. (hyper calls a stream's CANCEL a body's end.)
+//! Tunnels TCP connections over a hop as request and response bodies. Unlike `raw.rs`, it signals
+//! end of stream with a trailer, so a reset or lost connection is never mistaken for a clean close.
+//! (hyper reports CANCEL as the end of a body.)
 //!
 //! Not CONNECT (RFC 9113 §8.5): hyper gives an upgraded stream for it, whose drop is a clean end.
 //! Each direction's window holds its own writer back. A reset is passed on as soon as the stream

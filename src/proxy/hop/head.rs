@@ -1,7 +1,6 @@
-//! The heads of a hop, both ways: what `nodectl-*` says between proxies, and how HTTP/1's words
-//! become HTTP/2's and back. Pure. Clients and apps can't say such words: the edge strips them
-//! from what comes from either (`headers.rs`), and only a peer that has shown its certificate is
-//! believed.
+//! Encodes hop headers: the `nodectl-*` fields between proxies, and translation between HTTP/1 and
+//! HTTP/2. Pure. The edge strips these fields from clients and apps (`headers.rs`); only
+//! authenticated peers are trusted.
 //!
 //! ```text
 //! nodectl-hop: 17.2            the instance and attempt that the request is for

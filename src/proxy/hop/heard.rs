@@ -1,7 +1,6 @@
-//! A connection on which it is noted that the other end has said something. In TLS 1.3 the side
-//! that connects is done before its certificate has been looked at; what a server says first, its
-//! SETTINGS, says that it was let in. A request that is sent before may be lost in a refusal, and
-//! nobody could tell that it was not processed.
+//! A connection wrapper that records the first bytes from the peer. In TLS 1.3 the client finishes
+//! before its certificate is verified, so the server's SETTINGS frame is the first proof of
+//! acceptance. An earlier request could be lost with no way to tell that it was not processed.
 
 use std::io;
 use std::pin::Pin;

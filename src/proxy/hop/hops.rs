@@ -1,5 +1,4 @@
-//! What one worker knows of hops: who this proxy is, who the peers are, and the connections that
-//! peers' proxies have opened.
+//! Per-worker hop state: this proxy's identity, its peers and their inbound connections.
 
 use super::identity::{Met, Tls};
 use super::peer::Peer;

@@ -1,6 +1,6 @@
-//! Who this proxy is, and who may be at the other end of a hop: a proxy of this cluster, whose
-//! node is among the table's peers. The node hands the credentials over and renews them; they
-//! open hops and nothing else. The rules of the handshake are in `pki`.
+//! Hop credentials and peer authorization. A peer must be a proxy of this cluster whose node is in
+//! the routing table. The node supplies and renews the credentials, which are valid only for hops.
+//! The handshake rules are in `pki`.
 
 use crate::clock;
 use crate::model::ids::NodeId;

@@ -1,4 +1,4 @@
-//! Hops: a request's way to an instance on another node, by that node's proxy.
+//! Hops: forwarding a request to an instance on another node through that node's proxy.
 //!
 //! ```text
 //! client ─► our proxy ── one HTTP/2 stream, mTLS ──► owner's proxy ── gate ──► the app

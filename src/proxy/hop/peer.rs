@@ -1,5 +1,5 @@
-//! Another node's proxy as one worker knows it: its addresses, whether it is trusted to be there,
-//! and the connections to it. Streams share connections; the one with the fewest is taken.
+//! Per-worker state of a peer proxy: addresses, reachability and connections. New streams use the
+//! least loaded connection.
 
 use super::super::body::Outgoing;
 use super::super::tick;

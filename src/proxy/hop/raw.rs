@@ -1,8 +1,7 @@
-//! Connections that left HTTP (WebSocket and the like) over a hop: each direction is a body that
-//! does not end before that side has. Half-close is a body's end, an abort its reset, and the
-//! streams' windows hold either side back. RFC 8441's extended CONNECT does the same for browsers
-//! in a shape of its own; between two of our proxies this one needs nothing that other requests
-//! don't, and an app that says no answers as to any other request.
+//! Tunnels upgraded connections, such as WebSocket, over a hop. Each direction is a body:
+//! half-close ends it, an abort resets it, and stream windows provide backpressure. Unlike extended
+//! CONNECT (RFC 8441), this needs no extra protocol support, and a declined upgrade is an ordinary
+//! response.
 
 use super::super::stats::{ServiceCounters, count};
 use ::bytes::{Bytes, BytesMut};

@@ -1,4 +1,4 @@
-//! One attempt at an instance of another node, by a stream to that node's proxy.
+//! Sends one request attempt to a remote instance through its node's proxy.
 
 use super::super::backend::{Backend, Lease};
 use super::super::body::{Outgoing, Source};

@@ -1,5 +1,5 @@
-//! The owner's side: connections of peers' proxies, and the gate that each of their requests
-//! passes before the app sees a byte of it.
+//! The receiving side of a hop: accepts peer connections and checks each request against the
+//! instance's gate before forwarding it.
 
 use super::super::balance::Balance;
 use super::super::body::{Active, Download, Reply, Upload};

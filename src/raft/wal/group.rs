@@ -1,5 +1,4 @@
-//! What lies in a segment: groups, one after another. A group is what was written at once; it
-//! counts whole or not at all.
+//! The format of a group: the records of one write to a segment, valid only as a whole.
 //!
 //! ```text
 //! 0       4         8           16           32

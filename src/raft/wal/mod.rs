@@ -1,5 +1,4 @@
-//! The write-ahead log: entries, the vote, and the log's own notes, in segments that are
-//! written once from front to end.
+//! The write-ahead log: entries, the vote and log metadata in append-only segments.
 //!
 //! What is written at once is a group (`group.rs`), synced before the next one is written. So
 //! of what a crash leaves, at most the last group is not whole; a group that can't be read with

@@ -1,5 +1,4 @@
-//! Opening a log that is there: each segment read once, each group checked, and told apart what
-//! a crash may leave (an end that is not whole) from what it can't.
+//! Replays an existing log, verifying each group and distinguishing a torn tail from corruption.
 
 use super::segment::{self, START, Segment};
 use super::{Held, Tail, Wal, group};

@@ -1,4 +1,4 @@
-//! A segment: one file of the log, of a fixed length, that starts with a block of its own.
+//! A segment: a fixed-size log file that starts with a header block.
 //!
 //! ```text
 //! 0       4         8        16         24          56       58        …          4080

@@ -1,4 +1,4 @@
-//! A command that a process of ours turns into, confined as the container's own processes are.
+//! Executes a command with the same confinement as the container's processes.
 //!
 //! Everything that they are held by is put on again, in the order that each step still has the
 //! rights for: session and terminal, limits, ids, capabilities, no_new_privs, working directory,

@@ -1,4 +1,4 @@
-//! The way of this process into a running container: its namespaces, all or none of them.
+//! Joins all of a running container's namespaces, or none on failure.
 
 use crate::runtime::sys;
 use std::io;

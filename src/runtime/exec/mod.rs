@@ -1,4 +1,4 @@
-//! Another process in a running container, confined as the container's own are.
+//! Runs an additional process in a container, with the container's confinement.
 //!
 //! libcontainer's exec leaves the process in the host's user namespace and without filters,
 //! so this is ours: [`client`] is the node's end, [`helper`] a short-lived process of this

@@ -1,4 +1,4 @@
-//! Terminals: the pair's making, inside the container, and the master as async bytes.
+//! Allocates a pseudo-terminal inside the container and wraps the master for async IO.
 
 use crate::runtime::sys;
 use std::io;

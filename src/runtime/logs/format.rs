@@ -1,4 +1,4 @@
-//! The line format: pure. Cutting a stream of bytes into entries, and entries into text.
+//! The log line format: splits a byte stream into entries, and formats and parses them. Pure.
 
 use jiff::Timestamp;
 use std::time::{SystemTime, UNIX_EPOCH};

@@ -1,4 +1,4 @@
-//! Which instances have logs here, and one instance's part of its slot's log.
+//! Lists the instances with local logs and locates an instance's part of its slot's log.
 
 use super::{FileName, files};
 use std::collections::BTreeSet;

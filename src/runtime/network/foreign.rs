@@ -1,5 +1,5 @@
-//! Living beside other people's firewalls: what must be inserted into iptables' chains so that
-//! they let our bridge be, and what can only be warned of.
+//! Coexists with other firewalls: inserts iptables rules that allow our bridge, and warns about
+//! conflicts it cannot fix.
 //!
 //! A packet must be accepted by every base chain it meets. Docker, ufw and many administrators
 //! set FORWARD (and INPUT) to DROP in iptables' filter table; there we insert accept rules for

@@ -1,5 +1,5 @@
-//! The container's side: what is done within its network namespace, by a thread that enters it
-//! and then ends, because `setns` changes a thread for good and tokio would reuse it.
+//! Configures a container's network namespace from a short-lived thread, because `setns` changes a
+//! thread permanently and tokio would reuse it.
 
 use std::fs::{self, File};
 use std::io;

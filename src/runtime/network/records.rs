@@ -1,4 +1,4 @@
-//! What a node remembers of its network across kill -9: small files, each replaced as a whole.
+//! Persists network state across crashes in small, atomically replaced files.
 //!
 //! In `run_dir` (tmpfs; gone with the machine, as the links are): `attachments/KEY` with the
 //! slot, `next` with the slot to try next, `ip_forward` if it was us who switched it on. In

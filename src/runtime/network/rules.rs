@@ -1,4 +1,4 @@
-//! The firewall of one node, as a value: what containers may send, reach and be reached by. Pure.
+//! Builds a node's firewall rules for container traffic. Pure.
 //!
 //! ```text
 //!  container ─ eth0 ═ nv<tag>-<n> ─ ndctl-<tag> ─┬─ input ······ the node: allowed ports only

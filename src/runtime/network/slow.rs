@@ -1,5 +1,5 @@
-//! A slow cable: what one machine sends arrives later, or not at all. Kernels are built without
-//! netem, so the frames take a detour through this process:
+//! Simulates latency and packet loss. Some kernels lack netem, so frames are relayed through this
+//! process:
 //!
 //! ```text
 //!   machine        the switch's namespace

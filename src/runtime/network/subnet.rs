@@ -1,4 +1,4 @@
-//! Which addresses: the choice of a node's subnet, and of the next free address in it. Pure.
+//! Selects a node's subnet and allocates addresses in it. Pure.
 //!
 //! A container is known to the kernel by one number, its slot: the host part of its address.
 //! The address, the MAC and the name of the veth all follow from it, so that nothing but

@@ -1,5 +1,5 @@
-//! Hears that someone changed the host's firewall: Docker that starts after us and drops what
-//! is forwarded, `iptables -F`, `nft flush ruleset` of a firewall service that reloads.
+//! Watches for external firewall changes, such as Docker starting, `iptables -F` or `nft flush
+//! ruleset`.
 //!
 //! What is then missing is found by looking, in `host`: a change that is noticed late, twice or
 //! by the clock alone does no harm.

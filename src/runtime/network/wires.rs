@@ -1,7 +1,6 @@
-//! Machines of one host on a network of their own: a switch in the caller's network namespace,
-//! a cable from it to each machine's, cuts between machines, and cables that are slow. Not the containers' network,
-//! which each machine has inside; which machines there are, and who is cut off from whom, is
-//! the caller's.
+//! The virtual network between the machines of a development cluster: a bridge in the caller's
+//! namespace, a link to each machine, partitions and slow links. Each machine has its own container
+//! network. The caller decides the topology.
 
 use super::inside::Namespace;
 use super::netlink::Socket;

@@ -1,4 +1,5 @@
-//! A configuration as libcontainer is to see it: pure but for what it looks up in the root.
+//! Adapts a bundle's configuration for libcontainer. Pure except for lookups in the root
+//! filesystem.
 //!
 //! libcontainer 0.7 is given what it does well, and not what it does otherwise than the
 //! specification or a caller wants: hooks (their state lacks a pid, or has the wrong status),

@@ -1,4 +1,4 @@
-//! What is bound in the place of /dev or of /dev/null.
+//! Handles bind mounts over /dev or /dev/null.
 //!
 //! Devices would be made in a folder of the host, and libcontainer 0.7 insists on a null device. So it is given the mount
 //! beside its place, and the container's process puts it there ([`Aside`]).

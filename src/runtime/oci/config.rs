@@ -1,5 +1,4 @@
-//! The configuration of a bundle: read, judged by the specification, and refused by name where
-//! this runtime can't do what it says.
+//! Reads and validates a bundle's configuration, rejecting unsupported fields by name.
 //!
 //! Source: runtime-spec 1.2, config.md and config-linux.md. What libcontainer checks by itself
 //! (sysctls outside of namespaces, mappings without a user namespace, id-mapped mounts, schedulers)

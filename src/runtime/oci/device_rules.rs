@@ -1,4 +1,4 @@
-//! `linux.resources.devices` where control groups are of the first version: which lists the kernel can't keep.
+//! Detects `linux.resources.devices` rules that cgroup v1 cannot represent.
 //!
 //! It has one default, and exceptions from it. A rule with the default takes away only an exception that is exactly the
 //! same (cgroup-v1/devices.rst; devcgroup_update_access in security/device_cgroup.c). So what takes away several is said

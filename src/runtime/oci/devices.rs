@@ -1,4 +1,4 @@
-//! How devices and links get into the /dev of a bundle's root.
+//! Creates devices and symlinks in a bundle's /dev.
 //!
 //! libcontainer 0.7 makes them by paths of the host: whoever can write to the root, and swaps its /dev for a link, has
 //! them made anywhere. It also fails on what an image or an earlier container has there. So it makes them on a scaffold,

@@ -1,5 +1,4 @@
-//! A container, or a command in one, that its caller waits for: signals are passed on to it, and what
-//! it reads and writes is copied where that is the caller's terminal, or its own.
+//! Runs a container or command in the foreground, forwarding signals and terminal IO.
 //!
 //! The caller's terminal stays out of its reach: it could read what is typed there later, and outlive the
 //! call that gave it away. runc has pipes for the same reason.

@@ -1,4 +1,4 @@
-//! What of the host's mounts gets into a container, with its root or by what is bound.
+//! Handles host mounts that enter a container through its root or bind mounts.
 //!
 //! Source: proc_pid_mountinfo(5).
 

@@ -1,5 +1,5 @@
-//! A container's life after its making: start, kill, delete, pause, limits, and what can be seen
-//! of it. Source: runtime-spec 1.2, runtime.md, "Operations" and "Lifecycle".
+//! Operations on an existing container: start, kill, delete, pause, update and inspection. Source:
+//! runtime-spec 1.2, runtime.md, "Operations" and "Lifecycle".
 
 use super::args::{Delete, Kill, List, Ps, Run, Update};
 use super::create::{create, kept_descriptors};

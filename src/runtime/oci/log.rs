@@ -1,5 +1,4 @@
-//! Where errors and warnings go: standard error for people, and the file that a caller names,
-//! from which podman takes the text that it shows.
+//! Logs errors and warnings to standard error and to the `--log` file, which podman reads.
 
 use std::fs::{File, OpenOptions};
 use std::io::Write;

@@ -1,4 +1,4 @@
-//! Keeps what is mounted in a private volume from the host, where the root is shared.
+//! Stops mounts in a private volume from propagating to the host when the root is shared.
 //!
 //! libcontainer 0.7 forgets a mount's propagation, and we can set it only once all is mounted. Under a shared root a
 //! volume would be a peer of the host's mount until then, and whatever an image's link leads into it would be mounted on

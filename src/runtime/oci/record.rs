@@ -1,4 +1,4 @@
-//! What is known of a container between two calls of this command line: a folder in the root.
+//! Persists a container's state between invocations, in a directory under `--root`.
 //!
 //! ```text
 //!  ROOT/ID/  record         what [`Record`] says; whole or not there

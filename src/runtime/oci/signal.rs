@@ -1,4 +1,4 @@
-//! Signals by name or number, and those that wait while something is begun.
+//! Parses signal names and numbers, and blocks signals during setup.
 
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{SigSet, SigmaskHow, Signal};

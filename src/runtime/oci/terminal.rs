@@ -1,5 +1,5 @@
-//! The caller's terminal in front of a container's own, where no --console-socket takes that one: what is typed
-//! goes there as it is, and its size is the caller's.
+//! Relays raw input and window size from the caller's terminal to the container's when there is no
+//! --console-socket.
 
 use super::Error;
 use crate::runtime::exec::client::receive;

@@ -1,4 +1,4 @@
-//! Decisions about system calls as a BPF program: pure.
+//! Compiles system call rules to a BPF program. Pure.
 //!
 //! ```text
 //!  load arch ─┬─ x86_64 ─ load number ─┬─ x32's bit ─▶ tree of x32

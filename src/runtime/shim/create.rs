@@ -1,4 +1,5 @@
-//! Making the container, the shim's share: what it keeps, and the process that does the rest.
+//! The shim's part of container creation: sets up the resources it keeps and forks the setup
+//! process.
 //!
 //! ```text
 //!  shim ── stage, pipes, control group ── fork ─▶ maker: mounts, spec, libcontainer

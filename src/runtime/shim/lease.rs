@@ -1,5 +1,5 @@
-//! The deadline of a container that must never run twice: kept here, in the process that lives as
-//! long as the container does, so that it holds whatever becomes of the node.
+//! Enforces an exclusive container's lease in the shim, so that it expires even if the node process
+//! fails.
 //!
 //! What counts is when the servers were *asked*, not when their answer came: a renewal carries
 //! that moment, and an older one than is known changes nothing. The timer is in CLOCK_BOOTTIME,

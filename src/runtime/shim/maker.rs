@@ -1,4 +1,4 @@
-//! The process that makes a container and ends: its root, its spec, and libcontainer's part.
+//! The short-lived setup process: builds the root and spec, and calls libcontainer.
 //!
 //! A process of its own, since making changes the one that makes: its mounts, its control
 //! groups, and by libcontainer 0.7 also its oom_score_adj, dumpable flag and working folder.

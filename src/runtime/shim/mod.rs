@@ -1,4 +1,5 @@
-//! The small process that stays with one container: makes it, watches it, ends with it.
+//! The shim: a small per-container process that creates the container, supervises it and exits with
+//! it.
 //!
 //! `nodectl shim FOLDER`, executed by the node from the sealed memfd, with one end of a
 //! socket as standard input. One thread, no async runtime: it forks, and joins namespaces.

@@ -1,4 +1,4 @@
-//! The sentences of `why`. No decision is made here.
+//! Formats `why` explanations as text.
 
 use super::{Candidates, Explanation, Finding, NodeStanding, Standing};
 use crate::model::app::DeploymentStatus;

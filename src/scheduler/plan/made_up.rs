@@ -1,5 +1,5 @@
-//! While a release takes the place of another, what the other loses is made up by itself: a deployment that
-//! fails must not have cost more than the machine did.
+//! Replaces lost instances of the old release during a rollout, so that a failed deployment does
+//! not leave the app short of capacity.
 
 use super::Planner;
 use crate::model::ids::ProcessName;
