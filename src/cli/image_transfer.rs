@@ -40,8 +40,9 @@ pub async fn pull(args: PullArguments, client: Client) -> anyhow::Result<()> {
         v1::PullRequest { source: Some(pull_request::Source::Image(args.image)), ..Default::default() };
     let stream = client.registry().await?.pull(message).await.map_err(from_status)?;
     let done = watch_pull(stream.into_inner(), &out).await?;
-    let image =
-        done.image.ok_or_else(|| Failure::usage("a digest alone names no repository: pull NAME@DIGEST"))?;
+    let image = done.image.ok_or_else(|| {
+        Failure::usage("this image is already in the cluster, and its name refers to no other registry")
+    })?;
     show_loaded(&out, &[image], done.notes)
 }
 

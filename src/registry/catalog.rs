@@ -10,7 +10,7 @@
 //! named, and counts only while the name still means that image. `image load`, `image pull` and
 //! `image rm` therefore replace or remove a tag without knowing about the registry.
 
-use super::{Code, Error};
+use super::{Code, Error, OciDigest};
 use crate::images::name::ImageName;
 use crate::model::ClusterState;
 use crate::model::ids::{Digest, TenantName};
@@ -26,15 +26,17 @@ pub enum Kind {
     Tag,
 }
 
-/// A blob or a manifest of a repository. A blob has only its size.
+/// A blob or a manifest of a repository. A blob uses only the first two fields.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Record {
     pub size: u64,
+    /// The SHA-256 digest of content that the repository knows by another.
+    pub stored_as: Option<Digest>,
     pub media_type: String,
-    pub blobs: Vec<Digest>,
-    pub manifests: Vec<Digest>,
-    pub subject: Option<Digest>,
+    pub blobs: Vec<OciDigest>,
+    pub manifests: Vec<OciDigest>,
+    pub subject: Option<OciDigest>,
     /// This and the annotations are kept only with a subject, for the referrers API.
     pub artifact_type: Option<String>,
     pub annotations: BTreeMap<String, String>,
@@ -91,13 +93,15 @@ impl Repository {
         format!("{}:{tag}", self.name)
     }
 
-    pub fn record(&self, state: &ClusterState, kind: Kind, digest: &Digest) -> Option<Record> {
+    pub fn record(&self, state: &ClusterState, kind: Kind, digest: &OciDigest) -> Option<Record> {
         state.setting(&self.key(kind, digest.as_str()))?.json()
     }
 
-    pub fn manifests(&self, state: &ClusterState) -> BTreeMap<Digest, Record> {
+    pub fn manifests(&self, state: &ClusterState) -> BTreeMap<OciDigest, Record> {
         let records = state.settings_under(&self.key(Kind::Manifest, ""));
-        records.filter_map(|(digest, setting)| Some((Digest::new(digest).ok()?, setting.json()?))).collect()
+        records
+            .filter_map(|(digest, setting)| Some((OciDigest::parse(digest).ok()?, setting.json()?)))
+            .collect()
     }
 
     /// The tag as it was pushed, unless its image name has changed since.
@@ -125,13 +129,19 @@ impl Repository {
     /// The images that were loaded, pulled or built. Their content has no records.
     pub fn unrecorded_images(&self, state: &ClusterState) -> BTreeSet<Digest> {
         let digests = self.tags(state).into_values();
-        digests.filter(|digest| self.record(state, Kind::Manifest, digest).is_none()).collect()
+        digests
+            .filter(|digest| self.record(state, Kind::Manifest, &digest.clone().into()).is_none())
+            .collect()
     }
 }
 
-/// Every blob and manifest that some repository has a record of.
+/// The stored digest of every blob and manifest that some repository has a record of.
 pub fn recorded_content(state: &ClusterState) -> BTreeSet<Digest> {
-    state.settings_under(PREFIX).filter_map(|(key, _)| Digest::new(key.rsplit('/').next()?).ok()).collect()
+    let stored = state.settings_under(PREFIX).filter_map(|(key, setting)| {
+        let digest = OciDigest::parse(key.rsplit('/').next()?).ok()?;
+        digest.sha256().or_else(|| setting.json::<Record>()?.stored_as)
+    });
+    stored.collect()
 }
 
 /// The reason why `name`, which was pushed, is not among the cluster's images.

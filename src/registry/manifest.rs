@@ -2,10 +2,8 @@
 //! whether it can run is decided by `images`.
 
 use super::catalog::Record;
-use super::route::parse_digest;
-use super::{Code, Error};
+use super::{Code, Error, OciDigest};
 use crate::images::is_index_type;
-use crate::model::ids::Digest;
 use serde::Deserialize;
 use std::collections::BTreeMap;
 
@@ -73,6 +71,6 @@ pub fn parse(bytes: &[u8], content_type: Option<&str>) -> Result<Record, Error> 
     Ok(record)
 }
 
-fn digests<'a>(descriptors: impl Iterator<Item = &'a Descriptor>) -> Result<Vec<Digest>, Error> {
-    descriptors.map(|descriptor| parse_digest(&descriptor.digest)).collect()
+fn digests<'a>(descriptors: impl Iterator<Item = &'a Descriptor>) -> Result<Vec<OciDigest>, Error> {
+    descriptors.map(|descriptor| OciDigest::parse(&descriptor.digest)).collect()
 }

@@ -5,9 +5,11 @@
 //! `api::distribution` serves the protocol.
 
 pub mod catalog;
+mod digest;
 mod error;
 pub mod manifest;
 pub mod retention;
 pub mod route;
 
+pub use digest::OciDigest;
 pub use error::{Code, Error};

@@ -4,6 +4,7 @@
 //! write, and a push renews the lease of whatever it reuses. Renewal and removal both name the
 //! record's version, so only one of them can succeed.
 
+use super::OciDigest;
 use super::catalog::{Kind, Repository};
 use crate::model::ClusterState;
 use crate::model::ids::Digest;
@@ -35,8 +36,9 @@ pub fn plan_removals(state: &ClusterState, repository: &Repository, now: Timesta
     let records = |kind| state.settings_under(&repository.key(kind, ""));
     let manifests = repository.manifests(state);
     let leased = records(Kind::Manifest).filter(|(_, setting)| is_leased(setting));
-    let mut pending: Vec<Digest> = leased.filter_map(|(digest, _)| Digest::new(digest).ok()).collect();
-    pending.extend(repository.tags(state).into_values());
+    let mut pending: Vec<OciDigest> =
+        leased.filter_map(|(digest, _)| OciDigest::parse(digest).ok()).collect();
+    pending.extend(repository.tags(state).into_values().map(OciDigest::from));
     let (mut live_manifests, mut live_blobs) = (BTreeSet::new(), BTreeSet::new());
     while let Some(digest) = pending.pop() {
         if !live_manifests.insert(digest.to_string()) {
@@ -47,7 +49,7 @@ pub fn plan_removals(state: &ClusterState, repository: &Repository, now: Timesta
         pending.extend(referrers.map(|(referrer, _)| referrer.clone()));
         if let Some(record) = manifests.get(&digest) {
             pending.extend(record.manifests.iter().cloned());
-            live_blobs.extend(record.blobs.iter().map(Digest::as_str));
+            live_blobs.extend(record.blobs.iter().map(OciDigest::as_str));
         }
     }
     let mut removals = Vec::new();
@@ -92,7 +94,7 @@ mod tests {
         let repository = Repository::parse(TenantName::default_tenant(), "shop").unwrap();
         let key = |kind, n| repository.key(kind, digest(n).as_str());
         let (old, now) = (Timestamp::default(), Timestamp::default().saturating_add(LEASE));
-        let with_blob = |n| Record { blobs: vec![digest(n)], ..Record::default() };
+        let with_blob = |n| Record { blobs: vec![digest(n).into()], ..Record::default() };
         let mut state = ClusterState::default();
         let mut add = |key, value: serde_json::Value, updated_at| {
             state.settings.insert(
@@ -105,9 +107,13 @@ mod tests {
             json!(Tag { digest: digest(1), image: Err("a chart".into()) }),
             old,
         );
-        add(key(Kind::Manifest, 1), json!(Record { manifests: vec![digest(2)], ..Record::default() }), old);
+        add(
+            key(Kind::Manifest, 1),
+            json!(Record { manifests: vec![digest(2).into()], ..Record::default() }),
+            old,
+        );
         add(key(Kind::Manifest, 2), json!(with_blob(12)), old);
-        add(key(Kind::Manifest, 3), json!(Record { subject: Some(digest(2)), ..with_blob(13) }), old);
+        add(key(Kind::Manifest, 3), json!(Record { subject: Some(digest(2).into()), ..with_blob(13) }), old);
         add(key(Kind::Manifest, 4), json!(with_blob(14)), now);
         // Its image name is gone, as after `image rm`.
         add(

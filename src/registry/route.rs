@@ -1,6 +1,6 @@
 //! Parses the URLs and range headers of the distribution API.
 
-use super::{Code, Error};
+use super::{Code, Error, OciDigest};
 use crate::model::ids::Digest;
 use std::ops::Range;
 
@@ -15,18 +15,18 @@ pub enum Route<'a> {
 
 #[derive(Debug, PartialEq, Eq)]
 pub enum Resource<'a> {
-    Blob(Digest),
+    Blob(OciDigest),
     NewUpload,
     Upload(&'a str),
     Manifest(Reference<'a>),
     Tags,
-    Referrers(Digest),
+    Referrers(OciDigest),
 }
 
 #[derive(Debug, PartialEq, Eq)]
 pub enum Reference<'a> {
     Tag(&'a str),
-    Digest(Digest),
+    Digest(OciDigest),
 }
 
 impl<'a> Route<'a> {
@@ -38,24 +38,22 @@ impl<'a> Route<'a> {
         let (name, resource) = match parts[..] {
             [""] => return Ok(Route::Ping),
             ["_catalog"] => return Ok(Route::Catalog),
-            [digest, "_replicas"] => return Ok(Route::Replica(parse_digest(digest)?)),
+            [digest, "_replicas"] => {
+                return Ok(Route::Replica(OciDigest::parse(digest)?.sha256().ok_or_else(unknown)?));
+            }
             ["uploads", "blobs", name] => (name, Resource::NewUpload),
-            [digest, "blobs", name] => (name, Resource::Blob(parse_digest(digest)?)),
+            [digest, "blobs", name] => (name, Resource::Blob(OciDigest::parse(digest)?)),
             [id, "uploads", rest] => (rest.strip_suffix("/blobs").ok_or_else(unknown)?, Resource::Upload(id)),
             [digest, "manifests", name] if digest.contains(':') => {
-                (name, Resource::Manifest(Reference::Digest(parse_digest(digest)?)))
+                (name, Resource::Manifest(Reference::Digest(OciDigest::parse(digest)?)))
             }
             [tag, "manifests", name] => (name, Resource::Manifest(Reference::Tag(tag))),
             ["list", "tags", name] => (name, Resource::Tags),
-            [digest, "referrers", name] => (name, Resource::Referrers(parse_digest(digest)?)),
+            [digest, "referrers", name] => (name, Resource::Referrers(OciDigest::parse(digest)?)),
             _ => return Err(unknown()),
         };
         Ok(Route::Repository(name, resource))
     }
-}
-
-pub fn parse_digest(text: &str) -> Result<Digest, Error> {
-    Digest::new(text).map_err(|_| Code::DigestInvalid.error("a digest must be sha256: and 64 hex digits"))
 }
 
 /// The bytes that a `Range` header selects of `size`; empty if it cannot be satisfied. `None` for

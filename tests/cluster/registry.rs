@@ -5,7 +5,7 @@ use super::pull::{has_programs, skopeo, web_image};
 use super::stage::SOON;
 use super::witness::node;
 use serde_json::{Value, json};
-use sha2::{Digest, Sha256};
+use sha2::{Digest, Sha256, Sha512};
 use std::process::Command;
 
 const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
@@ -105,6 +105,11 @@ fn check_blobs(client: &Client) {
     client.send(1, &format!("POST /v2/b/blobs/uploads/?mount={blob}&from=c"), &[], 202);
     client.send(1, &format!("GET /v2/b/blobs/{blob}"), &[], 404);
     client.send(1, &format!("POST /v2/b/blobs/uploads/?mount={blob}&from=a/docs"), &[], 201);
+    let long = format!("sha512:{}", hex::encode(Sha512::digest("long")));
+    client.send(1, &format!("POST /v2/b/blobs/uploads/?digest={long}"), &["-d", "other"], 400);
+    client.send(1, &format!("POST /v2/b/blobs/uploads/?digest={long}"), &["-d", "long"], 201);
+    let served = client.send(3, &format!("GET /v2/b/blobs/{long}"), &[], 200);
+    assert_eq!((served.header("docker-content-digest"), &*served.body), (&*long, "long"));
     client.send(1, &format!("PUT /v2/_replicas/{blob}"), &[], 405);
 }
 
@@ -144,6 +149,9 @@ fn check_manifests(client: &Client, server: &Node) {
     get("manifests/2", 404);
     client.send(3, &format!("DELETE /v2/b/blobs/{blob}"), &[], 202);
     get(&format!("blobs/{blob}"), 404);
+    let by_sha512 = format!("a/docs/manifests/sha512:{}", hex::encode(Sha512::digest(&manifest)));
+    put(&by_sha512, 201);
+    assert_eq!(client.send(2, &format!("GET /v2/{by_sha512}"), &[], 200).body, manifest);
 }
 
 #[test]
@@ -179,7 +187,7 @@ fn every_node_is_a_registry_and_a_push_survives_the_loss_of_its_node() {
             client.copy(&format!("docker://{survivor}:7400/shop:1"), &download);
         }
         second.ok(&["node", "cordon", "node-3"]);
-        second.ok(&["deploy", "--image", "shop:1"]);
+        second.ok(&["deploy", "--image", "127.0.0.3:7400/shop:1"]);
         wait_for("the pushed page", SOON, || {
             let page = get_at("127.0.0.2:8080", "shop.localhost", "/")
                 .map_err(|error| error.to_string())?

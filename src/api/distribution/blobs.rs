@@ -5,12 +5,12 @@ use super::{Call, DIGEST_HEADER, Reply, error_response, response, set_header};
 use crate::api::Fault;
 use crate::api::http::header_text;
 use crate::api::registry::blocking;
-use crate::images::{OCI_MANIFEST, Pin, digest_bytes};
+use crate::images::{BlobWriter, OCI_MANIFEST, Pin, digest_bytes};
 use crate::model::ids::Digest;
 use crate::model::settings::SettingWrite;
 use crate::registry::catalog::{Kind, Record, Repository};
 use crate::registry::route::download_range;
-use crate::registry::{Code, Error, manifest, retention};
+use crate::registry::{Code, Error, OciDigest, manifest, retention};
 use futures_util::TryStreamExt;
 use http::{Method, StatusCode, header};
 use http_body_util::StreamBody;
@@ -24,13 +24,38 @@ const READ_BYTES: usize = 512 << 10;
 
 /// A blob or manifest that is in this server's store for as long as this value lives.
 pub(super) struct Content {
-    pub digest: Digest,
+    pub digest: OciDigest,
+    /// Its name in the image store.
+    pub stored: Digest,
     pub record: Record,
     pub _pin: Pin,
 }
 
+impl Content {
+    /// Checks written bytes against the digest that the client gave, and stores them durably.
+    pub async fn commit(writer: BlobWriter, digest: OciDigest, mut record: Record) -> Result<Self, Error> {
+        let stored = writer.digest();
+        let mut actual = OciDigest::from(stored.clone());
+        // The client names the algorithm only at the end, so SHA-512 takes a second pass.
+        if digest.sha256().is_none() {
+            let file = writer.reopen();
+            let unreadable =
+                |error: std::io::Error| Fault::Internal(format!("could not read the upload: {error}"));
+            actual = blocking(move || file.and_then(OciDigest::sha512_of).map_err(unreadable)).await?;
+            record.stored_as = Some(stored.clone());
+        }
+        if actual != digest {
+            return Err(
+                Code::DigestInvalid.error(format!("the content has the digest {actual}, not {digest}"))
+            );
+        }
+        record.size = writer.size_bytes();
+        Ok(Content { digest, stored, record, _pin: blocking(move || writer.commit()).await? })
+    }
+}
+
 impl Call<'_> {
-    pub(super) async fn get_blob(&self, digest: &Digest) -> Reply {
+    pub(super) async fn get_blob(&self, digest: &OciDigest) -> Reply {
         let content = self
             .find(&self.repository, Kind::Blob, digest)
             .await?
@@ -42,7 +67,7 @@ impl Call<'_> {
         self.serve(&content, "application/octet-stream")
     }
 
-    pub(super) async fn delete_blob(&self, digest: &Digest) -> Reply {
+    pub(super) async fn delete_blob(&self, digest: &OciDigest) -> Reply {
         self.repository.record(&self.state, Kind::Blob, digest).ok_or_else(|| self.unknown_blob(digest))?;
         self.write(vec![SettingWrite::remove(self.repository.key(Kind::Blob, digest.as_str()))]).await?;
         Ok(response(StatusCode::ACCEPTED, []))
@@ -53,21 +78,23 @@ impl Call<'_> {
         &self,
         repository: &Repository,
         kind: Kind,
-        digest: &Digest,
+        digest: &OciDigest,
     ) -> Result<Option<Content>, Error> {
         if let Some(record) = repository.record(&self.state, kind, digest) {
-            let pin = self.registry.replicas.fetch(digest).await?;
-            return Ok(pin.map(|_pin| Content { digest: digest.clone(), record, _pin }));
+            let Some(stored) = digest.sha256().or(record.stored_as.clone()) else { return Ok(None) };
+            let pin = self.registry.replicas.fetch(&stored).await?;
+            return Ok(pin.map(|_pin| Content { digest: digest.clone(), stored, record, _pin }));
         }
+        let Some(stored) = digest.sha256() else { return Ok(None) };
         for image in repository.unrecorded_images(&self.state) {
             let record = match kind {
-                Kind::Blob => self.blob_of_image(&image, digest).await,
-                _ if image == *digest => Some(self.manifest_of_image(&image).await?),
+                Kind::Blob => self.blob_of_image(&image, &stored).await,
+                _ if image == stored => Some(self.manifest_of_image(&image).await?),
                 _ => None,
             };
             if let Some(record) = record {
                 let _pin = self.registry.api.host.fetch_image(&image).await.map_err(Fault::from)?.pin;
-                return Ok(Some(Content { digest: digest.clone(), record, _pin }));
+                return Ok(Some(Content { digest: digest.clone(), stored, record, _pin }));
             }
         }
         Ok(None)
@@ -90,7 +117,7 @@ impl Call<'_> {
 
     /// Adds content to this repository, once a second server has it.
     pub(super) async fn record(&self, kind: Kind, content: &Content) -> Result<(), Fault> {
-        self.registry.replicas.replicate(&content.digest).await?;
+        self.registry.replicas.replicate(&content.stored).await?;
         self.write(vec![SettingWrite::json(
             self.repository.key(kind, content.digest.as_str()),
             &content.record,
@@ -99,7 +126,7 @@ impl Call<'_> {
     }
 
     /// Renews the lease of a record, and returns whether the record exists.
-    pub(super) async fn renew(&self, kind: Kind, digest: &Digest) -> Result<bool, Fault> {
+    pub(super) async fn renew(&self, kind: Kind, digest: &OciDigest) -> Result<bool, Fault> {
         let (api, key) = (&self.registry.api, self.repository.key(kind, digest.as_str()));
         if let Some(renewal) = retention::plan_renewal(&self.state, &key, api.store.now()) {
             match self.write(vec![renewal]).await {
@@ -144,13 +171,13 @@ impl Call<'_> {
         }
         let unreadable =
             |error| Code::Unavailable.error(format!("could not read {}: {error}", content.digest));
-        let mut file = self.registry.replicas.images.open_blob(&content.digest).map_err(unreadable)?;
+        let mut file = self.registry.replicas.images.open_blob(&content.stored).map_err(unreadable)?;
         file.seek(SeekFrom::Start(range.start)).map_err(unreadable)?;
         let chunks = ReaderStream::with_capacity(tokio::fs::File::from_std(file).take(length), READ_BYTES);
         Ok(reply.map(|_| Body::new(StreamBody::new(chunks.map_ok(http_body::Frame::data)))))
     }
 
-    fn unknown_blob(&self, digest: &Digest) -> Error {
+    fn unknown_blob(&self, digest: &OciDigest) -> Error {
         Code::BlobUnknown.error(format!("{} has no blob {digest}", self.name))
     }
 }

@@ -4,9 +4,9 @@ use super::{Call, Reply, json_response, set_header};
 use crate::api::http::query;
 use crate::images::OCI_INDEX;
 use crate::model::ClusterState;
-use crate::model::ids::{Digest, TenantName};
-use crate::registry::Code;
+use crate::model::ids::TenantName;
 use crate::registry::catalog::Repository;
+use crate::registry::{Code, OciDigest};
 use http::Response;
 use http::request::Parts;
 use serde_json::{Value, json};
@@ -27,7 +27,7 @@ impl Call<'_> {
     }
 
     /// Never a 404, which would tell clients that the referrers API is unsupported.
-    pub(super) fn list_referrers(&self, subject: &Digest) -> Response<Body> {
+    pub(super) fn list_referrers(&self, subject: &OciDigest) -> Response<Body> {
         // Media types have no spaces; this is a `+` that the client did not escape.
         let wanted = query(self.request, "artifactType").map(|text| text.replace(' ', "+"));
         let mut descriptors = Vec::new();

@@ -14,7 +14,7 @@ use crate::model::settings::SettingWrite;
 use crate::registry::catalog::{Kind, Record, Tag};
 use crate::registry::manifest::{self, MAX_MANIFEST_BYTES};
 use crate::registry::route::Reference;
-use crate::registry::{Code, Error};
+use crate::registry::{Code, Error, OciDigest};
 use http::{StatusCode, header};
 use tonic::body::Body;
 
@@ -23,7 +23,7 @@ impl Call<'_> {
         let digest = match reference {
             Reference::Digest(digest) => digest,
             Reference::Tag(tag) => {
-                self.repository.resolve(&self.state, tag).ok_or_else(|| self.unknown(tag))?
+                self.repository.resolve(&self.state, tag).ok_or_else(|| self.unknown(tag))?.into()
             }
         };
         let content = self.find(&self.repository, Kind::Manifest, &digest).await?;
@@ -33,31 +33,25 @@ impl Call<'_> {
 
     pub(super) async fn put_manifest(&self, reference: Reference<'_>, body: Body) -> Reply {
         let bytes = read_manifest(body).await?;
-        let digest = digest_bytes(&bytes);
-        match &reference {
-            Reference::Digest(named) if *named != digest => {
-                return Err(
-                    Code::DigestInvalid.error(format!("the manifest has the digest {digest}, not {named}"))
-                );
-            }
+        let digest = match &reference {
+            Reference::Digest(named) => named.clone(),
             Reference::Tag(tag) if ImageName::parse(&self.repository.image_name(tag)).is_err() => {
                 return Err(Code::ManifestInvalid.error("a tag has up to 128 letters, digits and . _ -"));
             }
-            _ => {}
-        }
+            Reference::Tag(_) => OciDigest::from(digest_bytes(&bytes)),
+        };
         let record = manifest::parse(&bytes, header_text(self.request, header::CONTENT_TYPE))?;
         self.lease_references(&record).await?;
         let images = self.registry.replicas.images.clone();
-        let _pin = blocking(move || {
+        let writer = blocking(move || {
             let mut writer = images.create_blob()?;
-            writer.write(&bytes)?;
-            writer.commit()
+            writer.write(&bytes).map(|()| writer)
         })
         .await?;
-        let content = Content { digest, record, _pin };
+        let content = Content::commit(writer, digest, record).await?;
         self.record(Kind::Manifest, &content).await?;
         if let Reference::Tag(tag) = reference {
-            self.set_tag(tag, &content.digest).await?;
+            self.set_tag(tag, &content.stored).await?;
         }
         let mut reply = self.created("manifests", &content.digest);
         if let Some(subject) = &content.record.subject {
@@ -111,7 +105,9 @@ impl Call<'_> {
         let image = blocking(move || images.select_image(&root, &peers)).await?;
         // Only a foreign layer can lack a record.
         if let Some(layer) = image.layers.iter().find(|layer| {
-            self.repository.record(&self.registry.api.store.view().state, Kind::Blob, &layer.blob).is_none()
+            self.repository
+                .record(&self.registry.api.store.view().state, Kind::Blob, &layer.blob.clone().into())
+                .is_none()
         }) {
             return Err(Fault::Invalid(format!("layer {} was not pushed", layer.blob)));
         }

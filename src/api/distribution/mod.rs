@@ -22,7 +22,7 @@ use crate::pki::Role;
 use crate::registry::catalog::Repository;
 use crate::registry::retention;
 use crate::registry::route::{Resource, Route};
-use crate::registry::{Code, Error};
+use crate::registry::{Code, Error, OciDigest};
 use http::request::Parts;
 use http::{HeaderValue, Method, Response, StatusCode};
 use replicas::Replicas;
@@ -84,10 +84,11 @@ impl Registry {
         } else {
             self.api.authenticate(request, TokenKind::Push).await
         };
-        let by = by.ok_or_else(|| {
-            Code::Unauthorized
-                .error("log in with any username and a token from `nodectl token create --kind push`")
-        })?;
+        let Some(by) = by else {
+            uploads::drain(body).await;
+            let message = "log in with any username and a token from `nodectl token create --kind push`";
+            return Err(Code::Unauthorized.error(message));
+        };
         let tenant = TenantName::default_tenant();
         match (Route::parse(&path)?, request.method.as_str()) {
             (Route::Ping, "GET" | "HEAD") => Ok(json_response("application/json", &serde_json::json!({}))),
@@ -151,7 +152,7 @@ impl Call<'_> {
     }
 
     /// The answer to a stored blob or manifest.
-    fn created(&self, collection: &str, digest: &crate::model::ids::Digest) -> Response<Body> {
+    fn created(&self, collection: &str, digest: &OciDigest) -> Response<Body> {
         let location = format!("{PREFIX}/{}/{collection}/{digest}", self.name);
         response(StatusCode::CREATED, [("location", location), (DIGEST_HEADER, digest.to_string())])
     }

@@ -9,10 +9,10 @@ use crate::api::http::{header_text, query};
 use crate::api::registry::blocking;
 use crate::clock;
 use crate::images::{BlobWriter, Limits};
-use crate::model::ids::{Digest, NodeId};
+use crate::model::ids::NodeId;
 use crate::registry::catalog::{Kind, Record, Repository};
-use crate::registry::route::{chunk_range, parse_digest};
-use crate::registry::{Code, Error};
+use crate::registry::route::chunk_range;
+use crate::registry::{Code, Error, OciDigest};
 use bytes::Bytes;
 use http::{Method, Request, Response, StatusCode, header};
 use http_body_util::BodyExt;
@@ -30,6 +30,9 @@ const ABANDONED_AFTER: Duration = Duration::from_secs(15 * 60);
 const STALLED_AFTER: Duration = Duration::from_secs(120);
 /// Pieces between the network and the disk; each has at most a few hundred kilobytes.
 const PIECES_AHEAD: usize = 16;
+
+/// Time spent on the body of a refused request.
+const DRAIN_WITHIN: Duration = Duration::from_secs(1);
 
 type Sessions = BTreeMap<(Repository, String), Arc<tokio::sync::Mutex<Session>>>;
 
@@ -81,7 +84,7 @@ impl Call<'_> {
 
     /// A mount that cannot be honoured becomes an ordinary upload.
     async fn mount_source(&self) -> Result<Option<Content>, Error> {
-        let digest = query(self.request, "mount").and_then(|text| Digest::new(&text).ok());
+        let digest = query(self.request, "mount").and_then(|text| OciDigest::parse(&text).ok());
         let from = query(self.request, "from")
             .and_then(|name| Repository::parse(self.repository.tenant.clone(), &name).ok());
         let Some((digest, from)) = digest.zip(from) else { return Ok(None) };
@@ -108,6 +111,7 @@ impl Call<'_> {
                 Ok(response(StatusCode::NO_CONTENT, []))
             }
             Method::PATCH | Method::PUT if !self.is_next_chunk(size) => {
+                drain(body).await;
                 let message = format!("the chunk must start at byte {size} and have the length of its range");
                 let mut refusal = error_response(Code::RangeInvalid.error(message));
                 let position = self.upload_status(refusal.status(), id, size).into_parts().0.headers;
@@ -134,14 +138,9 @@ impl Call<'_> {
     }
 
     async fn finish_upload(&self, session: OwnedMutexGuard<Session>, body: Body) -> Reply {
-        let digest = parse_digest(&query(self.request, "digest").unwrap_or_default())?;
+        let digest = OciDigest::parse(&query(self.request, "digest").unwrap_or_default())?;
         let writer = append(session, body).await?.writer.take().ok_or_else(unknown_upload)?;
-        if writer.digest() != digest {
-            return Err(Code::DigestInvalid
-                .error(format!("the upload has the digest {}, not {digest}", writer.digest())));
-        }
-        let record = Record { size: writer.size_bytes(), ..Record::default() };
-        let content = Content { digest, record, _pin: blocking(move || writer.commit()).await? };
+        let content = Content::commit(writer, digest, Record::default()).await?;
         self.record(Kind::Blob, &content).await?;
         Ok(self.created("blobs", &content.digest))
     }
@@ -204,6 +203,13 @@ pub(super) async fn next_piece(body: &mut Body) -> Result<Option<Bytes>, Error> 
         Ok(Ok(frame)) => Ok(frame.map(|frame| frame.into_data().unwrap_or_default())),
         Ok(Err(_)) | Err(_) => Err(Code::UploadInvalid.error("the request body stalled or broke off")),
     }
+}
+
+/// Discards the body of a refused request. Closing an HTTP/1.1 connection with unread data resets
+/// it, and the client may then miss the response that tells it how to go on.
+pub(super) async fn drain(mut body: Body) {
+    let discard = async move { while let Some(Ok(_)) = body.frame().await {} };
+    _ = tokio::time::timeout(DRAIN_WITHIN, discard).await;
 }
 
 fn unknown_upload() -> Error {

@@ -52,7 +52,8 @@ impl Api {
         progress: &Progress,
     ) -> Result<(String, Arc<ImageRecord>), Fault> {
         self.pull_by_policy(tenant, reference, policy, progress).await?;
-        self.find_image(&self.store.view().state, tenant, reference)
+        let state = self.store.view().state;
+        self.find_image(&state, tenant, in_own_registry(&state, reference).unwrap_or(reference))
     }
 
     /// As [`Api::ensure_image`], and the image is in this node's store.
@@ -124,6 +125,9 @@ impl Api {
         progress: &Progress,
     ) -> Result<Option<Pulled>, Fault> {
         let state = self.view(false).await?.state;
+        if let Some(own) = in_own_registry(&state, reference) {
+            return self.find_image(&state, tenant, own).map(|_| None);
+        }
         // A bare digest names no repository.
         let can_pull = Digest::new(reference).is_err() && self.host.image_store().is_some();
         let missing = match (self.find_image(&state, tenant, reference), policy) {
@@ -201,6 +205,12 @@ impl Api {
             move |step: images::Progress| progress.set_fraction("pulling", step.bytes_done, step.bytes);
         blocking(move || store.pull(&name, endpoint, &cancel, &mut report)).await
     }
+}
+
+/// `shop:1` for `10.0.0.1:7400/shop:1`, if that is the address of a node of this cluster.
+fn in_own_registry<'a>(state: &ClusterState, reference: &'a str) -> Option<&'a str> {
+    let (host, name) = reference.split_once('/')?;
+    state.nodes.values().flat_map(|node| &node.addresses).any(|address| address == host).then_some(name)
 }
 
 /// Adds the mirrors' failures and, because the name may be a typo of a local image, the text of

@@ -64,6 +64,11 @@ impl BlobWriter {
         self.hash.clone().finish()
     }
 
+    /// Opens the bytes so far for reading.
+    pub fn reopen(&self) -> std::io::Result<File> {
+        File::open(&self.path)
+    }
+
     pub fn commit(self) -> Result<Pin, Error> {
         self.store.publish_blob(&self.digest(), &self.path)
     }
