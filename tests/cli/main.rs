@@ -13,6 +13,7 @@ mod fixtures;
 mod golden;
 mod images;
 mod logs;
+mod manual;
 mod node;
 mod reads;
 mod releases;
