@@ -290,6 +290,7 @@ const PUBLIC_SERVICES: &[&str] = &[
     "nodectl.v1.Config",
     "nodectl.v1.Secrets",
     "nodectl.v1.Ingress",
+    "nodectl.v1.Routing",
     "nodectl.v1.SshKeys",
     "nodectl.v1.Tasks",
     "nodectl.v1.Upgrades",

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 const BUILD_KEYS: Keys = Keys {
     known: &[
         "static",
+        "spa",
         "dockerfile",
         "target",
         "buildpack",
@@ -53,7 +54,7 @@ pub(super) fn read(top: &Section<'_>) -> (Option<Static>, Option<SourceBuild>) {
         top.get("build").and_then(|field| field.section("in [build]".into(), "[build]\nstatic = \"public\""));
     let Some(section) = table else { return (None, None) };
     section.check_keys(&BUILD_KEYS);
-    check_exclusive(&section, &["static"], &BUILD_KEYS.known[1..]);
+    check_exclusive(&section, &["static"], &BUILD_KEYS.known[2..]);
     check_exclusive(&section, &["dockerfile", "target"], &["buildpack", "stack", "builder", "run_image"]);
     check_exclusive(&section, &["builder"], &["buildpack", "stack"]);
     match section.get("static") {
