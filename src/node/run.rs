@@ -12,8 +12,8 @@ use super::ingress::{DevHttps, Ingress};
 use super::run_dir;
 use super::secrets::Opener;
 use super::serving::{
-    open_network, register, spawn_api, spawn_controller, spawn_firewall, spawn_replicas, spawn_served,
-    spawn_turns, spawn_volumes, spawn_worker_api, start_proxy,
+    open_network, register, spawn_api, spawn_controller, spawn_firewall, spawn_proxy_weight, spawn_replicas,
+    spawn_served, spawn_volumes, spawn_worker_api, start_proxy,
 };
 use super::settings::Settings;
 use super::signals::{Stop, StopSignal};
@@ -423,7 +423,7 @@ impl Node {
             work.await;
             Ok(())
         });
-        spawn_turns(&mut tasks, &runtime, supervisor.clone());
+        spawn_proxy_weight(&mut tasks, &runtime, supervisor.clone());
         spawn_firewall(&mut tasks, network.clone(), &warnings);
         let served = spawn_served(&mut tasks, network.clone());
         ground.spawn_routes(&mut tasks, node, agent.clone(), supervisor.clone(), served, HEARD_WITHIN);

@@ -149,7 +149,7 @@ pub(super) fn spawn_firewall(tasks: &mut Tasks, network: Arc<Network>, told: &[S
 }
 
 /// Keeps the proxy in its high-weight cgroup, also after the proxy has been replaced.
-pub(super) fn spawn_turns(tasks: &mut Tasks, runtime: &Runtime, proxy: Arc<Supervisor>) {
+pub(super) fn spawn_proxy_weight(tasks: &mut Tasks, runtime: &Runtime, proxy: Arc<Supervisor>) {
     let (runtime, shutdown) = (runtime.clone(), tasks.shutdown.clone());
     tasks.spawn("proxy-weight", Policy::Finite, async move {
         let mut placed = None;

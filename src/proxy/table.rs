@@ -250,6 +250,7 @@ mod tests {
         };
         for (host, path, process) in [
             ("shop.internal", "/", "web"),
+            ("shop", "/", "web"),
             ("shop.internal", "/api/x", "api"),
             ("shop.internal", "/jobs", "web"),
             ("web.shop.internal", "/api", "web"),
@@ -259,7 +260,7 @@ mod tests {
             assert_eq!(find(host, path), Ok(process), "{host}{path}");
         }
         assert!(matches!(find("gone.shop.internal", "/"), Err(Problem::NoRule { .. })));
-        for host in ["other.internal", "other.example", "shop", "", "240.209.0.7", "a.web.shop.internal"] {
+        for host in ["other.internal", "other.example", "other", "", "240.209.0.7", "a.web.shop.internal"] {
             assert_eq!(find(host, "/"), Err(Problem::Misdirected { host: host.into() }));
         }
         assert!(shop.tcp(5432).is_some() && shop.tcp(80).is_none() && shop.tcp(1).is_none());

@@ -75,7 +75,11 @@ impl InternalRoutes {
     ) -> Result<&Rc<Route>, Problem> {
         let direct =
             |process: &str| self.direct.iter().find(|route| route.service.key.process.as_str() == process);
-        let found = match parse_host(request.host).filter(|(_, app)| *app == &*self.app) {
+        // Containers resolve a bare app name through their search domain.
+        let found = match parse_host(request.host)
+            .or(Some((None, request.host)))
+            .filter(|(_, app)| *app == &*self.app)
+        {
             Some((Some(process), _)) => direct(process),
             Some((None, _)) => {
                 let takes =
