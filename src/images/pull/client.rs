@@ -7,6 +7,7 @@ use super::{Endpoint, Error, is_loopback, tls};
 use http::header::{ACCEPT, AUTHORIZATION, LOCATION, RANGE, RETRY_AFTER, WWW_AUTHENTICATE};
 use http::{HeaderValue, StatusCode};
 use reqwest::{Response, Url};
+use std::net::IpAddr;
 use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, UNIX_EPOCH};
 use tokio::runtime::Handle;
@@ -183,6 +184,9 @@ impl Client {
         let url = from
             .join(location)
             .map_err(|error| Error::Registry(format!("{host} sent an invalid URL: {error}")))?;
+        if is_machine_local(&url) && !is_machine_local(&self.base) {
+            return Err(Error::Registry(format!("{host} refers to a loopback or link-local address")));
+        }
         let stays_local = is_loopback(host) && is_loopback(url.authority());
         if from.scheme() == "https" && url.scheme() != "https" && !may_drop_tls && !stays_local {
             let origin = url.origin().ascii_serialization();
@@ -236,10 +240,9 @@ impl Client {
         {
             body.extend_from_slice(&chunk);
             if body.len() as u64 > limit {
-                return Err(Error::Registry(format!(
-                    "{} sent a document above the limit of {limit} bytes",
-                    self.host()
-                )));
+                let what = format!("a document from {}", self.host());
+                let reason = format!("it exceeds the limit of {limit} bytes");
+                return Err(Error::Store(crate::images::Error::Refused { what, reason }));
             }
         }
         Ok(body)
@@ -310,6 +313,20 @@ impl Client {
     }
 }
 
+/// Whether a URL names this machine or its link, where a remote registry has no business.
+fn is_machine_local(url: &Url) -> bool {
+    let host = url.host_str().unwrap_or_default();
+    match host.trim_matches(['[', ']']).parse::<IpAddr>().map(|address| address.to_canonical()) {
+        Ok(IpAddr::V4(address)) => {
+            address.is_loopback() || address.is_unspecified() || address.is_link_local()
+        }
+        Ok(IpAddr::V6(address)) => {
+            address.is_loopback() || address.is_unspecified() || address.is_unicast_link_local()
+        }
+        Err(_) => host == "localhost",
+    }
+}
+
 /// The delay after failed attempt number `attempt`: 250 ms, doubling, with jitter.
 pub(super) fn backoff(attempt: u32) -> Duration {
     Duration::from_millis((125 << attempt) + crate::clock::random_u64() % 100)
@@ -332,4 +349,25 @@ pub(super) fn cause(error: reqwest::Error) -> String {
     causes.retain(|cause| !cause.starts_with("client error"));
     causes.dedup();
     if causes.is_empty() { error.to_string() } else { causes.join(": ") }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Sends nothing: only URLs are compared.
+    #[tokio::test]
+    async fn a_remote_registry_cannot_refer_to_this_machine_or_drop_tls_for_credentials() {
+        let endpoint = Endpoint { host: "registry.invalid".into(), ..Endpoint::default() };
+        let client = Client::connect(endpoint, None, CancellationToken::new()).unwrap();
+        for (location, is_blob, is_allowed) in [
+            ("/token", false, true),
+            ("http://auth.invalid/token", false, false),
+            ("http://storage.invalid/blob", true, true),
+            ("http://localhost/blob", true, false),
+            ("https://[::ffff:127.0.0.1]/blob", true, false),
+        ] {
+            assert_eq!(client.next_url(&client.base, location, is_blob).is_ok(), is_allowed, "{location}");
+        }
+    }
 }
