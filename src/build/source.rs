@@ -8,6 +8,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 const CONTEXT_BYTES_MAX: u64 = 4 << 30;
+const TEXT_BYTES_MAX: u64 = 1 << 20;
 
 /// The files to upload.
 pub(crate) struct Context {
@@ -44,7 +45,14 @@ pub(crate) fn read_text(path: &Path) -> io::Result<String> {
     let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
         String::from_utf16_lossy(&bytes.as_chunks().0.iter().copied().map(unit).collect::<Vec<_>>())
     };
-    Ok(match &fs::read(path).map_err(at(path))?[..] {
+    let mut bytes = Vec::new();
+    File::open(path)
+        .and_then(|file| file.take(TEXT_BYTES_MAX + 1).read_to_end(&mut bytes))
+        .map_err(at(path))?;
+    if bytes.len() as u64 > TEXT_BYTES_MAX {
+        return Err(io::Error::other(format!("{} is larger than 1 MiB", path.display())));
+    }
+    Ok(match &bytes[..] {
         [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
         [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
         bytes => String::from_utf8_lossy(bytes).into_owned(),
@@ -59,7 +67,8 @@ impl Context {
             root.join(".dockerignore"),
             root.join(".containerignore"),
         ];
-        let rules = candidates.iter().find(|file| file.is_file()).map(|file| read_rules(file, Ignore::parse));
+        let rules =
+            candidates.iter().find(|file| file.is_file()).map(|file| read_rules(root, file, Ignore::parse));
         Self::scan(root, &rules.transpose()?.unwrap_or_default())
     }
 
@@ -69,7 +78,7 @@ impl Context {
         let mut rules = Ignore::default();
         let files = [".gitignore", ".slugignore"].into_iter().skip(usize::from(is_checkout));
         for file in files.map(|name| root.join(name)).filter(|file| file.is_file()) {
-            rules.extend(read_rules(&file, Ignore::parse_unanchored)?);
+            rules.extend(read_rules(root, &file, Ignore::parse_unanchored)?);
         }
         rules.extend(Ignore::parse_unanchored(".git\n.hg").expect("constant patterns"));
         Self::scan(root, &rules)
@@ -127,11 +136,11 @@ impl Context {
     }
 }
 
-fn read_rules(file: &Path, parse: fn(&str) -> Result<Ignore, String>) -> io::Result<Ignore> {
-    // The error quotes the line, so it is withheld when a link could have led to any file.
-    let describe = |problem| if file.is_symlink() { " invalid pattern".to_owned() } else { problem };
-    parse(&read_text(file)?)
-        .map_err(|problem| io::Error::other(format!("{}:{}", file.display(), describe(problem))))
+fn read_rules(root: &Path, file: &Path, parse: fn(&str) -> Result<Ignore, String>) -> io::Result<Ignore> {
+    if file.is_symlink() {
+        confine(root, std::path::absolute(file)?)?;
+    }
+    parse(&read_text(file)?).map_err(|problem| io::Error::other(format!("{}:{problem}", file.display())))
 }
 
 fn at(path: &Path) -> impl Fn(io::Error) -> io::Error {

@@ -109,7 +109,7 @@ pub async fn list(args: ReleasesArguments, client: Client) -> anyhow::Result<()>
             short(&view.hash).into(),
             match view.revision.as_str() {
                 "" => view.image_name.clone().into(),
-                revision => format!("{} ({})", view.image_name, short(revision)).into(),
+                revision => format!("{} ({})", view.image_name, super::task::short_revision(revision)).into(),
             },
             short(view.image_digest.trim_start_matches("sha256:")).into(),
             view.created_by.clone().into(),

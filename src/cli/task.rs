@@ -3,7 +3,7 @@
 use super::args::OutputArguments;
 use super::client::{Client, request};
 use super::failure::{Failure, from_status, is_broken_pipe};
-use super::output::{Cell, Out, Table, Tone, plain};
+use super::output::{Cell, Out, Table, Tone};
 use super::signals::Signals;
 use super::target::{choose_app, parse_app, parse_process};
 use super::terminal::{self, RawMode};
@@ -261,9 +261,6 @@ fn show(out: &Out, tasks: &[v1::Task]) -> anyhow::Result<()> {
             Some(status @ 1..) => Cell::toned(format!("{} ({status})", task.state), Tone::Bad),
             _ => task.state.into(),
         };
-        let shortened = |text: &str, length| {
-            Cell::from(plain(&text.replace('\n', " ")).chars().take(length).collect::<String>())
-        };
         table.row(vec![
             Cell::toned(task.id, Tone::Bold),
             task.kind.into(),
@@ -272,11 +269,17 @@ fn show(out: &Out, tasks: &[v1::Task]) -> anyhow::Result<()> {
             task.node.into(),
             when::age(task.created_at_ms).into(),
             took.into(),
-            shortened(&task.revision, 12),
-            shortened(&detail, 60),
+            short_revision(&task.revision).into(),
+            detail.replace('\n', " ").chars().take(60).collect::<String>().into(),
         ]);
     }
     out.table(&table)
+}
+
+/// Abbreviates a commit id, keeping a suffix such as `-dirty`.
+pub(crate) fn short_revision(revision: &str) -> String {
+    let digits = revision.bytes().take_while(u8::is_ascii_hexdigit).count();
+    format!("{}{}", &revision[..digits.min(12)], &revision[digits..])
 }
 
 /// The running time of a finished task; empty otherwise.

@@ -25,6 +25,8 @@ const CACHE_SIZE_VARIABLE: &str = "NODECTL_BUILD_CACHE_SIZE";
 const DEFAULT_CACHE_BYTES: u64 = 10_000_000_000;
 /// The weight of a default instance, so that a build takes only the CPU time that apps leave.
 const CPU_WEIGHT_MILLI: u32 = 100;
+/// Frees the build slot of a client that has vanished.
+const UPLOAD_IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 const PIDS_MAX: u32 = 4096;
 
 /// Makes the named image available on this server.
@@ -206,7 +208,9 @@ struct Upload<'a> {
 impl Read for Upload<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         while self.chunk.is_empty() && !self.is_complete {
-            match self.job.wait(self.input.next()) {
+            let input = &mut self.input;
+            let next = async { tokio::time::timeout(UPLOAD_IDLE_TIMEOUT, input.next()).await.ok().flatten() };
+            match self.job.wait(next) {
                 Ok(Some(Message::Stdin(data))) => self.chunk = data,
                 Ok(Some(Message::Eof(_))) => self.is_complete = true,
                 _ => return Err(io::Error::other("the upload was interrupted")),

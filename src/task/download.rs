@@ -43,8 +43,14 @@ async fn follow_redirects(mut url: Url) -> Result<Response> {
 
 async fn get(url: &Url) -> Result<Response> {
     let host = url.host_str().unwrap_or_default();
-    let addresses: Vec<_> =
-        resolve(host).await?.into_iter().map(|ip| SocketAddr::new(ip.to_canonical(), 0)).collect();
+    let has_proxy =
+        std::env::vars_os().any(|(name, _)| name.eq_ignore_ascii_case(format!("{}_proxy", url.scheme())));
+    let ips = match resolve(host).await {
+        // The proxy resolves the name. With no addresses, a direct connection stays impossible.
+        Err(_) if has_proxy => Vec::new(),
+        resolved => resolved?,
+    };
+    let addresses: Vec<_> = ips.into_iter().map(|ip| SocketAddr::new(ip.to_canonical(), 0)).collect();
     // Binding succeeds only for this machine's own addresses.
     if addresses.iter().any(|address| is_reserved(address.ip()) || UdpSocket::bind(address).is_ok()) {
         fail!("{host} is the build server itself or a link-local address, which builds may not access");

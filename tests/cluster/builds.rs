@@ -106,6 +106,8 @@ fn a_dockerfile_is_built_cached_and_deployed() {
             assert_eq!(project.in_app(script), expected, "{script}");
         }
 
+        assert!(!project.ok("image ls").contains("shop:latest"), "an app must not shadow a public image");
+
         project.shell("touch -d 2001-01-01 page src/a.txt");
         let cached = project.ok(&format!("build {flags}")).matches("  cached").count();
         assert_eq!(project.builds()[0]["image"], project.builds()[1]["image"]);
@@ -127,7 +129,7 @@ fn a_bad_build_fails_alone_and_names_the_cause() {
     on_own_network(|| {
         let mut project = Project::new();
         project.write("../outside/file", "private");
-        project.shell("ln -s \"$PWD/../outside\" link");
+        project.shell("ln -s \"$(realpath ../outside)\" link");
         for (steps, flags, cause) in [
             ("RUN exit 3", "", "Dockerfile:2: the command exited with status 3"),
             ("RUN [\"nothing\"]", "", "has no command `nothing`"),
@@ -174,7 +176,7 @@ fn build_stack(project: &Project) {
     );
     project.shell("cp --parents /bin/bash $(ldd /bin/bash | grep -o '/[^ ]*') ../stack");
     project.write("../stack/Dockerfile", "FROM base\nCOPY --chmod=755 . /\nUSER app");
-    project.ok("build ../stack");
+    project.ok("build ../stack -t stack");
 }
 
 #[test]
@@ -206,7 +208,8 @@ fn buildpacks_build_a_repository_and_its_procfile_lists_the_processes() {
             project.in_app("id -u; echo $PROFILE; cat history"),
             format!("1000 loaded {commit} {commit}-dirty")
         );
-        assert!(project.ok("status").contains("worker.1") && project.ok("logs").contains("migrated"));
+        assert!(project.ok("status").contains("worker.1"));
+        assert!(project.ok("logs --previous").contains("migrated"));
 
         let builds = project.builds();
         project.ok("config set COLOR=blue");

@@ -28,7 +28,7 @@ pub struct BuildArguments {
     /// The source directory [default: .]
     #[arg(value_hint = ValueHint::DirPath)]
     dir: Option<PathBuf>,
-    /// Name for the image (repeatable) [default: the name of the app or directory]
+    /// Name for the image (repeatable) [default: APP:nodectl-build]
     #[arg(short, long, value_name = "NAME[:TAG]")]
     tag: Vec<String>,
     /// Same as --dockerfile
@@ -126,7 +126,9 @@ pub async fn run(mut args: BuildArguments, client: Client) -> anyhow::Result<()>
         let name = project
             .app()
             .or_else(|| label_from(&directory.canonicalize().ok()?.file_name()?.to_string_lossy()));
-        args.tag.push(name.ok_or_else(|| Failure::usage("name the image with -t NAME"))?);
+        args.tag.push(
+            name.as_deref().map(default_name).ok_or_else(|| Failure::usage("name the image with -t NAME"))?,
+        );
     }
     let task = submit(&client, &project, &args.options, &args.tag, args.limits).await?;
     if out.is_json() {
@@ -144,7 +146,13 @@ pub(super) async fn for_deploy(
     options: &BuildOptions,
     app: &str,
 ) -> anyhow::Result<String> {
-    Ok(submit(client, project, options, &[app.to_owned()], LimitArguments::default()).await?.image)
+    Ok(submit(client, project, options, &[default_name(app)], LimitArguments::default()).await?.image)
+}
+
+/// Local names take precedence over registries, so with `:latest` an app named `nginx` would
+/// replace the public image, even in its own `FROM`.
+fn default_name(app: &str) -> String {
+    format!("{app}:nodectl-build")
 }
 
 /// Uploads the source and follows the build on standard error. Ending this process cancels it.
