@@ -226,8 +226,13 @@ fn show_set(
 ) -> Result<v1::ShowConfigReply, Fault> {
     check_there(state, key)?;
     let values = state.config(key).map(|record| record.values.clone()).unwrap_or_default();
-    let value =
-        |(variable, value)| v1::ConfigValue { variable, value, origin: format!("set {set}"), pending: false };
+    let value = |(variable, value)| v1::ConfigValue {
+        variable,
+        value,
+        origin: format!("set {set}"),
+        pending: false,
+        is_secret: false,
+    };
     Ok(v1::ShowConfigReply {
         values: values.into_iter().map(value).collect(),
         used_by: users(state, &key.tenant, set),
@@ -259,12 +264,14 @@ fn show_app(state: &ClusterState, key: &ConfigKey) -> Result<v1::ShowConfigReply
         }
     }
     let value = |(variable, value): (&String, &String)| v1::ConfigValue {
+        is_secret: false,
         variable: variable.clone(),
         value: value.clone(),
         origin: configured.spec.origin(variable).to_string(),
         pending: release.is_some() && spec.env.get(variable) != Some(value),
     };
     let secret = |(variable, secret): (&String, &SecretRef)| v1::ConfigValue {
+        is_secret: true,
         variable: variable.clone(),
         value: format!("(secret {}, version {})", secret.name, secret.version),
         origin: configured.spec.origin(variable).to_string(),

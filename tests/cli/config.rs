@@ -149,6 +149,7 @@ fn a_rollout_that_runs_is_taken_over_as_the_advice_says() {
 fn a_config_is_shown_with_where_each_variable_comes_from() {
     let node = Node::start();
     let value = |variable: &str, value: &str, origin: &str, pending| ConfigValue {
+        is_secret: false,
         variable: variable.into(),
         value: value.into(),
         origin: origin.into(),

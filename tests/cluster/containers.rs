@@ -63,16 +63,23 @@ fn process_keys_override_the_image() {
             user = 'app'
             working_dir = '/srv/app'
             shm_size = '128m'
+            env = {{ WORKERS = 4 }}
             secrets = ['key', {{ name = 'key', path = '/run/secrets/own', user = '7:app', mode = '0440' }}]
             health = {{ command = 'cat /bin/busybox >/dev/stderr && cat /bin/busybox', timeout = '20s' }}
+            [env]
+            KEY = {{ secret = 'key' }}
             [deploy]
             release_command = 'echo migrated'"
         );
         deploy(&node, &web(&keys)).unwrap();
-        assert_eq!(shell(&node, "cat /dev/stdin && echo $(id -u) $PWD >/dev/stdout"), "1000 /srv/app\n");
+        assert_eq!(
+            shell(&node, "cat /dev/stdin && echo $(id -u) $PWD $WORKERS >/dev/stdout"),
+            "1000 /srv/app 4\n"
+        );
         assert_contains(&shell(&node, "busybox df -k /dev/shm"), "131072");
         assert_eq!(shell(&node, "busybox stat -c %a:%u:%g /run/secrets/*"), "444:1000:1000\n440:7:1000\n");
         assert_eq!(shell(&node, "echo >>/etc/hosts || echo denied"), "denied\n");
+        assert_contains(&run(&node, &["config", "get", "KEY", "-a", "shop"]).unwrap_err(), "is a secret");
         node.ok(&["exec", "-u", "0", "shop", "sh", "-c", "echo 127.0.0.1 me >>/etc/hosts"]);
     });
 }

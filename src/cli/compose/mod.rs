@@ -115,6 +115,15 @@ fn show(out: &Out, import: &Import) -> anyhow::Result<()> {
 }
 
 fn translate(text: &str, dir: &Path, variables: &Variables) -> Result<Import, String> {
+    // Common in text copied from a web page. YAML would take it as part of a key or a word.
+    if let Some(index) =
+        text.lines().position(|line| line.chars().take_while(|c| *c != '#').any(|c| c == '\u{a0}'))
+    {
+        return Err(format!(
+            "line {}: no-break space; use a plain space, or \\u00a0 in double quotes",
+            index + 1
+        ));
+    }
     let mut interpolator = interpolate::Interpolator::new(variables);
     let document = yaml::parse(text, &mut |text| interpolator.expand(text))?;
     let services = &document["services"];

@@ -59,6 +59,7 @@ fn invalid_files_name_the_cause() {
     let doubling: Vec<String> = (0..40).map(|n| format!("k{n}: &a{} [*a{n}, *a{n}]", n + 1)).collect();
     for (text, cause) in [
         ("", "no services"),
+        ("services:\u{a0}", "line 1: no-break space"),
         ("services:\n  a: [}", "line 2"),
         ("services: {a: 1}", "neither image nor build"),
         ("services: {a: {image: '${TAG:?}'}}", "TAG is required"),

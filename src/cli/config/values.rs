@@ -47,6 +47,9 @@ pub async fn get(args: GetArguments, client: Client) -> anyhow::Result<()> {
             .hint(format!("nodectl config show {owner}"))
             .into());
     };
+    if found.is_secret {
+        return Err(Failure::new(format!("{} is a secret and cannot be read back", args.key)).into());
+    }
     if out.is_json() {
         return out.json(&VariableView {
             variable: found.variable,
