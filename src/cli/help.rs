@@ -10,7 +10,7 @@ const GROUPS: &[(&str, &[&str])] = &[
         "Deploy",
         &[
             "deploy", "plan", "releases", "rollback", "promote", "pause", "resume", "abort", "traffic",
-            "import",
+            "import", "git", "key",
         ],
     ),
     (

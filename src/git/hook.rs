@@ -103,6 +103,8 @@ fn check_out(commit: &str, scratch: &Path) -> Result<PathBuf, Error> {
     let root = scratch.join("source");
     fs::create_dir(&root)?;
     let mut git = Command::new("git");
+    // Set during a shallow push. With a work tree it crashes git, and a checkout needs no history.
+    git.env_remove("GIT_SHALLOW_FILE");
     git.env("GIT_WORK_TREE", &root).env("GIT_INDEX_FILE", scratch.join("index"));
     if !git.args(["read-tree", "--reset", "-u", commit]).status()?.success() {
         return Err(Error::Refused(format!("could not check out commit {commit}")));

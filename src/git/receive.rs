@@ -1,6 +1,6 @@
 //! Runs `git receive-pack` on an app's repository.
 //!
-//! The repository is only a cache that keeps the next push small. It advertises no branch, so any
+//! The repository is only a cache that keeps the next push small. It never advertises `main`, so any
 //! commit can be pushed at any time: again, an older one, or one from an unrelated history.
 
 use super::{Error, hook};
@@ -15,11 +15,17 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::process::{Child, Command};
 
-const CONFIG: [&str; 7] = [
+const CONFIG: [&str; 13] = [
     "receive.maxInputSize=512m",
     "receive.fsckObjects=true",
     // Harmless, and present in the history of many long-lived projects.
     "receive.fsck.zeroPaddedFilemode=ignore",
+    "receive.fsck.badDate=ignore",
+    "receive.fsck.badEmail=ignore",
+    "receive.fsck.badTimezone=ignore",
+    "receive.fsck.missingEmail=ignore",
+    "receive.fsck.missingSpaceBeforeDate=ignore",
+    "receive.fsck.missingTaggerEntry=ignore",
     "receive.shallowUpdate=true",
     "receive.keepAlive=2",
     "gc.autoDetach=false",
@@ -27,6 +33,7 @@ const CONFIG: [&str; 7] = [
 ];
 /// The last accepted commit. Clients omit the objects that it reaches.
 const CACHED_REF: &str = "refs/nodectl/last";
+const SCRATCH_DIR: &str = "checkout";
 /// Longer than any build and rollout; it frees an app from a client that has stalled.
 const PUSH_TIMEOUT: Duration = Duration::from_secs(2 * 3600);
 
@@ -115,7 +122,9 @@ impl Repository {
             Mode::Advertise => &["--stateless-rpc", "--advertise-refs"],
             Mode::Stateless => &["--stateless-rpc"],
         };
-        let scratch = tempfile::Builder::new().prefix("checkout").tempdir_in(&self.path)?;
+        // One fixed name, so that the next push deletes the checkout that a crash left.
+        let _ = tokio::fs::remove_dir_all(self.path.join(SCRATCH_DIR)).await;
+        let scratch = tempfile::Builder::new().prefix(SCRATCH_DIR).rand_bytes(0).tempdir_in(&self.path)?;
         let mut command = self.git();
         command
             .args(CONFIG.map(|setting| ["-c", setting]).concat())
@@ -141,6 +150,8 @@ impl Repository {
             _ = tokio::time::timeout(PUSH_TIMEOUT, feed) => return Err(Error::Refused("the push took more than 2 hours".into())),
         };
         let status = group.0.wait().await?;
+        // Deleting a large tree would stall the runtime.
+        let _ = tokio::fs::remove_dir_all(scratch.keep()).await;
         if status.success() {
             Ok(())
         } else {
@@ -154,14 +165,12 @@ impl Repository {
         self.run(&["init", "--quiet", "--bare", "--template="]).await.map(drop)
     }
 
-    /// Replaces the refs of the previous push by [`CACHED_REF`].
+    /// Replaces the branch of the previous push by [`CACHED_REF`].
     async fn retire_branches(&self) -> Result<(), Error> {
-        let refs = self.run(&["for-each-ref", "--format=%(refname)"]).await?;
-        for name in refs.lines().filter(|name| *name != CACHED_REF) {
-            if hook::BRANCHES.contains(&name) {
-                self.run(&["update-ref", CACHED_REF, name]).await?;
-            }
-            self.run(&["update-ref", "-d", name]).await?;
+        let refs = self.run(&["for-each-ref", "--format=%(refname)", "refs/heads"]).await?;
+        for branch in refs.lines().filter(|name| hook::BRANCHES.contains(name)) {
+            self.run(&["update-ref", CACHED_REF, branch]).await?;
+            self.run(&["update-ref", "-d", branch]).await?;
         }
         Ok(())
     }

@@ -92,6 +92,13 @@ impl Watched {
         }
     }
 
+    /// Whether the client has only just connected, and its first request is probably on its way.
+    pub fn is_opening(&self) -> bool {
+        /// Enough for a TLS handshake and a request from the other side of the world.
+        const OPENING_MS: u64 = 2000;
+        self.requests.load(Relaxed) == 0 && self.phase() != Phase::Raw && self.in_phase_ms() < OPENING_MS
+    }
+
     pub fn is_active(&self) -> bool {
         self.active.load(Relaxed) > 0
     }

@@ -12,7 +12,7 @@ use std::time::Duration;
 /// The default response timeout, so that ordinary requests finish.
 const DRAIN: Duration = Duration::from_secs(60);
 /// Time for a connection that was just accepted to send its first request before a drain closes it.
-pub const FIRST_REQUEST_GRACE: Duration = Duration::from_millis(300);
+const FIRST_REQUEST_GRACE: Duration = Duration::from_millis(300);
 
 /// Classic BPF over the TCP header: drops a segment with SYN set and ACK clear.
 const DROP_SYN: [SockFilter; 5] = [

@@ -10,7 +10,7 @@ use super::hop::{self, Hops, Tls};
 use super::parking::{Lot, Queue};
 use super::stats::{InstanceStats, ServiceCounters, Stats};
 use super::table::{Lasting, Table};
-use super::{AccessEntry, AccessQuery, Limits, handover, inside, tick, wire};
+use super::{AccessEntry, AccessQuery, Limits, inside, tick, wire};
 use crate::model::ids::{InstanceId, NodeId, ProcessKey};
 use crate::model::routes::{Place as Listed, RoutingTable};
 use http::HeaderValue;
@@ -556,8 +556,9 @@ impl Worker {
     async fn drain(&self) {
         self.draining.set(true);
         self.drain_begins.notify_waiters();
-        if !self.connections.borrow().is_empty() {
-            tokio::time::sleep(handover::FIRST_REQUEST_GRACE).await;
+        // Clients retry when an idle connection closes, but not when a new one does.
+        while self.connections.borrow().values().any(|connection| connection.watched.is_opening()) {
+            tokio::time::sleep(tick::EVERY).await;
         }
         loop {
             let ended = self.ended.notified();

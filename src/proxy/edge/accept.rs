@@ -111,7 +111,7 @@ async fn serve_negotiated(
             connection::serve(place, stream, peer, None, watched, finish).await
         }
         Some(Negotiated::Tls(stream, peer)) => {
-            connection::serve(place, *stream, peer, None, watched, finish).await
+            connection::serve(place, stream, peer, None, watched, finish).await
         }
         // Scanners fail handshakes all day; logging them would only fill the disk.
         None => {}
