@@ -32,6 +32,8 @@ pub type Key = (InstanceId, u32);
 pub struct Sender {
     requests: SendRequest<Outgoing>,
     heads: Heads,
+    /// It may go back to the pool after the current exchange.
+    pub is_reusable: bool,
 }
 
 impl Sender {
@@ -291,7 +293,7 @@ impl Backend {
             // What went wrong is told to whoever waits for an answer.
             let _ = connection.await;
         });
-        Ok(Sender { requests, heads })
+        Ok(Sender { requests, heads, is_reusable: true })
     }
 
     /// A new connection for one request that may leave HTTP.
@@ -308,7 +310,7 @@ impl Backend {
         tokio::task::spawn_local(async move {
             let _ = connection.with_upgrades().await;
         });
-        Ok(Sender { requests, heads })
+        Ok(Sender { requests, heads, is_reusable: true })
     }
 
     /// # Errors

@@ -149,6 +149,11 @@ impl Upload {
         Self { max_bytes: max_bytes.unwrap_or(u64::MAX), ..self }
     }
 
+    /// Whether part of the announced length has not been sent yet.
+    pub fn is_unfinished(&self) -> bool {
+        self.length.is_some() && !self.body.borrow().is_end_stream()
+    }
+
     pub fn is_too_large(&self) -> bool {
         self.too_large.get()
     }
@@ -357,6 +362,9 @@ impl Download {
 
     fn finish(&mut self) {
         let Some((Source::Here(mut sender), lease)) = self.source.take() else { return };
+        if !sender.is_reusable {
+            return;
+        }
         if sender.is_ready() {
             lease.backend().give_back(sender);
         } else if !sender.is_closed() {

@@ -389,6 +389,11 @@ async fn here(worker: &Rc<Worker>, lease: Lease, ask: &Ask, anew: bool) -> Resul
         None => return Err(Failure::Final(Problem::TimedOut)),
         Some(Ok(response)) => {
             backend.answered();
+            // An app that left a body unread may close the connection without announcing it, as gunicorn does.
+            sender.is_reusable = ask
+                .upload
+                .as_ref()
+                .is_none_or(|upload| response.status().as_u16() < 400 && !upload.is_unfinished());
             return Ok(Exchanged::new(response, Source::Here(sender), lease, None));
         }
         Some(Err(error)) => error,

@@ -13,7 +13,7 @@ use crate::model::ids::{AppKey, ProcessKey, ProcessName, ViewVersion};
 use crate::model::routes::internal::is_internal;
 use crate::model::routes::matcher::RequestFacts;
 use crate::model::routes::{self, Backend as Listed, RoutingTable};
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
 use std::rc::{Rc, Weak};
 
@@ -43,6 +43,7 @@ pub struct Service {
     pub queue: Rc<Queue>,
     pub log: Rc<AccessLog>,
     newest: Rc<RefCell<Weak<Service>>>,
+    has_restricted_route: Cell<bool>,
     /// One is on its way, or wanted.
     pub expected: bool,
     /// One of before has not gone yet, and may have to first.
@@ -84,6 +85,9 @@ impl Table {
                 services.push(Rc::new(Service::new(key, Vec::new(), lasting(key), &none, &random)));
                 services.len() - 1
             });
+            if rule.options.restricts_access() {
+                services[service].has_restricted_route.set(true);
+            }
             routes.push(Rc::new(Route::new(rule.clone(), Rc::clone(&services[service]))));
         }
         for service in &services {
@@ -119,7 +123,9 @@ impl Table {
         };
         let route = first(request).filter(|_| !is_internal(request.host));
         let route = route.ok_or_else(|| Problem::NoRule { host: request.host.to_owned() })?;
-        if route.matcher.is_ambiguous(request, |other| first(other).map(|route| &route.matcher)) {
+        if route.service.has_restricted_route.get()
+            && route.matcher.is_ambiguous(request, |other| first(other).map(|route| &route.matcher))
+        {
             return Err(Problem::Malformed("its path is ambiguous"));
         }
         Ok(route)
@@ -165,7 +171,18 @@ impl Service {
         let backends = Balance::new(backends, &listed.shares, random);
         let cookie = (listed.sticky && backends.is_split()).then(|| sticky::name(key).into());
         let (expected, leaving) = (listed.expected, listed.leaving);
-        Self { key: key.clone(), backends, counters, queue, log, newest, expected, leaving, cookie }
+        Self {
+            key: key.clone(),
+            backends,
+            counters,
+            queue,
+            log,
+            newest,
+            has_restricted_route: Cell::new(false),
+            expected,
+            leaving,
+            cookie,
+        }
     }
 
     /// Returns this service as the newest table has it.

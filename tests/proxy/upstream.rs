@@ -150,3 +150,19 @@ async fn request_waiting_on_a_dead_node_moves_to_a_replacement_from_a_later_tabl
     assert!(response.ends_with("new"), "{response}");
     mesh.end().await;
 }
+
+#[tokio::test]
+async fn connection_of_a_rejected_upload_is_not_reused() {
+    let mesh = start("{host='a'}", |mut stream| async move {
+        read_until(&mut stream, "body").await;
+        stream.write_all(b"HTTP/1.1 413 No\r\ncontent-length: 0\r\n\r\n").await.unwrap();
+        let _ = stream.peek(&mut [0]).await;
+    })
+    .await;
+    let mut client = client(mesh.address(0)).await;
+    for _ in 0..5 {
+        let (status, _) = ask(&mut client, request("POST", "a", "/", full("body"))).await.unwrap();
+        assert_eq!(status, StatusCode::PAYLOAD_TOO_LARGE);
+    }
+    mesh.end().await;
+}

@@ -24,7 +24,7 @@ const IDLE: Duration = Duration::from_secs(75);
 const HEADER: Duration = Duration::from_secs(65);
 /// A page has a few dozen files; each open one costs a descriptor.
 const MAX_STREAMS: u32 = 64;
-const MAX_HEADER_FIELDS: usize = 256;
+const MAX_HEADER_FIELDS: usize = 1024;
 const MAX_HEADER_BYTES: usize = 32 * 1024;
 
 /// When something last happened on a connection: a request came, a piece of a file went.

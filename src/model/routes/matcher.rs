@@ -114,11 +114,19 @@ impl Matcher {
         request: &RequestFacts<'_>,
         first: impl Fn(&RequestFacts<'_>) -> Option<&'a Matcher>,
     ) -> bool {
-        request.path != request.raw_path.as_bytes()
-            && path::alternative_readings(request.raw_path).iter().any(|reading| {
-                let other = first(&RequestFacts { path: reading, ..*request });
-                other.is_some_and(|other| other.rule.options.is_bypassed_by(&self.rule.options))
-            })
+        let bypassed = |reading: &[u8]| {
+            let other = &first(&RequestFacts { path: reading, ..*request })?.rule;
+            (other.to == self.rule.to && other.options.is_bypassed_by(&self.rule.options)).then_some(other)
+        };
+        let is_unusual = request.path != request.raw_path.as_bytes();
+        if is_unusual
+            && path::alternative_readings(request.raw_path).iter().any(|reading| bypassed(reading).is_some())
+        {
+            return true;
+        }
+        // Only narrower rules count: an open `/Public` below a protected `/` must keep working.
+        let other = path::lenient_reading(request.path).and_then(|reading| bypassed(&reading));
+        other.is_some_and(|other| other.path.len() > self.rule.path.len() || other.options.has_conditions())
     }
 
     /// Returns the `Location` for a matching request, if the rule redirects.

@@ -40,6 +40,18 @@ pub fn alternative_readings(path: &str) -> [Vec<u8>; 2] {
     [decode(path.as_bytes()), decode(&clean(path.as_bytes(), true))]
 }
 
+/// Returns a normalised path as lenient frameworks read it, if that differs: in lower case (Express, ASP.NET),
+/// without `;parameters` (Tomcat), and with `\` as a separator.
+pub fn lenient_reading(path: &[u8]) -> Option<Vec<u8>> {
+    if !path.iter().any(|byte| matches!(byte, b'A'..=b'Z' | b';' | b'\\')) {
+        return None;
+    }
+    let segments = path.split(|byte| matches!(byte, b'/' | b'\\'));
+    let names: Vec<&[u8]> =
+        segments.filter_map(|segment| segment.split(|byte| *byte == b';').next()).collect();
+    Some(clean(&names.join(&b'/'), true).to_ascii_lowercase())
+}
+
 fn clean(path: &[u8], resolves_parents: bool) -> Vec<u8> {
     let mut cleaned = Vec::with_capacity(path.len());
     let mut is_directory = false;
