@@ -34,6 +34,7 @@ mod pull;
 mod recovery;
 mod registry;
 mod restarts;
+mod routing;
 mod secrets;
 mod single;
 #[path = "../support/skipped.rs"]
