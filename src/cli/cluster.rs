@@ -36,7 +36,7 @@ pub async fn status(args: OutputOnly, client: Client) -> anyhow::Result<()> {
     let is_quorum_lost = reply.conditions.iter().any(|condition| condition.kind == "quorum-lost");
     if !reply.unconfirmed.is_empty() {
         let cause = if is_quorum_lost { "quorum is lost" } else { &reply.unconfirmed };
-        let text = format!("what follows is what {} last heard: {cause}", reply.answered_by);
+        let text = format!("showing the last state known to {}: {cause}", reply.answered_by);
         out.line(out.paint.paint(Tone::Bad, &text))?;
     }
     let line = |label: &str, text: String| out.line(format!("{label:<11}{text}"));

@@ -12,7 +12,7 @@ use std::path::PathBuf;
 pub struct DoctorArguments {
     /// A server that this machine should reach: HOST or HOST:PORT
     server: Option<String>,
-    /// The node's data folder [default: /var/lib/nodectl]
+    /// Data directory [default: /var/lib/nodectl]
     #[arg(long, value_name = "DIR", value_hint = ValueHint::DirPath)]
     data_dir: Option<PathBuf>,
     /// Cluster listen address to check, before joining

@@ -51,14 +51,14 @@ pub enum VolumeDataVerb {
         /// The destination's name or id
         node: String,
     },
-    /// Reattach a volume by copying it from a former node's data folder on this machine
+    /// Reattach a volume by copying it from a former node's data directory on this machine
     #[command(
         after_help = "Example, after a restore:\n  nodectl volume adopt db/data.1 --from /var/lib/nodectl.old"
     )]
     Adopt {
         #[command(flatten)]
         target: Target,
-        /// The former data folder, or the volume's own folder in it
+        /// The former data directory, or the volume's own directory in it
         #[arg(long, value_name = "DIR", value_hint = ValueHint::DirPath)]
         from: PathBuf,
     },

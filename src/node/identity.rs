@@ -25,7 +25,8 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Well below the 20 s for which a recovered cluster holds back exclusive instances.
 const MEMBERSHIP_INTERVAL: Duration = Duration::from_secs(2);
 
-pub(super) const CLONE_ADVICE: &str = "To make this machine a node of its own, move the folder away and join the cluster; to move the node to this machine, stop the other first";
+pub(super) const CLONE_ADVICE: &str = "To add this machine as a new node, move the directory away and join the cluster; to move \
+ the node to this machine, stop the other first";
 
 /// A worker's session. It is kept in the run folder, which is in memory: a restarted node process
 /// finds it, while a rebooted or cloned machine does not.
@@ -86,7 +87,8 @@ impl Cluster {
             if self.dialer.answers_at(self.node, std::slice::from_ref(&address)).await {
                 self.report_duplicate().await;
                 bail!(
-                    "a node with this one's identity runs at {address}: {} is a copy of its folder. {CLONE_ADVICE}",
+                    "a node with the same identity is running at {address}: {} is a copy \
+                     of its data directory. {CLONE_ADVICE}",
                     folder.display()
                 );
             }

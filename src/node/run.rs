@@ -175,7 +175,8 @@ where
     }
     if refused.is_cancelled() {
         ended = Err(anyhow::anyhow!(
-            "another machine is running with this node's identity, so this one has stopped: one data folder is a copy of the other. {}",
+            "another machine is running with this node's identity, so this one has \
+             stopped: one data directory is a copy of the other. {}",
             super::identity::CLONE_ADVICE
         ));
     } else if options.leave_running && !is_removed && stop.came() == Some(Stop::Terminate) {

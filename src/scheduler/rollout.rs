@@ -1,6 +1,6 @@
-//! Plans one rollout step for a process: which instances to stop and how many to start. The counts
-//! decide: at every step at most `wanted + surge` run, and an old one is stopped only when `wanted
-//! - unavailable` ready ones stay. Which ones, and where, is decided by the spread.
+//! Plans one rollout step for a process: which instances to stop and how many to start. At most
+//! `wanted + surge` run at any step, and an old one is stopped only if `wanted - unavailable` ready
+//! ones remain. `spread.rs` chooses which.
 
 use super::context::Context;
 use super::goal::Why;

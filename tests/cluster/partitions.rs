@@ -111,10 +111,10 @@ fn without_a_quorum_a_node_answers_stale_reads_and_refuses_writes_with_the_names
                 if !output.status.success() && names_them(&told) { Ok(told) } else { Err(told) }
             });
             let missing = refusal
-                .split(" are unreachable)")
+                .split(" cannot be reached")
                 .next()
                 .unwrap_or_default()
-                .rsplit('(')
+                .rsplit(", and ")
                 .next()
                 .unwrap_or_default();
             assert!(names_them(missing) && !missing.contains(&last), "{refusal}");

@@ -14,7 +14,7 @@ pub struct WhatArguments {
     /// Manifest file [default: ./nodectl.toml]
     #[arg(short, long, value_name = "FILE", value_hint = ValueHint::FilePath, conflicts_with = "image")]
     pub file: Option<PathBuf>,
-    /// An image in place of a manifest; it is pulled if the cluster lacks it
+    /// Deploy an image without a manifest; it is pulled if the cluster lacks it
     #[arg(long, value_name = "REF")]
     pub image: Option<String>,
     /// App name, if there is no manifest [default: the directory or image name]
@@ -211,7 +211,7 @@ pub struct VolumeArguments {
     /// APP/NAME, or APP/NAME.N for a single instance's volume
     #[arg(value_name = "VOLUME")]
     pub volume: String,
-    /// The app, in place of the APP/ prefix
+    /// App name (alternative to the APP/ prefix)
     #[arg(short, long, value_parser = parse_app)]
     pub app: Option<String>,
     #[command(flatten)]

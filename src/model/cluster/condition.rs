@@ -94,13 +94,14 @@ impl Kind {
             }
             Kind::LinkBlocked => "allow that TCP port between the two nodes",
             Kind::NoUserNamespaces => {
-                "use Linux 5.19 or later with the data folder on ext4, xfs or btrfs, then restart the node; only processes with userns = \"host\" are placed there until then"
+                "use Linux 5.19 or later with the data directory on ext4, xfs or btrfs, \
+                 then restart the node; only processes with userns = \"host\" are placed there until then"
             }
             Kind::DiskPressure => {
                 "remove old images (`nodectl image rm`) or volumes, or enlarge the disk; unneeded image copies are collected automatically"
             }
             Kind::DuplicateIdentity => {
-                "on the cloned machine, stop the node, move its data folder away and run `nodectl join`"
+                "on the cloned machine, stop the node, move its data directory away and run `nodectl join`"
             }
             Kind::ClockSkew => "synchronize its clock with NTP",
         }

@@ -329,7 +329,11 @@ fn read_routes(
     for section in &sections {
         for route in route::read(section).unwrap_or_default() {
             if let Some(earlier) = seen.iter().find(|earlier| route.duplicates(earlier)) {
-                section.fail(format!("the route {} stands in line {} already", route.name(), earlier.line));
+                section.fail(format!(
+                    "the route {} is already defined on line {}",
+                    route.name(),
+                    earlier.line
+                ));
                 continue;
             }
             seen.push(route.clone());

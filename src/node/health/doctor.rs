@@ -181,7 +181,7 @@ fn clock() -> Check {
 }
 
 fn disk(folder: &Path) -> Check {
-    const FIX: &str = "free some space, or choose another folder with --data-dir";
+    const FIX: &str = "free some space, or choose another directory with --data-dir";
     match DiskSpace::of(folder) {
         Ok(space) => Check::new("disk", format!("{} free in {}", Bytes(space.free_bytes), folder.display()))
             .warn_if(space.is_low(false), FIX),

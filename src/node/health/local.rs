@@ -102,7 +102,7 @@ impl Monitor {
         };
         if !was_low {
             let text = format!(
-                "is low on disk space: its data folder has less than {} free",
+                "is low on disk space: its data directory has less than {} free",
                 Bytes(space.low_bytes)
             );
             tracing::warn!("this node {text}");

@@ -329,7 +329,7 @@ fn cases() -> Vec<(&'static str, &'static str)> {
             "image = \"a b\"",
             "2: \"image\" at the top level must be an image name, such as \"shop:1.4\"; it is \"a b\"",
         ),
-        ("[build]\nstatic = \"\"", "3: \"static\" in [build] must be a directory; it is \"\""),
+        ("[build]\nstatic = \"\"", "3: \"static\" in [build] must name a folder; it is \"\""),
         (
             "image = \"a\"\n[build]\nstatic = \"p\"",
             "3: \"build\" at the top level cannot be combined with \"image\": an app is either built or given as an image",
