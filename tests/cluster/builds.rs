@@ -96,10 +96,14 @@ fn a_dockerfile_is_built_cached_and_deployed() {
         );
         wait_for_page("/page", "page");
         for (script, expected) in [
-            ("ls -A /", "bin copied dev docs etc home lib old out parents proc sys tmp unpacked usr www"),
+            (
+                "ls -A /",
+                "bin copied dev docs etc home lib old out parents private proc sys tmp unpacked usr www",
+            ),
             ("ls /old; cat /old/new uid", "new hi env yes unset 1000"),
             ("stat -c '%u:%g %a %h' /out/b /copied/b", "7:8 4755 2 7:8 4755 2"),
             ("stat -c '%u %a' /tmp /tmp/new /tmp/new/b.txt", "0 1777 1000 755 1000 600"),
+            ("stat -c %a /private", "755"),
             ("readlink /lib; ls /usr/lib; ls /parents/src; ls context/logs", "usr/lib a.txt a.txt keep"),
             ("cat /docs/* /unpacked/src/b.txt", "\"hi\" $GREETING kept script src/b.txt"),
         ] {

@@ -205,6 +205,10 @@ impl Source {
         for (name, node) in self.nodes.iter().skip(usize::from(keeps_target)) {
             let mut attributes = Attributes::of(&node.path, &node.metadata);
             attributes.owner = overrides.owner.unwrap_or(attributes.owner);
+            // Docker copies the content of a directory, so a private source gives a readable target.
+            if self.is_directory() && name.as_os_str().is_empty() {
+                attributes.mode |= 0o755;
+            }
             if !overrides.mode.is_empty() {
                 attributes.mode = mode::apply(&overrides.mode, attributes.mode, node.metadata.is_dir())
                     .ok_or_else(|| Failure(format!("invalid --chmod={}: use 755 or u+x", overrides.mode)))?;
