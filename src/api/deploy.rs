@@ -112,7 +112,8 @@ impl Api {
         let scaled = state.app(&app).filter(|_| !request.reset_scale).map(|app| &**app);
         capacity::check(&state, &app, &configured.spec, scaled)?;
         let hash = content_hash(&record.digest, &configured.spec);
-        let urls = self.ingress_report(&state).urls(&app, &configured.spec);
+        let ingress = self.ingress_report(&state);
+        let urls = ingress.urls(&app, &configured.spec);
         let spec = Arc::new(configured.spec);
         let action = Action::Deploy {
             app: app.clone(),
@@ -128,6 +129,7 @@ impl Api {
         notes.extend(resolved.notes);
         notes.extend(configured.overrides.iter().map(ToString::to_string));
         notes.extend(own_env(&spec));
+        notes.extend(ingress.problems(&app, &spec));
         notes.extend(kept_scale(&state, &app, request.reset_scale));
         notes.extend(
             spec.processes

@@ -107,6 +107,7 @@ fn a_push_over_ssh_deploys_and_a_failed_build_rejects_it() {
 }
 
 #[test]
+#[ignore = "long: just test-full"]
 fn servers_and_workers_take_pushes_over_https_and_ssh() {
     if !has_tools(&["git", "ssh"]) {
         return;
