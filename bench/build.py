@@ -6,6 +6,7 @@ stages; its dependency step writes --files small files. Debian: buildah runc bus
 """
 
 import argparse
+import shutil
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -18,7 +19,7 @@ FROM localhost/base:1 AS dependencies
 RUN ["/bin/busybox", "--install", "-s", "/bin"]
 WORKDIR /app
 COPY lockfile .
-RUN mkdir modules && head -c {size} /dev/urandom | split -a 5 -b 8192 - modules/
+RUN mkdir modules && for n in $(seq {files}); do printf %8192s $n > modules/$n; done
 
 FROM localhost/base:1
 WORKDIR /app
@@ -31,7 +32,7 @@ CMD ["httpd", "-f", "-p", "8080"]
 
 def write_project(directory: Path, files: int) -> None:
     (directory / "src").mkdir(parents=True)
-    (directory / "Dockerfile").write_text(DOCKERFILE.format(size=files * 8192))
+    (directory / "Dockerfile").write_text(DOCKERFILE.format(files=files))
     (directory / "lockfile").write_text("1\n")
     for number in range(100):
         (directory / f"src/{number}.js").write_text(f"// {number}\n" * 200)
@@ -56,19 +57,30 @@ def main() -> None:
         root = Path(data).parent
 
         def buildah(*words: str) -> str:
-            storage = [f"--root={root}/store", f"--runroot={root}/run", "--storage-driver=overlay"]
+            storage = [
+                f"--root={root}/store",
+                f"--runroot={root}/run",
+                "--storage-driver=overlay",
+            ]
             return str(common.run("unshare", "--mount", "buildah", *storage, *words))
 
         project = root / "project"
         write_project(project, args.files)
-        archive = common.busybox_archive(f"{root}/base.tar", "localhost/base:1")
-        nodectl("image", "load", archive)
-        buildah("pull", f"docker-archive:{archive}")
+        base = root / "base"
+        base.mkdir()
+        shutil.copy("/bin/busybox", base)
+        (base / "sh").symlink_to("busybox")
+        (base / "Dockerfile").write_text("FROM scratch\nCOPY . /bin\n")
+        for tool in (nodectl, buildah):
+            tool("build", "-t", "localhost/base:1", str(base))
         buildah_flags = ["--layers", "--pull-never", "--runtime=runc", "--network=host"]
         # Its default limits are above those that an unprivileged CI machine may set.
         buildah_flags += ["--ulimit=nofile=4096:4096", "--ulimit=nproc=4096:4096"]
         print(common.machine())
-        for name, flags, target in (("cold", ["--no-cache"], 0.7), ("rebuild", [], 0.3)):
+        for name, flags, target in (
+            ("cold", ["--no-cache"], 0.7),
+            ("rebuild", [], 0.3),
+        ):
             ours, theirs = [], []
             for _ in range(args.rounds):
                 ours.append(timed_build(nodectl, project, flags))
