@@ -14,14 +14,14 @@ use nodectl::model::node::NodeStatus;
 use nodectl::model::placement::{Attribute, Constraint, Pattern, Placement, Preference, Test};
 use nodectl::model::resources::Resources;
 use nodectl::model::time::Timestamp;
-use nodectl::scheduler::{Agenda, plan, simulate};
+use nodectl::scheduler::{WorkQueue, plan, simulate};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 struct Bench {
     state: ClusterState,
-    agenda: Agenda,
+    agenda: WorkQueue,
     now: Timestamp,
     planning: Duration,
     applying: Duration,
@@ -119,7 +119,7 @@ impl Bench {
         let now = Timestamp::from_unix_ms(1_700_000_000_000);
         let mut bench = Bench {
             state: ClusterState::default(),
-            agenda: Agenda::full(),
+            agenda: WorkQueue::full(),
             now,
             planning: Duration::ZERO,
             applying: Duration::ZERO,

@@ -2,7 +2,7 @@
 //! other.
 
 use nodectl::cli::{self, How, MemberOptions, MemberUp, RecoverOptions, StageOptions, StageUp};
-use nodectl::model::members::Wish;
+use nodectl::model::members::RequestedRole;
 use nodectl::{node, stage};
 use std::path::Path;
 use std::process::ExitCode;
@@ -92,7 +92,7 @@ fn is_of_another(data_dir: &Path) -> anyhow::Error {
 pub fn recover(data_dir: &Path, options: RecoverOptions) -> ExitCode {
     let told = if options.yes { node::recover(data_dir) } else { node::holdings(data_dir) };
     cli::ended(told.and_then(|told| {
-        let held = cli::Held {
+        let held = cli::RecoveryReport {
             node: told.node,
             last_index: told.last_index,
             last_term: told.last_term,
@@ -159,9 +159,9 @@ fn choice(options: &MemberOptions) -> node::Choice {
         replace: options.replace,
         container_subnet: options.container_subnet.clone(),
         wish: match options.role {
-            cli::Role::Any => Wish::Any,
-            cli::Role::Server => Wish::Server,
-            cli::Role::Worker => Wish::Worker,
+            cli::Role::Any => RequestedRole::Any,
+            cli::Role::Server => RequestedRole::Server,
+            cli::Role::Worker => RequestedRole::Worker,
         },
         certificate_life: options.certificate_life,
     }

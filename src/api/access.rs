@@ -12,7 +12,7 @@ use tower::{Layer, Service};
 
 /// A kind of caller, as the table tells them apart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Who {
+pub enum CallerKind {
     /// Root on a server, through the Unix socket.
     Local,
     Operator,
@@ -26,31 +26,38 @@ pub enum Who {
     Stranger,
 }
 
-impl Who {
-    pub const ALL: [Who; 7] =
-        [Who::Local, Who::Operator, Who::Server, Who::Worker, Who::Proxy, Who::Expired, Who::Stranger];
+impl CallerKind {
+    pub const ALL: [CallerKind; 7] = [
+        CallerKind::Local,
+        CallerKind::Operator,
+        CallerKind::Server,
+        CallerKind::Worker,
+        CallerKind::Proxy,
+        CallerKind::Expired,
+        CallerKind::Stranger,
+    ];
 
-    fn of(caller: &Caller) -> Who {
+    fn of(caller: &Caller) -> CallerKind {
         match caller {
-            Caller::Local => Who::Local,
-            Caller::Stranger => Who::Stranger,
-            Caller::Member(peer) if peer.expired => Who::Expired,
+            Caller::Local => CallerKind::Local,
+            Caller::Stranger => CallerKind::Stranger,
+            Caller::Member(peer) if peer.expired => CallerKind::Expired,
             Caller::Member(peer) => match peer.identity.role {
-                Role::Operator => Who::Operator,
-                Role::Server => Who::Server,
-                Role::Worker => Who::Worker,
-                Role::Proxy => Who::Proxy,
+                Role::Operator => CallerKind::Operator,
+                Role::Server => CallerKind::Server,
+                Role::Worker => CallerKind::Worker,
+                Role::Proxy => CallerKind::Proxy,
             },
         }
     }
 }
 
-const PEOPLE: &[Who] = &[Who::Local, Who::Operator];
-const SERVERS: &[Who] = &[Who::Server];
-const NODES: &[Who] = &[Who::Server, Who::Worker];
+const PEOPLE: &[CallerKind] = &[CallerKind::Local, CallerKind::Operator];
+const SERVERS: &[CallerKind] = &[CallerKind::Server];
+const NODES: &[CallerKind] = &[CallerKind::Server, CallerKind::Worker];
 
 /// Who may call `service` and its `method`.
-pub fn allowed(service: &str, method: &str) -> &'static [Who] {
+pub fn allowed(service: &str, method: &str) -> &'static [CallerKind] {
     match (service, method) {
         ("nodectl.v1.Apps" | "nodectl.v1.Instances" | "nodectl.v1.Images", _)
         | ("nodectl.v1.Nodes" | "nodectl.v1.Cluster" | "nodectl.v1.Events" | "nodectl.v1.Tokens", _)
@@ -60,14 +67,16 @@ pub fn allowed(service: &str, method: &str) -> &'static [Who] {
         | ("nodectl.v1.Routing", _)
         | ("grpc.health.v1.Health", _)
         | ("grpc.reflection.v1.ServerReflection" | "grpc.reflection.v1alpha.ServerReflection", _) => PEOPLE,
-        ("nodectl.v1.Access", "Join" | "Login") => &[Who::Stranger],
-        ("nodectl.v1.Access", "Renew") => &[Who::Operator, Who::Server, Who::Worker, Who::Expired],
+        ("nodectl.v1.Access", "Join" | "Login") => &[CallerKind::Stranger],
+        ("nodectl.v1.Access", "Renew") => {
+            &[CallerKind::Operator, CallerKind::Server, CallerKind::Worker, CallerKind::Expired]
+        }
         ("nodectl.v1.Upgrades", "Upload" | "Stage" | "Activate" | "Status") => {
-            &[Who::Local, Who::Operator, Who::Server]
+            &[CallerKind::Local, CallerKind::Operator, CallerKind::Server]
         }
         ("nodectl.v1.VolumeData" | "nodectl.v1.Rebalancer", _) => PEOPLE,
         // Servers forward these calls to the one that runs the task.
-        ("nodectl.v1.Tasks", _) => &[Who::Local, Who::Operator, Who::Server],
+        ("nodectl.v1.Tasks", _) => &[CallerKind::Local, CallerKind::Operator, CallerKind::Server],
         ("nodectl.v1.Raft", _) => SERVERS,
         // What a node has: logs, commands in its instances.
         ("nodectl.v1.Machine", _) => SERVERS,
@@ -140,7 +149,7 @@ where
         }
         let mut parts = path.trim_start_matches('/').split('/');
         let (service, method) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
-        if !allowed(service, method).contains(&Who::of(&caller)) {
+        if !allowed(service, method).contains(&CallerKind::of(&caller)) {
             let status = match caller {
                 Caller::Stranger => stranger(),
                 Caller::Member(peer) if peer.expired => {

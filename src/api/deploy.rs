@@ -88,7 +88,7 @@ impl Api {
         let source = request
             .source
             .ok_or_else(|| Fault::Invalid("nothing to deploy: give a manifest or an image".into()))?;
-        let wish = Wish::read(source, request.image_override)?;
+        let wish = DeploySource::read(source, request.image_override)?;
         let (image_name, record) =
             self.ensure_image(&tenant, &wish.image, PullPolicy::IfMissing, &Progress::new().0).await?;
         // Finding the image made a linearizable read, so the local view is current.
@@ -197,8 +197,8 @@ fn check_not_leaving(state: &ClusterState, key: &AppKey) -> Result<(), Fault> {
     )))
 }
 
-/// What was asked for, before the image is known.
-struct Wish {
+/// A deploy request before its image is resolved.
+struct DeploySource {
     app: AppName,
     image: String,
     by: By,
@@ -210,7 +210,7 @@ enum By {
     Image { port: Option<u16> },
 }
 
-impl Wish {
+impl DeploySource {
     fn read(source: Source, image_override: Option<String>) -> Result<Self, Fault> {
         match source {
             Source::Manifest(v1::ManifestSource { file_name, text }) => {
@@ -239,7 +239,7 @@ impl Wish {
                     }
                 };
                 let app = manifest.app.clone();
-                Ok(Wish { app, image, by: By::Manifest(Box::new(manifest)), notes })
+                Ok(DeploySource { app, image, by: By::Manifest(Box::new(manifest)), notes })
             }
             Source::Image(v1::ImageSource { image, app, port }) => {
                 let image = image_override.unwrap_or(image);
@@ -262,7 +262,7 @@ impl Wish {
                 } else {
                     target::app_name(&app)?
                 };
-                Ok(Wish { app, image, by: By::Image { port }, notes })
+                Ok(DeploySource { app, image, by: By::Image { port }, notes })
             }
         }
     }

@@ -28,7 +28,7 @@ impl v1::events_server::Events for Api {
             "" => None,
             text => Some(target::parse(text)?),
         };
-        let place = Place { index: request.after_index, sub: request.after_sub };
+        let place = EventCursor { index: request.after_index, sub: request.after_sub };
         let mut reader = Reader { tenant, only, place, is_first: true };
         if !request.follow {
             let view = self.view(request.stale).await?;
@@ -62,16 +62,16 @@ fn follow(
     })
 }
 
-/// A place in the sequence of events.
+/// A position in the event stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Place {
+struct EventCursor {
     index: u64,
     sub: u32,
 }
 
-impl Place {
+impl EventCursor {
     fn of(event: &Event) -> Self {
-        Place { index: event.index, sub: event.sub }
+        EventCursor { index: event.index, sub: event.sub }
     }
 }
 
@@ -79,7 +79,7 @@ impl Place {
 struct Reader {
     tenant: TenantName,
     only: Option<Target>,
-    place: Place,
+    place: EventCursor,
     is_first: bool,
 }
 
@@ -96,7 +96,7 @@ impl Reader {
             if is_full {
                 break;
             }
-            self.place = Place::of(event);
+            self.place = EventCursor::of(event);
             if self.wants(event) {
                 let message = v1::Event::from(&**event);
                 bytes += message.encoded_len();
@@ -105,7 +105,7 @@ impl Reader {
         }
         // Everything up to the view's index has been seen, also when it was no event.
         if !is_full && self.place.index < view.state.index {
-            self.place = Place { index: view.state.index, sub: u32::MAX };
+            self.place = EventCursor { index: view.state.index, sub: u32::MAX };
         }
         (batch.index, batch.sub) = (self.place.index, self.place.sub);
         let first = std::mem::take(&mut self.is_first);
@@ -134,6 +134,6 @@ impl Reader {
 
 /// Whether the ring has forgotten events after `place`. From the beginning (index 0) means
 /// "all that is kept", which is never a gap.
-fn has_gap(events: &EventRing, place: Place) -> bool {
+fn has_gap(events: &EventRing, place: EventCursor) -> bool {
     place.index > 0 && events.forgot_after(place.index, place.sub)
 }

@@ -62,7 +62,7 @@ mod volume_data;
 mod volumes;
 mod why;
 
-pub use access::{Who, allowed, is_to_a_stranger};
+pub use access::{CallerKind, allowed, is_to_a_stranger};
 pub use agents::{Heartbeat, Heartbeats};
 pub use backup::write_backup;
 pub use blobs::{Blobs, ImageKeeper, Keeping};
@@ -299,7 +299,7 @@ const PUBLIC_SERVICES: &[&str] = &[
 ];
 
 /// Where the API is served, and to whom.
-pub enum Place {
+pub enum ApiListener {
     /// Whoever can open it is the operator.
     Unix(UnixListener),
     /// Each connection says who it is.
@@ -313,7 +313,7 @@ pub enum Place {
 /// A transport failed; a socket that fails is retried, not returned.
 pub async fn serve(
     routes: Routes,
-    places: Vec<Place>,
+    places: Vec<ApiListener>,
     stopping: CancellationToken,
     shutdown: impl Future<Output = ()> + Send,
 ) -> Result<(), ServeError> {
@@ -331,7 +331,7 @@ pub async fn serve(
 
 async fn serve_at(
     routes: Routes,
-    place: Place,
+    place: ApiListener,
     stopping: CancellationToken,
 ) -> Result<(), tonic::transport::Error> {
     let server = || {
@@ -344,7 +344,7 @@ async fn serve_at(
             .initial_connection_window_size(2 * WINDOW_BYTES)
     };
     match place {
-        Place::Unix(listener) => {
+        ApiListener::Unix(listener) => {
             server()
                 .layer(panics::CatchLayer)
                 .layer(access::AccessLayer(Some(Caller::Local)))
@@ -352,7 +352,7 @@ async fn serve_at(
                 .serve_with_incoming_shutdown(listen::connections(listener), stopping.cancelled_owned())
                 .await
         }
-        Place::Mesh(connections) => {
+        ApiListener::Mesh(connections) => {
             server()
                 // Registry clients and git speak HTTP/1.1.
                 .accept_http1(true)
@@ -376,7 +376,7 @@ pub async fn serve_unix(
 ) -> Result<(), ServeError> {
     let stopping = CancellationToken::new();
     let routes = routes(deps, stopping.clone())?;
-    serve(routes, vec![Place::Unix(listener)], stopping, shutdown).await
+    serve(routes, vec![ApiListener::Unix(listener)], stopping, shutdown).await
 }
 
 /// Why the API cannot be served.
@@ -396,3 +396,9 @@ fn tenant(name: &str) -> Result<TenantName, Fault> {
     }
     Err(Fault::Invalid(format!("tenants are not supported yet: omit the tenant {name:?}")))
 }
+
+#[doc(hidden)]
+pub use self::ApiListener as Place;
+
+#[doc(hidden)]
+pub use self::CallerKind as Who;

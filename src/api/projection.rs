@@ -60,11 +60,11 @@ pub(super) fn stream(
     projections: Projections,
     boxes: Option<Boxes>,
 ) -> impl Stream<Item = Result<v1::Projection, Fault>> {
-    let told = Told { node, last: None, boxes, boxed: None };
+    let told = LastSent { node, last: None, boxes, boxed: None };
     futures_util::stream::unfold(Some((told, watch, projections)), next)
 }
 
-type Following = (Told, Box<dyn Watch>, Projections);
+type Following = (LastSent, Box<dyn Watch>, Projections);
 
 /// What of the next view concerns the node; waits until something does.
 async fn next(following: Option<Following>) -> Option<(Result<v1::Projection, Fault>, Option<Following>)> {
@@ -96,8 +96,8 @@ pub(super) struct Boxes {
     pub key: [u8; 32],
 }
 
-/// What a worker was told last.
-struct Told {
+/// The projection that a worker was sent last.
+struct LastSent {
     node: NodeId,
     boxes: Option<Boxes>,
     /// Which secrets it was given.
@@ -105,7 +105,7 @@ struct Told {
     last: Option<(Arc<Common>, ViewVersion)>,
 }
 
-impl Told {
+impl LastSent {
     /// Pure but for what it remembers: what is different from what was said.
     fn part(&mut self, now: Arc<Common>) -> Option<v1::Projection> {
         use v1::projection::Routes;
@@ -232,7 +232,7 @@ mod tests {
         let id = world.state.instances().next().expect("placed").id;
         let projections = Projections::default();
         let [mut told, mut told_other] =
-            [node, other].map(|node| Told { node, last: None, boxes: None, boxed: None });
+            [node, other].map(|node| LastSent { node, last: None, boxes: None, boxed: None });
         let mut look = |world: &World| {
             let common = projections.at(&world.state);
             (told.part(common.clone()), told_other.part(common))
@@ -296,7 +296,7 @@ mod tests {
         let projections = Projections::default();
         let told = |node| {
             let boxes = Boxes { vault: vault.clone(), key: own_key.public() };
-            Told { node, last: None, boxes: Some(boxes), boxed: None }
+            LastSent { node, last: None, boxes: Some(boxes), boxed: None }
         };
         let (mut own, mut others) = (told(on), told(other));
         let open = |part: Option<v1::Projection>, node| {
@@ -330,7 +330,7 @@ mod tests {
     #[test]
     fn a_worker_without_a_key_is_given_no_secrets() {
         let (world, node, _) = world();
-        let mut told = Told { node, last: None, boxes: None, boxed: None };
+        let mut told = LastSent { node, last: None, boxes: None, boxed: None };
         assert!(told.part(Projections::default().at(&world.state)).expect("all").secrets.is_none());
     }
 

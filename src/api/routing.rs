@@ -5,7 +5,7 @@ use crate::model::ids::NodeId;
 use crate::model::node::NodeStatus;
 use crate::model::routes::internal::is_internal;
 use crate::model::routes::matcher::{Matcher, Mismatch, RequestFacts};
-use crate::model::routes::{Backend, Place, RoutingTable, Rule, normal_host, path};
+use crate::model::routes::{Backend, BackendLocation, RoutingTable, Rule, normal_host, path};
 use crate::model::{ClusterState, project};
 use crate::proto::v1;
 use futures_util::StreamExt;
@@ -226,8 +226,8 @@ fn forwarding(matcher: &Matcher, request: &RequestFacts<'_>) -> String {
 
 fn backend_view(state: &ClusterState, backend: &Backend) -> v1::RouteBackend {
     let node = match backend.place {
-        Place::On(node) => state.nodes.get(&node).map(|node| node.name.to_string()),
-        Place::Here(_) => None,
+        BackendLocation::On(node) => state.nodes.get(&node).map(|node| node.name.to_string()),
+        BackendLocation::Here(_) => None,
     };
     v1::RouteBackend {
         instance: backend.instance.0,

@@ -213,9 +213,9 @@ pub fn recover(args: RecoverArguments) -> anyhow::Result<(PathBuf, RecoverOption
     Ok((std::path::absolute(data_dir)?, RecoverOptions { yes: args.yes, output: args.output }))
 }
 
-/// What a stopped server has.
+/// The contents of a stopped server's store.
 #[derive(Debug)]
-pub struct Held {
+pub struct RecoveryReport {
     pub node: String,
     pub last_index: u64,
     pub last_term: u64,
@@ -233,7 +233,7 @@ pub struct Held {
 ///
 /// # Errors
 /// Nobody reads it.
-pub fn held(options: RecoverOptions, data_dir: &Path, held: &Held) -> anyhow::Result<()> {
+pub fn held(options: RecoverOptions, data_dir: &Path, held: &RecoveryReport) -> anyhow::Result<()> {
     let out = Out::new(options.output);
     if out.is_json() {
         return out.json(&views::Recovery {

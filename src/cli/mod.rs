@@ -71,7 +71,7 @@ mod words;
 use crate::model::edge::HttpsListen;
 pub use addresses::{AddressOptions, AddressesHeld, held as addresses_held};
 use args::{AppVerb, Arguments, ClusterVerb, ImageVerb, NodeVerb, ServiceVerb, TokenVerb, Verb, VolumeVerb};
-pub use backup::{Held, RecoverOptions, held};
+pub use backup::{RecoverOptions, RecoveryReport, held};
 use clap::FromArgMatches;
 pub use dev::{announce_https as dev_announce_https, is_up as dev_is_up};
 pub use doctor::{DoctorCheck, DoctorOptions};
@@ -313,6 +313,9 @@ async fn run(verb: Verb, client: client::Client) -> anyhow::Result<ExitCode> {
     }
     Ok(ExitCode::SUCCESS)
 }
+
+#[doc(hidden)]
+pub use self::RecoveryReport as Held;
 
 #[cfg(test)]
 mod tests {

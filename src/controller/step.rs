@@ -7,7 +7,7 @@ use crate::model::ClusterState;
 use crate::model::command::{Change, ChangeKind, Touched};
 use crate::model::ids::AppKey;
 use crate::model::time::Timestamp;
-use crate::scheduler::{Agenda, plan};
+use crate::scheduler::{WorkQueue, plan};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,7 +35,7 @@ pub struct Controller {
     /// What releases on trial are judged by.
     counts: Arc<dyn Counts>,
     /// Of the term in which this node leads; `None` while it does not.
-    led: Option<(u64, Agenda)>,
+    led: Option<(u64, WorkQueue)>,
     /// Of that term too.
     waits: Waits,
     /// Apps with something that waits, and until when of this server's own clock.
@@ -95,7 +95,7 @@ impl Controller {
         }
         let term = leadership.term;
         if self.led.as_ref().is_none_or(|(led, _)| *led != term) {
-            self.led = Some((term, Agenda::full()));
+            self.led = Some((term, WorkQueue::full()));
             (self.waits, self.held) = Default::default();
             self.waits.look(state, None, steady);
             self.failures = 0;
@@ -105,7 +105,7 @@ impl Controller {
         let now = now.max(state.now);
         agenda.wake(now);
         agenda.again(self.held.extract_if(.., |_, until| *until <= steady).map(|(app, _)| app));
-        let wait = |agenda: &Agenda, held: &BTreeMap<AppKey, Duration>| {
+        let wait = |agenda: &WorkQueue, held: &BTreeMap<AppKey, Duration>| {
             let held = held.values().min().map(|until| now.saturating_add(until.saturating_sub(steady)));
             Next::WaitUntil(agenda.wake_at().into_iter().chain(held).min())
         };

@@ -23,8 +23,8 @@ pub struct Sockets {
     pub tcp: Vec<std::net::TcpListener>,
 }
 
-/// What all of this thread's tasks share.
-pub(super) struct Desk {
+/// State shared by the DNS tasks of this thread.
+pub(super) struct Resolver {
     names: RefCell<Option<Rc<Names>>>,
     servers: Servers,
     pub limits: Limits,
@@ -51,7 +51,7 @@ pub(super) async fn serve(
     limits: Limits,
     servers: Servers,
 ) -> io::Result<()> {
-    let desk = Rc::new(Desk {
+    let desk = Rc::new(Resolver {
         names: RefCell::default(),
         servers,
         waiting: Rc::new(Count::new(limits.waiting, limits.waiting_of_one)),
@@ -77,7 +77,7 @@ pub(super) async fn serve(
     }
 }
 
-async fn packets(desk: Rc<Desk>, socket: Rc<tokio::net::UdpSocket>) {
+async fn packets(desk: Rc<Resolver>, socket: Rc<tokio::net::UdpSocket>) {
     // More than a question has; what is longer is cut, and is none.
     let mut buffer = vec![0; 4096];
     loop {
@@ -117,7 +117,7 @@ async fn send(socket: &tokio::net::UdpSocket, answer: &[u8], to: SocketAddr) {
     }
 }
 
-impl Desk {
+impl Resolver {
     pub fn judge(&self, question: &[u8], stream: bool) -> Verdict {
         let names = self.names.borrow().clone();
         answer::answer(names.as_deref(), question, stream)

@@ -1,7 +1,7 @@
 //! Serves DNS over TCP (RFC 7766), one query at a time. Slow clients are disconnected.
 
 use super::answer::{Verdict, failed};
-use super::serve::Desk;
+use super::serve::Resolver;
 use std::io;
 use std::net::IpAddr;
 use std::rc::Rc;
@@ -12,7 +12,7 @@ use tokio::net::{TcpListener, TcpStream};
 /// A question is a name and a few options.
 const QUESTION_BYTES_MAX: u16 = 4096;
 
-pub(super) async fn accept(desk: Rc<Desk>, listener: TcpListener) {
+pub(super) async fn accept(desk: Rc<Resolver>, listener: TcpListener) {
     loop {
         match listener.accept().await {
             Ok((stream, from)) => {
@@ -33,7 +33,7 @@ pub(super) async fn accept(desk: Rc<Desk>, listener: TcpListener) {
     }
 }
 
-async fn converse(desk: &Desk, mut stream: TcpStream, from: IpAddr) -> io::Result<()> {
+async fn converse(desk: &Resolver, mut stream: TcpStream, from: IpAddr) -> io::Result<()> {
     loop {
         let late = |_| io::Error::from(io::ErrorKind::TimedOut);
         // The whole question has one deadline: a byte now and then does not move it.

@@ -12,7 +12,7 @@ const OPAQUE: &[u8] = b".wh..wh..opq";
 /// Where an entry goes. Paths are relative to the layer's root, components joined by
 /// single slashes, without `.` and `..`; the root itself is the empty path.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Place {
+pub(crate) enum EntryTarget {
     Root,
     /// AUFS bookkeeping (`.wh..wh.plnk`), or an entry below a deleted directory.
     Ignored,
@@ -32,32 +32,32 @@ pub(crate) enum Place {
 }
 
 /// Checks and classifies an entry's path. An absolute one counts from the layer's root.
-pub(crate) fn place(raw: &[u8], limits: &Limits) -> Result<Place, Fault> {
+pub(crate) fn place(raw: &[u8], limits: &Limits) -> Result<EntryTarget, Fault> {
     let mut components = components(raw, limits)?;
-    let Some(name) = components.pop() else { return Ok(Place::Root) };
+    let Some(name) = components.pop() else { return Ok(EntryTarget::Root) };
     if components.iter().any(|c| c.starts_with(WHITEOUT)) {
-        return Ok(Place::Ignored);
+        return Ok(EntryTarget::Ignored);
     }
     let parent = components.join(&b'/');
     if name == OPAQUE {
-        return Ok(Place::Opaque { folder: parent });
+        return Ok(EntryTarget::Opaque { folder: parent });
     }
     if name.starts_with(RESERVED) {
-        return Ok(Place::Ignored);
+        return Ok(EntryTarget::Ignored);
     }
     match name.strip_prefix(WHITEOUT) {
-        None => Ok(Place::At { parent, name: name.to_vec() }),
+        None => Ok(EntryTarget::At { parent, name: name.to_vec() }),
         Some(b"" | b"." | b"..") => refuse!("{} is a whiteout of no name", shown(raw)),
-        Some(hidden) => Ok(Place::Whiteout { parent, name: hidden.to_vec() }),
+        Some(hidden) => Ok(EntryTarget::Whiteout { parent, name: hidden.to_vec() }),
     }
 }
 
 /// Checks the target of a hard link: the path of an earlier entry, as (parent, name).
 pub(crate) fn hard_link_target(raw: &[u8], limits: &Limits) -> Result<(Vec<u8>, Vec<u8>), Fault> {
     match place(raw, limits).map_err(|fault| fault.within("hard link target"))? {
-        Place::At { parent, name } => Ok((parent, name)),
-        Place::Root => refuse!("hard link target {} is the root", shown(raw)),
-        Place::Whiteout { .. } | Place::Opaque { .. } | Place::Ignored => {
+        EntryTarget::At { parent, name } => Ok((parent, name)),
+        EntryTarget::Root => refuse!("hard link target {} is the root", shown(raw)),
+        EntryTarget::Whiteout { .. } | EntryTarget::Opaque { .. } | EntryTarget::Ignored => {
             refuse!("hard link target {} is a whiteout", shown(raw))
         }
     }
@@ -115,29 +115,29 @@ mod tests {
         }
     }
 
-    fn at(parent: &str, name: &str) -> Place {
-        Place::At { parent: parent.into(), name: name.into() }
+    fn at(parent: &str, name: &str) -> EntryTarget {
+        EntryTarget::At { parent: parent.into(), name: name.into() }
     }
 
     #[test]
     fn paths_are_classified() {
         let limits = Limits::default();
         for (raw, expected) in [
-            ("./", Place::Root),
-            (".", Place::Root),
+            ("./", EntryTarget::Root),
+            (".", EntryTarget::Root),
             ("a", at("", "a")),
             ("./a//b/./c/", at("a/b", "c")),
-            ("a/.wh.b", Place::Whiteout { parent: "a".into(), name: "b".into() }),
-            ("a/.wh..b", Place::Whiteout { parent: "a".into(), name: ".b".into() }),
-            (".wh..wh..opq", Place::Opaque { folder: "".into() }),
-            ("a/b/.wh..wh..opq", Place::Opaque { folder: "a/b".into() }),
+            ("a/.wh.b", EntryTarget::Whiteout { parent: "a".into(), name: "b".into() }),
+            ("a/.wh..b", EntryTarget::Whiteout { parent: "a".into(), name: ".b".into() }),
+            (".wh..wh..opq", EntryTarget::Opaque { folder: "".into() }),
+            ("a/b/.wh..wh..opq", EntryTarget::Opaque { folder: "a/b".into() }),
             (".who", at("", ".who")),
             ("..a", at("", "..a")),
             ("/etc/passwd", at("etc", "passwd")),
             ("a/../b", at("", "b")),
-            ("/", Place::Root),
-            (".wh..wh.plnk", Place::Ignored),
-            (".wh.a/b", Place::Ignored),
+            ("/", EntryTarget::Root),
+            (".wh..wh.plnk", EntryTarget::Ignored),
+            (".wh.a/b", EntryTarget::Ignored),
         ] {
             assert_eq!(place(raw.as_bytes(), &limits).unwrap(), expected, "{raw}");
         }

@@ -1,8 +1,8 @@
 //! Accepts mesh connections: performs a bounded TLS handshake and attaches the peer's identity.
 
 use super::caller::Caller;
-use super::crowd::{Crowd, Guest};
-use super::lifelines::{Lifeline, Lifelines};
+use super::crowd::{Guest, HandshakeLimiter};
+use super::lifelines::{ConnectionRegistry, Lifeline};
 use super::tunnel;
 use crate::pki::{Credentials, Rotating, WebIssuer, peer_of, server_config};
 use rustls::ServerConfig;
@@ -36,7 +36,7 @@ const RETRY: Duration = Duration::from_millis(50);
 pub fn accept(
     listener: TcpListener,
     credentials: &Rotating,
-    lifelines: Lifelines,
+    lifelines: ConnectionRegistry,
     admits: impl Fn(&Caller) -> Entry + Send + Sync + 'static,
     servers: Option<Servers>,
     shutdown: CancellationToken,
@@ -48,7 +48,7 @@ pub fn accept(
 pub(crate) fn accept_with_web(
     listener: TcpListener,
     credentials: &Rotating,
-    lifelines: Lifelines,
+    lifelines: ConnectionRegistry,
     admits: impl Fn(&Caller) -> Entry + Send + Sync + 'static,
     servers: Option<Servers>,
     web: Option<WebIssuer>,
@@ -84,13 +84,13 @@ type Admits = Arc<dyn Fn(&Caller) -> Entry + Send + Sync>;
 async fn accept_all(
     listener: TcpListener,
     mut credentials: watch::Receiver<Credentials>,
-    lifelines: Lifelines,
+    lifelines: ConnectionRegistry,
     admits: Admits,
     servers: Option<Servers>,
     web: Option<WebIssuer>,
     ready: mpsc::Sender<io::Result<Accepted>>,
 ) {
-    let (shaking, strangers) = (Crowd::of(HANDSHAKES_MAX), Crowd::of(STRANGERS_MAX));
+    let (shaking, strangers) = (HandshakeLimiter::of(HANDSHAKES_MAX), HandshakeLimiter::of(STRANGERS_MAX));
     let mut config: Option<Arc<ServerConfig>> = None;
     loop {
         let stream = match listener.accept().await {
@@ -272,8 +272,14 @@ mod tests {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
             let address = listener.local_addr().unwrap();
             let stop = CancellationToken::new();
-            let mut come =
-                accept(listener, &credentials, Lifelines::default(), |_| Entry::AsItself, None, stop.clone());
+            let mut come = accept(
+                listener,
+                &credentials,
+                ConnectionRegistry::default(),
+                |_| Entry::AsItself,
+                None,
+                stop.clone(),
+            );
             tokio::spawn(async move {
                 while let Some(Ok(mut stream)) = come.next().await {
                     tokio::spawn(async move {

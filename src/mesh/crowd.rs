@@ -6,13 +6,13 @@ use std::sync::{Arc, Mutex, PoisonError};
 use tokio_util::sync::CancellationToken;
 
 #[derive(Debug)]
-pub struct Crowd {
+pub struct HandshakeLimiter {
     most: usize,
     /// In the order in which they came; who has gone is swept out when the next comes.
     inside: Mutex<VecDeque<CancellationToken>>,
 }
 
-impl Crowd {
+impl HandshakeLimiter {
     pub fn of(most: usize) -> Arc<Self> {
         Arc::new(Self { most, inside: Mutex::default() })
     }
@@ -50,7 +50,7 @@ mod tests {
 
     #[test]
     fn one_too_many_sends_out_the_oldest_that_is_still_inside() {
-        let crowd = Crowd::of(2);
+        let crowd = HandshakeLimiter::of(2);
         let (first, second) = (crowd.enter(), crowd.enter());
         drop(first);
         let third = crowd.enter();

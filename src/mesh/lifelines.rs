@@ -7,7 +7,7 @@ use tokio_util::sync::CancellationToken;
 
 /// All live connections. Cheap to clone.
 #[derive(Clone, Debug, Default)]
-pub struct Lifelines(Arc<Mutex<Inner>>);
+pub struct ConnectionRegistry(Arc<Mutex<Inner>>);
 
 #[derive(Debug, Default)]
 struct Inner {
@@ -18,12 +18,12 @@ struct Inner {
 /// Held by a connection; forgotten when dropped.
 #[derive(Debug)]
 pub struct Lifeline {
-    all: Lifelines,
+    all: ConnectionRegistry,
     number: u64,
     pub cut: CancellationToken,
 }
 
-impl Lifelines {
+impl ConnectionRegistry {
     pub fn hold(&self, identity: Identity) -> Lifeline {
         let cut = CancellationToken::new();
         let mut inner = self.0.lock().expect("no panic while it is locked");

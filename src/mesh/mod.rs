@@ -19,7 +19,10 @@ pub use accept::Servers;
 pub(crate) use accept::accept_with_web;
 pub use accept::{Accepted, Entry, accept};
 pub use caller::Caller;
-pub(crate) use crowd::Crowd;
+pub(crate) use crowd::HandshakeLimiter;
 pub use dial::{Dialer, Timing, channel_to_any, dial_pinned};
-pub use lifelines::{Lifeline, Lifelines};
+pub use lifelines::{ConnectionRegistry, Lifeline};
 pub(crate) use tunnel::pass_on;
+
+#[doc(hidden)]
+pub use self::ConnectionRegistry as Lifelines;

@@ -9,7 +9,7 @@ use super::ids::{
     ReleaseNumber, TenantName, Zone,
 };
 use super::instance::Observed;
-use super::members::{Timing, Token, Wish};
+use super::members::{RequestedRole, Timing, Token};
 use super::node::NodeStatus;
 use super::resources::Resources;
 use super::secret::{DataKey, Sealed, SecretId};
@@ -57,7 +57,7 @@ pub enum Action {
     Join {
         token: String,
         secret_hash: [u8; 32],
-        wish: Wish,
+        wish: RequestedRole,
         facts: NodeFacts,
         /// Its name was not chosen by a person: another will do.
         may_rename: bool,

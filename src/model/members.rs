@@ -66,9 +66,9 @@ pub struct Operator {
     pub created_at: Timestamp,
 }
 
-/// What a joining node wants to be.
+/// The role that a joining node asks for.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub enum Wish {
+pub enum RequestedRole {
     /// A server while they are few, else a worker.
     #[default]
     Any,
@@ -168,7 +168,7 @@ impl ClusterState {
         fx: &mut Effects<'_>,
         token: &str,
         secret_hash: &[u8; 32],
-        wish: Wish,
+        wish: RequestedRole,
         facts: &NodeFacts,
         may_rename: bool,
     ) -> Result<Reply, Rejection> {
@@ -187,13 +187,13 @@ impl ClusterState {
         fx: &mut Effects<'_>,
         token: &str,
         secret_hash: &[u8; 32],
-        wish: Wish,
+        wish: RequestedRole,
         facts: &NodeFacts,
         may_rename: bool,
     ) -> Result<Reply, Rejection> {
         let kinds: &[TokenKind] = match wish {
-            Wish::Server => &[TokenKind::Server],
-            Wish::Any | Wish::Worker => &[TokenKind::Worker, TokenKind::Server],
+            RequestedRole::Server => &[TokenKind::Server],
+            RequestedRole::Any | RequestedRole::Worker => &[TokenKind::Worker, TokenKind::Server],
         };
         let is_known = self.tokens.get(token).is_some_and(|token| token.secret_hash == *secret_hash);
         if let Some(node) = self.nodes.get(&facts.id).filter(|_| is_known) {
@@ -221,9 +221,9 @@ impl ClusterState {
         }
         let servers = self.servers().count();
         let server = match wish {
-            Wish::Worker => false,
-            Wish::Server => true,
-            Wish::Any => kind == TokenKind::Server && servers < SERVERS_WANTED,
+            RequestedRole::Worker => false,
+            RequestedRole::Server => true,
+            RequestedRole::Any => kind == TokenKind::Server && servers < SERVERS_WANTED,
         };
         if server && servers >= SERVERS_MAX {
             return Err(Rejection::Invalid(format!(
@@ -419,3 +419,6 @@ impl ClusterState {
 
 #[cfg(test)]
 mod tests;
+
+#[doc(hidden)]
+pub use self::RequestedRole as Wish;

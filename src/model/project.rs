@@ -6,7 +6,7 @@ use super::instance::{Desired, Instance, Phase};
 use super::internal::tcp_services;
 use super::node::{Node, NodeStatus};
 use super::routes::internal::Internal;
-use super::routes::{Backend, Peer, Place, RoutingTable, Rule, Service};
+use super::routes::{Backend, BackendLocation, Peer, RoutingTable, Rule, Service};
 use super::routing::{in_order, rules};
 use super::secret::SecretId;
 use super::state::ClusterState;
@@ -192,8 +192,8 @@ impl Standing {
     pub fn seen_from(&self, node: NodeId) -> Service {
         let mut service = self.service.clone();
         for (backend, address) in service.backends.iter_mut().zip(&self.addresses) {
-            if backend.place == Place::On(node) {
-                backend.place = Place::Here(*address);
+            if backend.place == BackendLocation::On(node) {
+                backend.place = BackendLocation::Here(*address);
             }
         }
         service
@@ -275,7 +275,7 @@ fn standing(state: &ClusterState, key: &AppKey, process: &ProcessName) -> Standi
                 standing.service.backends.push(Backend {
                     instance: instance.id,
                     attempt: instance.observed.attempt,
-                    place: Place::On(instance.node),
+                    place: BackendLocation::On(instance.node),
                     release: instance.release,
                 });
             }
@@ -417,8 +417,8 @@ mod tests {
             for backend in &service.backends {
                 let instance = world.state.instance(backend.instance).unwrap();
                 let expected = match instance.node == own {
-                    true => Place::Here(instance.observed.address.unwrap()),
-                    false => Place::On(other),
+                    true => BackendLocation::Here(instance.observed.address.unwrap()),
+                    false => BackendLocation::On(other),
                 };
                 assert_eq!((backend.place, backend.attempt), (expected, 1));
                 let zone = &world.state.nodes[&instance.node].zone;

@@ -79,14 +79,14 @@ pub struct Service {
 pub struct Backend {
     pub instance: InstanceId,
     pub attempt: u32,
-    pub place: Place,
+    pub place: BackendLocation,
     /// What it is an instance of: requests may have been shared out between releases.
     pub release: ReleaseNumber,
 }
 
 /// Where an instance is reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub enum Place {
+pub enum BackendLocation {
     /// On the table's own node, at this address.
     Here(SocketAddr),
     /// On another node, by a hop to its proxy, which alone knows the address.
@@ -127,8 +127,8 @@ impl RoutingTable {
     /// Where a backend is; `None` when its node is unknown.
     pub fn zone_of(&self, backend: &Backend) -> Option<&Zone> {
         match backend.place {
-            Place::Here(_) => self.zone.as_ref(),
-            Place::On(node) => self.peers.get(&node).map(|peer| &peer.zone),
+            BackendLocation::Here(_) => self.zone.as_ref(),
+            BackendLocation::On(node) => self.peers.get(&node).map(|peer| &peer.zone),
         }
     }
 
@@ -249,6 +249,9 @@ fn check_port(port: &str) -> Option<()> {
         .then_some(())
 }
 
+#[doc(hidden)]
+pub use self::BackendLocation as Place;
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -334,8 +337,8 @@ mod tests {
             instance: InstanceId(id),
             attempt,
             place: match id % 2 {
-                0 => Place::Here(([127, 0, 0, 1], 1000 + id as u16).into()),
-                _ => Place::On(NodeId(id.into())),
+                0 => BackendLocation::Here(([127, 0, 0, 1], 1000 + id as u16).into()),
+                _ => BackendLocation::On(NodeId(id.into())),
             },
             release: ReleaseNumber(1),
         });

@@ -1,7 +1,7 @@
 //! Changes a stopped node's addresses and known servers, for example after a move to another
 //! network.
 
-use super::folder::Folder;
+use super::folder::DataDir;
 use super::settings::{Settings, listen_address};
 use crate::model::edge::HttpsListen;
 use anyhow::{Context, bail};
@@ -44,7 +44,7 @@ pub fn addresses(data_dir: &Path, new: &NewAddresses) -> anyhow::Result<Addresse
     if *new == NewAddresses::default() {
         return Ok(told(&Settings::read(data_dir)?));
     }
-    let folder = Folder::open(data_dir).context("stop the node before changing its addresses")?;
+    let folder = DataDir::open(data_dir).context("stop the node before changing its addresses")?;
     let mut settings = Settings::read(&folder.path)?;
     change(&mut settings, new)?;
     settings.write(&folder.path)?;

@@ -6,8 +6,8 @@ use super::counts;
 use super::enrol::keyring_dir;
 use super::settings::Settings;
 use super::tasks::{Policy, Tasks};
-use crate::api::{Gatekeeper, Heartbeats, Place, is_member, is_to_a_stranger};
-use crate::mesh::{self, Caller, Dialer, Entry, Lifelines};
+use crate::api::{ApiListener, Gatekeeper, Heartbeats, is_member, is_to_a_stranger};
+use crate::mesh::{self, Caller, ConnectionRegistry, Dialer, Entry};
 use crate::model::command::{Action, NodeFacts};
 use crate::model::features;
 use crate::model::ids::{NodeId, NodeName, Zone};
@@ -67,7 +67,7 @@ pub struct Cluster {
     pub keyring: Keyring,
     /// On a server.
     pub authority: Option<Arc<Authority>>,
-    lifelines: Lifelines,
+    lifelines: ConnectionRegistry,
     /// This node was removed, and has heard so.
     out: Arc<watch::Sender<bool>>,
     folder: PathBuf,
@@ -127,7 +127,7 @@ impl Cluster {
             credentials,
             keyring,
             authority,
-            lifelines: Lifelines::default(),
+            lifelines: ConnectionRegistry::default(),
             out: Arc::new(watch::Sender::new(false)),
             folder: folder.to_owned(),
             node,
@@ -182,7 +182,7 @@ impl Cluster {
     }
 
     /// Connections to a worker: servers may come in, whoever wants a server is passed on.
-    pub fn accept_at_worker(&self, listener: TcpListener, shutdown: CancellationToken) -> Place {
+    pub fn accept_at_worker(&self, listener: TcpListener, shutdown: CancellationToken) -> ApiListener {
         let may_connect = |caller: &Caller| match caller.identity().map(|who| who.role) {
             Some(Role::Server) => Entry::AsItself,
             Some(Role::Operator) => Entry::AsStranger,
@@ -192,7 +192,7 @@ impl Cluster {
         let servers = move || cluster.settings().hints().flat_map(|(_, addresses)| addresses).collect();
         let servers: mesh::Servers = Arc::new(servers);
         let lifelines = self.lifelines.clone();
-        Place::Mesh(mesh::accept(
+        ApiListener::Mesh(mesh::accept(
             listener,
             &self.credentials,
             lifelines,
@@ -281,7 +281,12 @@ impl Cluster {
     }
 
     /// Connections of members, for a server.
-    pub fn accept(&self, listener: TcpListener, raft: &raft::Handle, shutdown: CancellationToken) -> Place {
+    pub fn accept(
+        &self,
+        listener: TcpListener,
+        raft: &raft::Handle,
+        shutdown: CancellationToken,
+    ) -> ApiListener {
         let store = raft.clone();
         let addresses = move || -> Vec<std::net::IpAddr> {
             let state = store.view().state;
@@ -296,7 +301,7 @@ impl Cluster {
             .map(|authority| crate::pki::WebIssuer { authority, addresses: Arc::new(addresses) });
         let raft = raft.clone();
         let is_member = move |caller: &Caller| may_connect(&raft, caller);
-        Place::Mesh(mesh::accept_with_web(
+        ApiListener::Mesh(mesh::accept_with_web(
             listener,
             &self.credentials,
             self.lifelines.clone(),

@@ -1,6 +1,6 @@
 //! Enrolls a node in a new or existing cluster by creating its data directory. `run.rs` runs it.
 
-use super::folder::{self, Folder};
+use super::folder::{self, DataDir};
 use super::machine;
 use super::settings::{Settings, listen_address};
 use crate::backup::RecoveryKey;
@@ -8,7 +8,7 @@ use crate::clock;
 use crate::mesh::dial_pinned;
 use crate::model::edge::HttpsListen;
 use crate::model::ids::NodeId;
-use crate::model::members::Wish;
+use crate::model::members::RequestedRole;
 use crate::pki::{Authority, ClusterKey, Identity, Keyring, Kind, Pinned, Request, Role, Token};
 use crate::proto::v1;
 use crate::runtime;
@@ -39,7 +39,7 @@ pub struct Choice {
     pub hop: SocketAddr,
     pub wide: bool,
     pub witness: bool,
-    pub wish: Wish,
+    pub wish: RequestedRole,
     /// Evict a member of the same name that is down.
     pub replace: bool,
     /// In CIDR notation; `None`: a free private network.
@@ -142,7 +142,7 @@ pub fn init(choice: &Choice, recovery_key_file: Option<&Path>) -> anyhow::Result
 
 fn found(
     choice: &Choice,
-    folder: &Folder,
+    folder: &DataDir,
     settings: &Settings,
     recovery_key_file: Option<&Path>,
 ) -> anyhow::Result<()> {
@@ -199,7 +199,7 @@ pub async fn join(choice: &Choice, address: SocketAddr, token: &Token) -> anyhow
     if token.kind == Kind::Metrics {
         bail!("a metrics token cannot be used to join: create a join token with `nodectl token create`");
     }
-    if token.kind == Kind::Worker && choice.wish == Wish::Server {
+    if token.kind == Kind::Worker && choice.wish == RequestedRole::Server {
         bail!("this token is for workers: join without --server, or with a server token");
     }
     let advertise = advertised(choice, Some(address))?;
@@ -368,12 +368,12 @@ pub(super) fn check_empty(dir: &Path) -> anyhow::Result<()> {
     }
 }
 
-pub(super) fn fresh_folder(dir: &Path, node: Option<NodeId>) -> anyhow::Result<Folder> {
+pub(super) fn fresh_folder(dir: &Path, node: Option<NodeId>) -> anyhow::Result<DataDir> {
     check_empty(dir)?;
-    Ok(Folder::open_as(dir, node)?)
+    Ok(DataDir::open_as(dir, node)?)
 }
 
-pub(super) fn withdraw(folder: Folder) {
+pub(super) fn withdraw(folder: DataDir) {
     let _ = std::fs::remove_dir_all(keyring_dir(&folder.path));
     let _ = std::fs::remove_file(folder.path.join("node.toml.new"));
     folder.withdraw();

@@ -40,8 +40,8 @@ pub enum Error {
     Damaged { path: PathBuf, problem: String },
 }
 
-/// An opened data folder. Dropping it lets another node in.
-pub struct Folder {
+/// An open data directory. Dropping it releases the lock.
+pub struct DataDir {
     pub path: PathBuf,
     pub node: NodeId,
     /// Made by this process, as was the folder itself.
@@ -55,20 +55,20 @@ struct Made {
     identity: bool,
 }
 
-impl Folder {
+impl DataDir {
     /// Opens `path`, or makes it. Only its owner may look inside.
     ///
     /// # Errors
     /// It cannot be made or read, another node holds it, or it is not of this version.
-    pub fn open(path: &Path) -> Result<Folder, Error> {
+    pub fn open(path: &Path) -> Result<DataDir, Error> {
         Self::open_as(path, None)
     }
 
     /// The same; a new folder is that node's.
     ///
     /// # Errors
-    /// As [`Folder::open`].
-    pub fn open_as(path: &Path, issued: Option<NodeId>) -> Result<Folder, Error> {
+    /// As [`DataDir::open`].
+    pub fn open_as(path: &Path, issued: Option<NodeId>) -> Result<DataDir, Error> {
         let io = |doing: &'static str, path: &Path| {
             let path = path.to_owned();
             move |source| Error::Io { doing, path, source }
@@ -108,7 +108,7 @@ impl Folder {
         let mut made = Made { folder: made_folder, identity: false };
         if let Err(error) = lock.set_len(0).and_then(|()| write!(lock, "{}", std::process::id())) {
             made.identity = made_lock && !identity.exists();
-            Folder { path, node: NodeId(0), made, _lock: lock }.withdraw();
+            DataDir { path, node: NodeId(0), made, _lock: lock }.withdraw();
             return Err(io("write", &lock_path)(error));
         }
         let node = match fs::read_to_string(&identity) {
@@ -117,14 +117,14 @@ impl Folder {
                 let node = issued.unwrap_or_else(clock::random_node_id);
                 made.identity = true;
                 if let Err(error) = write_identity(&path, &identity, node) {
-                    Folder { path, node, made, _lock: lock }.withdraw();
+                    DataDir { path, node, made, _lock: lock }.withdraw();
                     return Err(io("write", &identity)(error));
                 }
                 node
             }
             Err(error) => return Err(io("read", &identity)(error)),
         };
-        Ok(Folder { path, node, made, _lock: lock })
+        Ok(DataDir { path, node, made, _lock: lock })
     }
 
     /// Whether this start made it a node's.
@@ -196,8 +196,8 @@ mod tests {
     fn a_folder_keeps_its_identity() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("data");
-        let first = Folder::open(&path).unwrap().node;
-        assert_eq!(Folder::open(&path).unwrap().node, first);
+        let first = DataDir::open(&path).unwrap().node;
+        assert_eq!(DataDir::open(&path).unwrap().node, first);
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o700);
     }
 
@@ -205,21 +205,21 @@ mod tests {
     fn what_a_failed_start_made_is_taken_back_and_nothing_else() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("data");
-        Folder::open(&path).unwrap().withdraw();
+        DataDir::open(&path).unwrap().withdraw();
         assert!(!path.exists());
         fs::create_dir(&path).unwrap();
-        Folder::open(&path).unwrap().withdraw();
+        DataDir::open(&path).unwrap().withdraw();
         assert_eq!(fs::read_dir(&path).unwrap().count(), 0, "an empty folder of the user's stays");
-        let node = Folder::open(&path).unwrap().node;
-        Folder::open(&path).unwrap().withdraw();
-        assert_eq!(Folder::open(&path).unwrap().node, node, "a node that was here before stays");
+        let node = DataDir::open(&path).unwrap().node;
+        DataDir::open(&path).unwrap().withdraw();
+        assert_eq!(DataDir::open(&path).unwrap().node, node, "a node that was here before stays");
     }
 
     #[test]
     fn a_second_node_on_the_same_folder_is_refused_with_the_first_ones_pid() {
         let dir = tempfile::tempdir().unwrap();
-        let _first = Folder::open(dir.path()).unwrap();
-        let error = Folder::open(dir.path()).err().unwrap().to_string();
+        let _first = DataDir::open(dir.path()).unwrap();
+        let error = DataDir::open(dir.path()).err().unwrap().to_string();
         assert!(error.contains(&format!("process {}", std::process::id())), "{error}");
     }
 
@@ -227,13 +227,13 @@ mod tests {
     fn a_folder_of_another_version_or_of_something_else_is_left_alone() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("identity"), "nodectl data folder, format 9\nnode 1\n").unwrap();
-        assert!(matches!(Folder::open(dir.path()), Err(Error::OtherVersion { .. })));
+        assert!(matches!(DataDir::open(dir.path()), Err(Error::OtherVersion { .. })));
         fs::write(dir.path().join("identity"), format!("{FORMAT}\nnode\n")).unwrap();
-        assert!(matches!(Folder::open(dir.path()), Err(Error::Damaged { .. })));
+        assert!(matches!(DataDir::open(dir.path()), Err(Error::Damaged { .. })));
         let other = tempfile::tempdir().unwrap();
         fs::write(other.path().join("thesis.tex"), "").unwrap();
-        assert!(matches!(Folder::open(other.path()), Err(Error::NotOurs { .. })));
+        assert!(matches!(DataDir::open(other.path()), Err(Error::NotOurs { .. })));
         assert_eq!(fs::read_dir(other.path()).unwrap().count(), 1);
-        assert!(matches!(Folder::open(&other.path().join("thesis.tex")), Err(Error::NotAFolder { .. })));
+        assert!(matches!(DataDir::open(&other.path().join("thesis.tex")), Err(Error::NotAFolder { .. })));
     }
 }

@@ -76,7 +76,7 @@ async fn run(
 }
 
 async fn accept(listener: TcpListener, backend: &Backend) {
-    let pending = mesh::Crowd::of(PENDING_MAX);
+    let pending = mesh::HandshakeLimiter::of(PENDING_MAX);
     loop {
         let Ok((stream, _)) = listener.accept().await else {
             tokio::time::sleep(ACCEPT_RETRY).await;

@@ -3,7 +3,7 @@
 
 use super::publish;
 use super::tasks::{Policy, Tasks};
-use super::worker::{Held, Link};
+use super::worker::{Link, WorkerState};
 use crate::agent::{Agent, StatusSink};
 use crate::model::command::{Action, Report};
 use crate::model::ids::{Digest, InstanceId, NodeId, ViewVersion};
@@ -18,29 +18,30 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 
+/// Raft on a server, the projection stream on a worker.
 #[derive(Clone)]
-pub enum Ground {
+pub enum StateSource {
     Server(raft::Handle),
     Worker(Arc<Link>),
 }
 
-impl Ground {
+impl StateSource {
     /// The store, on a server.
     pub fn store(&self) -> Option<&raft::Handle> {
         match self {
-            Ground::Server(raft) => Some(raft),
-            Ground::Worker(_) => None,
+            StateSource::Server(raft) => Some(raft),
+            StateSource::Worker(_) => None,
         }
     }
 
     /// The instances of this node, as it knows them.
     pub fn instances(&self, node: NodeId) -> BTreeMap<InstanceId, Arc<Instance>> {
         match self {
-            Ground::Server(raft) => {
+            StateSource::Server(raft) => {
                 let state = raft.view().state;
                 state.instances_on(node).map(|instance| (instance.id, instance.clone())).collect()
             }
-            Ground::Worker(link) => {
+            StateSource::Worker(link) => {
                 let held = link.held();
                 let assigned = &held.borrow().assignments.instances;
                 assigned.iter().map(|one| (one.instance.id, one.instance.clone())).collect()
@@ -51,13 +52,13 @@ impl Ground {
     /// What is known of an instance of this node.
     pub fn assignment(&self, node: NodeId, instance: InstanceId) -> Option<Assignment> {
         match self {
-            Ground::Server(raft) => {
+            StateSource::Server(raft) => {
                 let state = raft.view().state;
                 let instance = state.instance(instance).filter(|of| of.node == node)?.clone();
                 let release = state.release(&instance.app, instance.release)?.clone();
                 Some(Assignment::new(instance, release, &[], state.incarnation))
             }
-            Ground::Worker(link) => {
+            StateSource::Worker(link) => {
                 let held = link.held();
                 let assigned = &held.borrow().assignments.instances;
                 assigned.iter().find(|one| one.instance.id == instance).cloned()
@@ -73,13 +74,13 @@ impl Ground {
         tasks: &mut Tasks,
     ) -> watch::Receiver<Assignments> {
         match self {
-            Ground::Server(raft) => {
+            StateSource::Server(raft) => {
                 let (assign, assignments) = watch::channel(project::assignments(&raft.view().state, node));
                 let work = publish::assignments(raft.subscribe(), node, assign, waits_for);
                 tasks.spawn("assignments", Policy::Essential, work);
                 assignments
             }
-            Ground::Worker(link) => {
+            StateSource::Worker(link) => {
                 let mut held = link.held();
                 let (assign, assignments) = watch::channel(held.borrow_and_update().assignments.clone());
                 let shutdown = tasks.shutdown.clone();
@@ -123,7 +124,7 @@ impl Ground {
             });
         };
         match ground {
-            Ground::Server(raft) => {
+            StateSource::Server(raft) => {
                 let (tell, told) = watch::channel(None);
                 tasks.spawn(
                     "tables",
@@ -135,8 +136,8 @@ impl Ground {
                 };
                 tasks.spawn("routes", Policy::Essential, work);
             }
-            Ground::Worker(link) => {
-                let held = |held: &Held| Some((held.table.clone(), held.assignments.clone()));
+            StateSource::Worker(link) => {
+                let held = |held: &WorkerState| Some((held.table.clone(), held.assignments.clone()));
                 let shutdown = tasks.shutdown.clone();
                 let work = async move {
                     let routes = publish::routes(link.held(), held, agent, patience, known, publish);
@@ -153,19 +154,19 @@ impl Ground {
     /// No quorum could be asked.
     pub async fn confirm(&self, node: NodeId) -> Result<BTreeSet<InstanceId>, String> {
         match self {
-            Ground::Server(raft) => {
+            StateSource::Server(raft) => {
                 let view = raft.read().await.map_err(|error| error.to_string())?;
                 Ok(project::confirmed(&view.state, node, raft.now()))
             }
-            Ground::Worker(link) => link.confirm().await,
+            StateSource::Worker(link) => link.confirm().await,
         }
     }
 
     /// Whether the cluster knows nothing of that instance any more.
     pub fn is_gone(&self, instance: InstanceId) -> bool {
         match self {
-            Ground::Server(raft) => raft.view().state.instance(instance).is_none(),
-            Ground::Worker(link) => {
+            StateSource::Server(raft) => raft.view().state.instance(instance).is_none(),
+            StateSource::Worker(link) => {
                 !link.held().borrow().assignments.instances.iter().any(|known| known.instance.id == instance)
             }
         }
@@ -174,8 +175,8 @@ impl Ground {
     /// Every image that is needed, as far as this node knows.
     pub fn images_needed(&self) -> BTreeSet<Digest> {
         match self {
-            Ground::Server(raft) => raft.view().state.needed_images(),
-            Ground::Worker(link) => {
+            StateSource::Server(raft) => raft.view().state.needed_images(),
+            StateSource::Worker(link) => {
                 let held = link.held();
                 let held = held.borrow();
                 held.assignments.instances.iter().map(|known| known.release.image.clone()).collect()
@@ -186,11 +187,11 @@ impl Ground {
     /// The images that must not be freed here, as far as this node knows.
     pub fn images_to_keep(&self, node: NodeId) -> BTreeSet<Digest> {
         match self {
-            Ground::Server(raft) => {
+            StateSource::Server(raft) => {
                 let state = raft.view().state;
                 &state.images_to_keep_on(node) | &crate::registry::catalog::recorded_content(&state)
             }
-            Ground::Worker(_) => self.images_needed(),
+            StateSource::Worker(_) => self.images_needed(),
         }
     }
 
@@ -203,8 +204,8 @@ impl Ground {
                 && matches!(instance.observed.phase, Phase::Pending | Phase::Preparing | Phase::Starting)
         };
         match self {
-            Ground::Server(raft) => raft.view().state.instances_on(node).any(|instance| waits(instance)),
-            Ground::Worker(link) => {
+            StateSource::Server(raft) => raft.view().state.instances_on(node).any(|instance| waits(instance)),
+            StateSource::Worker(link) => {
                 link.held().borrow().assignments.instances.iter().any(|known| waits(&known.instance))
             }
         }
@@ -213,7 +214,7 @@ impl Ground {
     /// Completes when the cluster has removed this node, which it was of.
     pub async fn removed(&self, node: NodeId) {
         match self {
-            Ground::Server(raft) => {
+            StateSource::Server(raft) => {
                 let mut views = raft.subscribe();
                 let mut was = false;
                 while let Ok((view, _)) = views.changed().await {
@@ -224,7 +225,7 @@ impl Ground {
                     was |= is;
                 }
             }
-            Ground::Worker(link) => {
+            StateSource::Worker(link) => {
                 if link.removed().wait_for(|removed| *removed).await.is_ok() {
                     return;
                 }
@@ -235,7 +236,7 @@ impl Ground {
 
     /// Until Raft does without this server's vote, at most for so long.
     pub async fn voteless(&self, within: Duration) {
-        let Ground::Server(raft) = self else { return };
+        let StateSource::Server(raft) = self else { return };
         let left = async {
             while raft.metrics().voters.contains(&raft.raft_id()) {
                 tokio::time::sleep(Duration::from_millis(50)).await;
@@ -252,7 +253,7 @@ impl Ground {
     }
 
     pub async fn shutdown(self) {
-        if let Ground::Server(raft) = self {
+        if let StateSource::Server(raft) = self {
             raft.shutdown().await;
         }
     }
@@ -278,7 +279,7 @@ fn served_by(table: &RoutingTable) -> Served {
 
 /// Where this node's agent reports to.
 pub struct Reports {
-    pub ground: Ground,
+    pub ground: StateSource,
     pub node: NodeId,
     pub name: String,
 }
@@ -286,11 +287,11 @@ pub struct Reports {
 impl StatusSink for Reports {
     async fn report(&self, reports: Vec<Report>) -> Result<(), String> {
         match &self.ground {
-            Ground::Server(raft) => {
+            StateSource::Server(raft) => {
                 let action = Action::Observe { node: self.node, reports };
                 raft.propose(&self.name, action).await.map(drop).map_err(|error| error.to_string())
             }
-            Ground::Worker(link) => link.report(self.node, &reports).await,
+            StateSource::Worker(link) => link.report(self.node, &reports).await,
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Implements the API's host interface for local images and instances.
 
-use super::ground::Ground;
+use super::ground::StateSource;
 use crate::agent::containers;
 use crate::api::{
     ExecInput, ExecOutput, ExecRequest, ExecSession, Freed, Host, HostError, Image, Layer, Loaded, LogItem,
@@ -31,7 +31,7 @@ pub struct ThisHost {
     pub containers: containers::Host,
     pub images: images::Store,
     pub node: NodeId,
-    pub ground: Ground,
+    pub ground: StateSource,
     pub supervisor: Arc<Supervisor>,
     pub started: std::time::SystemTime,
     /// Images that were loaded a moment ago: kept until their names are surely recorded.

@@ -1,6 +1,6 @@
 //! Fetches missing images from peers, stores replicas and garbage-collects the local store.
 
-use super::ground::Ground;
+use super::ground::StateSource;
 use super::host::{Fresh, blocking};
 use crate::agent::containers::{Bringing, ImageSource};
 use crate::api::{Freed, HostError, ImageKeeper, Keeping, Progress, RemoteBlobs, Secured};
@@ -23,7 +23,7 @@ const SECURE_TRIES: usize = 3;
 pub struct Images {
     pub node: NodeId,
     pub store: Store,
-    pub ground: Ground,
+    pub ground: StateSource,
     pub dialer: Dialer,
     /// What was brought in a moment ago, until the state has it.
     pub fresh: Fresh,

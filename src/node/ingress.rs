@@ -1,6 +1,6 @@
 //! Connects the cluster's ingress state to this node's proxy: listeners, certificates and ACME.
 
-use super::ground::Ground;
+use super::ground::StateSource;
 use super::tasks::{Policy, Tasks};
 use super::worker::Link;
 use crate::api::IngressStatus;
@@ -101,10 +101,10 @@ impl Ingress {
     }
 
     /// Keeps the proxy's edge configuration current and, on a server, runs ACME.
-    pub fn spawn(self, tasks: &mut Tasks, ground: &Ground, vault: Option<Vault>, node: NodeId) {
+    pub fn spawn(self, tasks: &mut Tasks, ground: &StateSource, vault: Option<Vault>, node: NodeId) {
         let (sender, configs) = watch::channel(None);
         match (ground, vault) {
-            (Ground::Server(raft), Some(vault)) => {
+            (StateSource::Server(raft), Some(vault)) => {
                 let served = ViewVersion { own: 0, ..self.supervisor.served().borrow().unwrap_or_default() };
                 spawn(
                     tasks,
@@ -113,8 +113,10 @@ impl Ingress {
                 );
                 spawn(tasks, "acme", acme::run(raft.clone(), vault, self.status.borrow().has_local_ca));
             }
-            (Ground::Worker(link), _) => spawn(tasks, "edge source", follow_projection(link.clone(), sender)),
-            (Ground::Server(_), None) => unreachable!("every server has the cluster key"),
+            (StateSource::Worker(link), _) => {
+                spawn(tasks, "edge source", follow_projection(link.clone(), sender))
+            }
+            (StateSource::Server(_), None) => unreachable!("every server has the cluster key"),
         }
         spawn(tasks, "edge", self.publish(configs));
     }

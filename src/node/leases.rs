@@ -1,7 +1,7 @@
 //! Renews leases for exclusive instances and passes them to the agent, which needs one to start an
 //! instance, and to the shims, which kill it on expiry.
 
-use super::ground::Ground;
+use super::ground::StateSource;
 use super::tasks::{Policy, Tasks};
 use crate::agent::containers::Host;
 use crate::agent::leases::{Confirmed, Leases};
@@ -27,7 +27,7 @@ fn has_exclusive(assigned: &Assignments) -> bool {
 
 pub fn spawn(
     tasks: &mut Tasks,
-    ground: Ground,
+    ground: StateSource,
     node: NodeId,
     host: Host,
     leases: Leases,
@@ -44,7 +44,7 @@ pub fn spawn(
 }
 
 async fn run(
-    ground: Ground,
+    ground: StateSource,
     node: NodeId,
     host: Host,
     leases: Leases,

@@ -1,7 +1,7 @@
 //! Collects the node's metrics on request and renders them as OpenMetrics text. Naming follows
 //! <https://prometheus.io/docs/practices/naming/>.
 
-use super::ground::Ground;
+use super::ground::StateSource;
 use crate::agent::containers;
 use crate::model::cluster::condition::Condition;
 use crate::model::ids::{InstanceId, NodeId, ProcessKey, RaftId};
@@ -26,7 +26,7 @@ type Labels = Vec<(&'static str, String)>;
 /// The page of this node.
 pub async fn page(
     node: NodeId,
-    ground: &Ground,
+    ground: &StateSource,
     containers: &containers::Host,
     supervisor: &Supervisor,
     started: SystemTime,

@@ -8,7 +8,7 @@ use crate::model::common::{Changed, CommonTable};
 use crate::model::ids::{NodeId, ProcessKey, ViewVersion};
 use crate::model::instance::Desired;
 use crate::model::project::{self, Assignment, Assignments};
-use crate::model::routes::{Backend, Place, RoutingTable};
+use crate::model::routes::{Backend, BackendLocation, RoutingTable};
 use crate::raft;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -148,7 +148,7 @@ pub fn with_sightings(mut table: RoutingTable, assigned: &Assignments, seen: &Si
             Some(address) => service.backends.push(Backend {
                 instance: instance.id,
                 attempt: now.attempt,
-                place: Place::Here(address),
+                place: BackendLocation::Here(address),
                 release: instance.release,
             }),
             None => service.expected |= is_wanted,

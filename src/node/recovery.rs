@@ -2,7 +2,7 @@
 //! Both work on a stopped node's directory and report their findings before writing.
 
 use super::enrol::{Choice, advertised, check_empty, fresh_folder, keyring_dir, settings, withdraw};
-use super::folder::Folder;
+use super::folder::DataDir;
 use super::settings::Settings;
 use super::{machine, transfer};
 use crate::backup::{RecoveryKey, Sealed, sections};
@@ -71,7 +71,7 @@ pub fn restore(choice: &Choice, file: &Path, key: &RecoveryKey) -> anyhow::Resul
 
 fn found_again(
     choice: &Choice,
-    folder: &Folder,
+    folder: &DataDir,
     view: View,
     authority: &Authority,
     cluster_key: ClusterKey,
@@ -193,7 +193,7 @@ pub fn finish_swap(store: &Path) -> anyhow::Result<()> {
 
 /// A server's folder, locked.
 struct Stopped {
-    folder: Folder,
+    folder: DataDir,
     settings: Settings,
 }
 
@@ -203,7 +203,7 @@ impl Stopped {
         if !Settings::is_there(data_dir) {
             bail!("{shown} is not a cluster node's data directory: specify one with --data-dir");
         }
-        let folder = Folder::open(data_dir).context("stop the node before recovering its store")?;
+        let folder = DataDir::open(data_dir).context("stop the node before recovering its store")?;
         let settings = Settings::read(&folder.path)?;
         if settings.raft_id.is_none() {
             bail!("{shown} belongs to a worker, which holds no cluster state: run this on a server");

@@ -3,9 +3,9 @@
 use super::cluster::Cluster;
 use super::counts;
 use super::enrol::keyring_dir;
-use super::folder::Folder;
+use super::folder::DataDir;
 use super::gate::ProxyGate;
-use super::ground::{Ground, Reports};
+use super::ground::{Reports, StateSource};
 use super::host::ThisHost;
 use super::images::Images;
 use super::ingress::{DevHttps, Ingress};
@@ -132,8 +132,8 @@ where
     tokio::pin!(removed);
     let mut is_removed = false;
     let refused = match &parts.ground {
-        Ground::Worker(link) => link.refused.clone(),
-        Ground::Server(_) => Default::default(),
+        StateSource::Worker(link) => link.refused.clone(),
+        StateSource::Server(_) => Default::default(),
     };
     tokio::select! {
         biased;
@@ -213,7 +213,7 @@ struct Node {
 
 /// What has an order in which it ends.
 struct Parts {
-    ground: Ground,
+    ground: StateSource,
     cluster: Option<Cluster>,
     agent: agent::Agent,
     containers: containers::Host,
@@ -223,7 +223,7 @@ struct Parts {
     socket: PathBuf,
     run_dir: PathBuf,
     node: crate::model::ids::NodeId,
-    _folder: Folder,
+    _folder: DataDir,
 }
 
 impl Node {
@@ -323,7 +323,7 @@ impl Node {
     #[allow(clippy::too_many_arguments)]
     async fn start_behind(
         mesh: Option<(Cluster, TcpListener)>,
-        folder: Folder,
+        folder: DataDir,
         data: PathBuf,
         network: Arc<Network>,
         tag: &str,
@@ -344,15 +344,15 @@ impl Node {
             None => {
                 let raft = raft::open(raft::Config::new(data.join("raft"))).await?;
                 let name = register(&raft, node, &data).await?;
-                (Ground::Server(raft), name)
+                (StateSource::Server(raft), name)
             }
             Some((cluster, _)) if !cluster.is_server() => {
-                (Ground::Worker(Link::open(cluster.clone(), &data, run_dir)?), cluster.settings().name)
+                (StateSource::Worker(Link::open(cluster.clone(), &data, run_dir)?), cluster.settings().name)
             }
             Some((cluster, _)) => {
                 let raft = raft::open(cluster.store_config(data.join("raft")).await?).await?;
                 cluster.store_is_made()?;
-                (Ground::Server(raft), cluster.settings().name)
+                (StateSource::Server(raft), cluster.settings().name)
             }
         };
         let images = {
@@ -449,7 +449,7 @@ impl Node {
         let mesh = cluster.as_ref().zip(listener);
         let ledger = Ledger::default();
         match &ground {
-            Ground::Server(raft) => {
+            StateSource::Server(raft) => {
                 spawn_controller(&mut tasks, raft, ledger.clone());
                 if let Some(shared) = &shared {
                     spawn_replicas(&mut tasks, shared.clone(), raft.clone());
@@ -459,7 +459,7 @@ impl Node {
                     cluster.spawn_server(&mut tasks, raft);
                 }
             }
-            Ground::Worker(link) => {
+            StateSource::Worker(link) => {
                 let (cluster, listener) = mesh.context("a worker has a cluster")?;
                 let shared = shared.context("a worker has a cluster")?;
                 spawn_worker_api(&mut tasks, host, shared, cluster, listener);
@@ -497,7 +497,7 @@ const NO_NAMES: &str = "containers cannot resolve APP.internal names: could not 
  check the proxy's log and restart the node";
 
 /// The folder of a node that plays that part, and no other.
-fn open_folder(options: &Options) -> anyhow::Result<Folder> {
+fn open_folder(options: &Options) -> anyhow::Result<DataDir> {
     let dir = options.data_dir.display();
     match (&options.part, Settings::is_there(&options.data_dir)) {
         (Part::Alone { .. }, true) => anyhow::bail!(
@@ -508,7 +508,7 @@ fn open_folder(options: &Options) -> anyhow::Result<Folder> {
             "{dir} is not a cluster node's data directory: create a cluster with `nodectl \
              init`, or join one with `nodectl join`"
         ),
-        _ => Ok(Folder::open(&options.data_dir)?),
+        _ => Ok(DataDir::open(&options.data_dir)?),
     }
 }
 
@@ -517,8 +517,8 @@ impl Parts {
     async fn standing(&self) -> Option<Standing> {
         let cluster = self.cluster.as_ref()?;
         let (role, is_first) = match &self.ground {
-            Ground::Server(raft) => self.standing_of_server(raft).await,
-            Ground::Worker(link) => {
+            StateSource::Server(raft) => self.standing_of_server(raft).await,
+            StateSource::Worker(link) => {
                 let mut held = link.held();
                 let told = held.wait_for(|held| held.table.node.is_some());
                 let role = match tokio::time::timeout(SETTLE, told).await {
@@ -569,9 +569,9 @@ impl Parts {
     /// Returns when what ran before runs again, or does not after all.
     async fn settled(&self) {
         match &self.ground {
-            Ground::Server(_) => self.agent.clone().settled().await,
+            StateSource::Server(_) => self.agent.clone().settled().await,
             // It may be long until a server hears it.
-            Ground::Worker(_) => self.agent.clone().stepped().await,
+            StateSource::Worker(_) => self.agent.clone().stepped().await,
         }
         let serves = async {
             while self.ground.is_settling(self.node) {
@@ -579,13 +579,13 @@ impl Parts {
             }
             let mut served = self.supervisor.served();
             match &self.ground {
-                Ground::Server(raft) => {
+                StateSource::Server(raft) => {
                     let version = project::view_version(&raft.view().state);
                     let arrived =
                         |at: &Option<ViewVersion>| at.is_some_and(|at| at.incarnation == version.incarnation);
                     let _ = served.wait_for(arrived).await;
                 }
-                Ground::Worker(_) => drop(served.wait_for(Option::is_some).await),
+                StateSource::Worker(_) => drop(served.wait_for(Option::is_some).await),
             }
         };
         let _ = tokio::time::timeout(SETTLE, serves).await;
@@ -621,7 +621,7 @@ impl Parts {
         let _ = std::fs::remove_file(&socket);
         waited_for("in-flight requests", supervisor.shutdown()).await;
         waited_for("containers to stop", containers.stop_all()).await;
-        if let Ground::Worker(link) = &ground {
+        if let StateSource::Worker(link) = &ground {
             link.session.release();
         }
         waited_for("stopped containers to be cleaned up", runtime.close()).await;

@@ -1,7 +1,7 @@
 //! Decrypts secrets at container start, with the cluster key on a server or the node's key on a
 //! worker.
 
-use super::ground::Ground;
+use super::ground::StateSource;
 use crate::agent::containers::{Given, Secrets};
 use crate::model::ids::{InstanceId, NodeId};
 use crate::model::project::Assignment;
@@ -9,7 +9,7 @@ use crate::vault::Vault;
 
 pub struct Opener {
     pub node: NodeId,
-    pub ground: Ground,
+    pub ground: StateSource,
     /// On a server.
     pub vault: Option<Vault>,
 }
@@ -22,8 +22,8 @@ impl Secrets for Opener {
             return Ok(given);
         }
         let mut sent = match &self.ground {
-            Ground::Server(_) => Default::default(),
-            Ground::Worker(link) => link.open_secrets().map_err(|error| error.to_string())?,
+            StateSource::Server(_) => Default::default(),
+            StateSource::Worker(link) => link.open_secrets().map_err(|error| error.to_string())?,
         };
         for (id, version) in wanted {
             let value = match (self.ground.store(), &self.vault) {

@@ -249,7 +249,7 @@ pub(super) fn spawn_api(
         node: Some(node),
         dialer: None,
     };
-    let mut places = vec![api::Place::Unix(listener)];
+    let mut places = vec![api::ApiListener::Unix(listener)];
     let mut blobs = None;
     if let Some(((cluster, listener), images)) = mesh.zip(shared) {
         blobs = Some(api::Blobs::server(images.store.clone(), Arc::new(images.clone())));

@@ -1,6 +1,6 @@
 //! Connects a node to `upgrade`: its health check, and the arguments that restart it.
 
-use super::ground::Ground;
+use super::ground::StateSource;
 use super::run::{Options, Part};
 use crate::model::ids::NodeId;
 use crate::proxy::Supervisor;
@@ -14,7 +14,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Completes once the node steadily reaches a quorum and its proxy serves a routing table.
-pub(super) async fn healthy(ground: &Ground, node: NodeId, proxy: &Supervisor) {
+pub(super) async fn healthy(ground: &StateSource, node: NodeId, proxy: &Supervisor) {
     let mut successes = 0;
     while successes < HEALTHY_CHECKS {
         tokio::time::sleep(CHECK_INTERVAL).await;
@@ -25,7 +25,7 @@ pub(super) async fn healthy(ground: &Ground, node: NodeId, proxy: &Supervisor) {
 }
 
 /// Completes when the node should stop for an upgrade. A leader first waits for its successor.
-pub(super) async fn restart_requested(ground: &Ground) {
+pub(super) async fn restart_requested(ground: &StateSource) {
     upgrade::wait_for_restart_request().await;
     if let Some(raft) = ground.store() {
         let mut leadership = raft.leadership();

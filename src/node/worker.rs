@@ -33,7 +33,7 @@ use tonic::{Code, Response, Status};
 
 /// Everything that a worker holds of the state.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Held {
+pub struct WorkerState {
     pub assignments: Assignments,
     pub table: RoutingTable,
     /// Sealed to this node's key.
@@ -44,7 +44,7 @@ pub struct Held {
 
 pub struct Link {
     cluster: Cluster,
-    held: watch::Sender<Held>,
+    held: watch::Sender<WorkerState>,
     file: PathBuf,
     key: NodeKey,
     /// The servers have said that this node is not of the cluster any more.
@@ -77,7 +77,7 @@ impl Link {
             Ok(held) => held,
             Err(error) => {
                 tracing::warn!("could not read the cached cluster state; fetching it again: {error:#}");
-                Held::default()
+                WorkerState::default()
             }
         };
         let (held, removed) = (watch::Sender::new(held), watch::Sender::new(false));
@@ -106,7 +106,7 @@ impl Link {
         }
     }
 
-    /// Decrypts [`Held::edge`], which a 0.1 server leaves empty.
+    /// Decrypts [`WorkerState::edge`], which a 0.1 server leaves empty.
     pub fn open_edge(&self, sealed: &v1::SealedSecrets) -> Result<EdgeConfig, vault::Error> {
         if sealed.ciphertext.is_empty() {
             return Ok(EdgeConfig::default());
@@ -114,7 +114,7 @@ impl Link {
         self.key.open_edge(self.cluster.cluster_id(), self.cluster.node, sealed)
     }
 
-    pub fn held(&self) -> watch::Receiver<Held> {
+    pub fn held(&self) -> watch::Receiver<WorkerState> {
         self.held.subscribe()
     }
 
@@ -445,7 +445,7 @@ impl Link {
 }
 
 /// What is held, as a checked file: its hash first.
-fn write(file: &Path, held: &Held) -> anyhow::Result<()> {
+fn write(file: &Path, held: &WorkerState) -> anyhow::Result<()> {
     use std::io::Write;
     let message = v1::Projection {
         version: Some(held.assignments.version.into()),
@@ -465,10 +465,10 @@ fn write(file: &Path, held: &Held) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn read(file: &Path) -> anyhow::Result<Held> {
+fn read(file: &Path) -> anyhow::Result<WorkerState> {
     let bytes = match std::fs::read(file) {
         Ok(bytes) => bytes,
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Held::default()),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(WorkerState::default()),
         Err(error) => return Err(error.into()),
     };
     let (hash, body) = bytes.split_at_checked(32).context("it is truncated")?;
@@ -480,7 +480,7 @@ fn read(file: &Path) -> anyhow::Result<Held> {
         Some(v1::projection::Routes::Table(table)) => table.try_into()?,
         _ => RoutingTable::default(),
     };
-    Ok(Held {
+    Ok(WorkerState {
         assignments,
         table,
         secrets: message.secrets.unwrap_or_default(),
@@ -496,8 +496,8 @@ mod tests {
     fn what_is_held_is_read_back_and_damage_is_told() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("projection");
-        assert_eq!(read(&file).unwrap(), Held::default());
-        let mut held = Held::default();
+        assert_eq!(read(&file).unwrap(), WorkerState::default());
+        let mut held = WorkerState::default();
         held.assignments.version = ViewVersion { incarnation: 1, index: 9, own: 0 };
         held.table.version = held.assignments.version;
         write(&file, &held).unwrap();

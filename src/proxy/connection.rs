@@ -5,7 +5,7 @@ use super::forward::{self, Client};
 use super::guard::{Guard, Transport, Watched};
 use super::headers::Peer;
 use super::inside::Entered;
-use super::worker::Place;
+use super::worker::ConnectionRegistration;
 use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -27,7 +27,7 @@ const MAX_STREAMS: u32 = 128;
 
 /// Serves one client until it ends, `inside` of the app whose address it connected to, or `finish` asks it to end after what it is doing.
 pub async fn serve<S: Transport>(
-    place: Place,
+    place: ConnectionRegistration,
     mut stream: S,
     peer: Peer,
     inside: Option<Entered>,

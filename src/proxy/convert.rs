@@ -8,7 +8,7 @@ use crate::model::ids::{
 };
 use crate::model::routes::internal::Internal;
 use crate::model::routes::options::RouteOptions;
-use crate::model::routes::{Backend, Peer, Place, RoutingTable, Rule, Service, TableDelta};
+use crate::model::routes::{Backend, BackendLocation, Peer, RoutingTable, Rule, Service, TableDelta};
 use crate::pki::Credentials;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 use std::collections::BTreeMap;
@@ -152,11 +152,11 @@ fn service_to_wire((key, service): (&ProcessKey, &Service)) -> wire::Service {
         let (instance, attempt) = (backend.instance.0, backend.attempt);
         let release = backend.release.0;
         match backend.place {
-            Place::Here(address) => {
+            BackendLocation::Here(address) => {
                 let address = address.to_string();
                 sent.backends.push(wire::Backend { instance, attempt, address, release });
             }
-            Place::On(node) => {
+            BackendLocation::On(node) => {
                 let node = id_to_wire(node.0);
                 sent.remote.push(wire::Remote { instance, attempt, node, release });
             }
@@ -171,7 +171,7 @@ fn service_from_wire(service: wire::Service) -> Result<(ProcessKey, Service), Ma
         Ok(Backend {
             instance: InstanceId(backend.instance),
             attempt: backend.attempt,
-            place: Place::Here(address),
+            place: BackendLocation::Here(address),
             release: ReleaseNumber(backend.release),
         })
     };
@@ -179,7 +179,7 @@ fn service_from_wire(service: wire::Service) -> Result<(ProcessKey, Service), Ma
         Ok(Backend {
             instance: InstanceId(backend.instance),
             attempt: backend.attempt,
-            place: Place::On(NodeId(id_from_wire(&backend.node)?)),
+            place: BackendLocation::On(NodeId(id_from_wire(&backend.node)?)),
             release: ReleaseNumber(backend.release),
         })
     };
@@ -341,8 +341,8 @@ mod tests {
         };
         let backend =
             |id, place| Backend { instance: InstanceId(id), attempt: 2, place, release: ReleaseNumber(7) };
-        let here = backend(4, Place::Here("[::1]:80".parse().unwrap()));
-        let there = backend(3, Place::On(NodeId(5)));
+        let here = backend(4, BackendLocation::Here("[::1]:80".parse().unwrap()));
+        let there = backend(3, BackendLocation::On(NodeId(5)));
         let zone = Zone::new("a").unwrap();
         let peer = Peer { hops: vec!["10.0.0.1:7443".into()], zone: zone.clone(), up: true };
         let web = key("a").process;

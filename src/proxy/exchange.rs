@@ -39,9 +39,9 @@ const LAST_WAIT: Duration = Duration::from_millis(600);
 /// Connections to one backend that may have closed just before they were used.
 const MAX_CLOSED: usize = 3;
 
-/// A request, made ready for a backend in HTTP/1's words, that can be sent more than once.
+/// A request prepared for a backend, which can be sent more than once.
 #[derive(Debug, Default)]
-pub struct Ask {
+pub struct UpstreamRequest {
     pub method: Method,
     pub uri: Uri,
     pub headers: HeaderMap,
@@ -76,7 +76,7 @@ impl Backends<'_> {
     }
 }
 
-impl Ask {
+impl UpstreamRequest {
     fn request(&self) -> Request<Outgoing> {
         let mut request = Request::new(self.body());
         *request.method_mut() = self.method.clone();
@@ -207,7 +207,7 @@ pub async fn exchange(
     worker: &Rc<Worker>,
     backends: Backends<'_>,
     counters: &ServiceCounters,
-    ask: &Ask,
+    ask: &UpstreamRequest,
     began: Option<Instant>,
 ) -> Result<Exchanged, Failed> {
     let mut drawn = backends.with(|balance| balance.draw(ask.had));
@@ -321,7 +321,7 @@ async fn send(
     backends: Backends<'_>,
     backend: &Rc<Backend>,
     tried: &[Key],
-    ask: &Ask,
+    ask: &UpstreamRequest,
     anew: bool,
 ) -> Result<Exchanged, Failure> {
     ask.last_backend.set(Some((backend.key.0, backend.release)));
@@ -349,7 +349,7 @@ async fn send(
 
 impl Failure {
     /// Whether the app has had the request, or should have, and has not answered.
-    fn is_of_app(&self, ask: &Ask) -> bool {
+    fn is_of_app(&self, ask: &UpstreamRequest) -> bool {
         match self {
             Failure::Refused | Failure::Broken(By::App) => true,
             // What goes again at once has lost nothing but a connection that was idle.
@@ -371,7 +371,12 @@ fn note(worker: &Worker, backends: Backends<'_>, counters: &ServiceCounters, bac
 }
 
 /// One attempt at an instance of this node.
-async fn here(worker: &Rc<Worker>, lease: Lease, ask: &Ask, anew: bool) -> Result<Exchanged, Failure> {
+async fn here(
+    worker: &Rc<Worker>,
+    lease: Lease,
+    ask: &UpstreamRequest,
+    anew: bool,
+) -> Result<Exchanged, Failure> {
     let backend = Rc::clone(lease.backend());
     let kept = if anew { None } else { backend.take_idle(ask.may_happen_twice() && ask.upload.is_none()) };
     let was_kept = kept.is_some();
@@ -414,7 +419,11 @@ async fn here(worker: &Rc<Worker>, lease: Lease, ask: &Ask, anew: bool) -> Resul
     Err(Failure::Broken(if was_kept { By::Kept } else { By::App }))
 }
 
-async fn connect(worker: &Worker, backend: &Backend, ask: &Ask) -> Result<super::backend::Sender, Failure> {
+async fn connect(
+    worker: &Worker,
+    backend: &Backend,
+    ask: &UpstreamRequest,
+) -> Result<super::backend::Sender, Failure> {
     let timeout = ask.connect_timeout(worker);
     let connected =
         if ask.upgrade { backend.connect_for_upgrade(timeout).await } else { backend.connect(timeout).await };
@@ -422,7 +431,12 @@ async fn connect(worker: &Worker, backend: &Backend, ask: &Ask) -> Result<super:
 }
 
 /// Records that an app accepted no connection.
-pub fn connect_failed(worker: &Worker, backend: &Backend, ask: &Ask, error: &std::io::Error) -> Failure {
+pub fn connect_failed(
+    worker: &Worker,
+    backend: &Backend,
+    ask: &UpstreamRequest,
+    error: &std::io::Error,
+) -> Failure {
     let cause = format!("could not connect: {error}");
     worker.refused(backend, || cause.clone());
     ask.record_cause(cause);

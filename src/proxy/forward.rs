@@ -2,7 +2,7 @@
 //! (`exchange.rs`), and the answer made ready for the client.
 
 use super::body::{Active, Download, Reply, Source, Upload};
-use super::exchange::{Ask, Backends, Exchanged, Failed, exchange};
+use super::exchange::{Backends, Exchanged, Failed, UpstreamRequest, exchange};
 use super::guard::Watched;
 use super::headers::{self, Peer, X_REQUEST_ID};
 use super::host::Host;
@@ -13,7 +13,7 @@ use super::routing::{Route, compress};
 use super::stats::{Unanswered, count};
 use super::table::Service;
 use super::upstream::{self, idle_timeout::IdleTimeout};
-use super::worker::{Place, Worker};
+use super::worker::{ConnectionRegistration, Worker};
 use super::{hop, host, parking, sticky, tunnel};
 use crate::model::routes::matcher::RequestFacts;
 use crate::model::routes::path;
@@ -40,7 +40,7 @@ pub struct Client {
     /// A container that connected to the app of that number, which alone it may ask for.
     pub inside: Option<Entered>,
     /// Taken for as long as anything of the connection is left.
-    pub _place: Place,
+    pub _place: ConnectionRegistration,
 }
 
 /// Answers one request, whatever happens.
@@ -186,7 +186,7 @@ impl Call<'_> {
     }
 
     /// Turns the client's request into the one for the app.
-    fn prepare(&self, mut parts: Parts, body: Incoming, host: Host, id: HeaderValue) -> Ask {
+    fn prepare(&self, mut parts: Parts, body: Incoming, host: Host, id: HeaderValue) -> UpstreamRequest {
         let (options, service) = (self.route.options(), &self.route.service);
         let settings = upstream::Settings::new(options, &parts);
         let has_body = !body.is_end_stream();
@@ -202,10 +202,25 @@ impl Call<'_> {
             Rc::new(upload.limited_to(options.max_body_bytes))
         });
         let Parts { method, uri, headers, .. } = parts;
-        Ask { method, uri, headers, upload, upgrade, had, pinned, settings, ..Ask::default() }
+        UpstreamRequest {
+            method,
+            uri,
+            headers,
+            upload,
+            upgrade,
+            had,
+            pinned,
+            settings,
+            ..UpstreamRequest::default()
+        }
     }
 
-    async fn forward(&self, ask: &Ask, on_upgrade: Option<OnUpgrade>, mut active: Active) -> Response<Reply> {
+    async fn forward(
+        &self,
+        ask: &UpstreamRequest,
+        on_upgrade: Option<OnUpgrade>,
+        mut active: Active,
+    ) -> Response<Reply> {
         let (worker, service, watched) = (self.worker, &self.route.service, &self.client.watched);
         if let Some(log) = &mut active.log {
             log.note_trace(&ask.headers);
@@ -245,7 +260,7 @@ impl Call<'_> {
     /// Turns the app's response into the one for the client.
     fn respond(
         &self,
-        ask: &Ask,
+        ask: &UpstreamRequest,
         mut exchanged: Exchanged,
         on_upgrade: Option<OnUpgrade>,
         mut active: Active,

@@ -20,9 +20,9 @@ const SHARE: usize = 2;
 /// Connections of a worker that wait for an instance.
 const HELD_MAX: usize = 256;
 
-/// How many are inside, and of whom.
+/// Open connections per container.
 #[derive(Debug, Default)]
-pub struct Crowd {
+pub struct ContainerConnections {
     count: Rc<RefCell<(usize, HashMap<IpAddr, usize>)>>,
     held: Rc<Cell<usize>>,
 }
@@ -38,7 +38,7 @@ pub struct Entered {
 
 /// A connection that waits for an instance.
 #[derive(Debug)]
-pub struct Held(Rc<Cell<usize>>);
+pub struct PendingConnection(Rc<Cell<usize>>);
 
 pub async fn accept(worker: Rc<Worker>, listener: TcpListener) {
     loop {
@@ -96,7 +96,7 @@ fn most(worker: &Worker) -> usize {
     (worker.limits().max_connections / SHARE).max(1)
 }
 
-impl Crowd {
+impl ContainerConnections {
     fn is_full(&self, most: usize) -> bool {
         self.count.borrow().0 >= most
     }
@@ -115,10 +115,10 @@ impl Crowd {
     }
 
     /// A place among those that wait, given back when it is dropped.
-    pub fn hold(&self) -> Option<Held> {
+    pub fn hold(&self) -> Option<PendingConnection> {
         (self.held.get() < HELD_MAX).then(|| {
             self.held.set(self.held.get() + 1);
-            Held(Rc::clone(&self.held))
+            PendingConnection(Rc::clone(&self.held))
         })
     }
 }
@@ -136,7 +136,7 @@ impl Drop for Entered {
     }
 }
 
-impl Drop for Held {
+impl Drop for PendingConnection {
     fn drop(&mut self) {
         self.0.set(self.0.get() - 1);
     }
@@ -149,7 +149,7 @@ mod tests {
     #[test]
     fn however_many_connections_one_container_wants_there_is_room_for_the_next() {
         const MOST: usize = 100;
-        let crowd = Crowd::default();
+        let crowd = ContainerConnections::default();
         let mut entered = Vec::new();
         for container in 1..=5 {
             let from = IpAddr::from([10, 0, 0, container]);

@@ -11,7 +11,7 @@
 //! here already, and counts. Only the proxy to which the client came lets it wait: the owner at the end of a hop
 //! answers at once.
 
-use super::exchange::{Ask, Backends, Exchanged, Failed, exchange};
+use super::exchange::{Backends, Exchanged, Failed, UpstreamRequest, exchange};
 use super::guard::Watched;
 use super::hop::STREAM_WINDOW;
 use super::stats::{ServiceCounters, count};
@@ -37,9 +37,9 @@ const MOST_FOR_OTHERS: Duration = Duration::from_secs(45);
 /// each look of the worker, since there are requests that are meant to be answered late.
 const FEW: usize = 4;
 
-/// The places of all workers. Locked only by who waits.
+/// Counts waiting requests across all workers. Only waiting requests take the lock.
 #[derive(Debug, Default)]
-pub struct Lot(Mutex<Taken>);
+pub struct PendingQueue(Mutex<Taken>);
 
 #[derive(Debug, Default)]
 struct Taken {
@@ -48,16 +48,16 @@ struct Taken {
     by_app: HashMap<AppKey, usize>,
 }
 
-/// A place in the lot, free again when it is dropped.
+/// A slot in the pending queue, released on drop.
 #[derive(Debug)]
-struct Place {
-    lot: Arc<Lot>,
+struct QueueSlot {
+    lot: Arc<PendingQueue>,
     app: AppKey,
     bytes: usize,
 }
 
-impl Lot {
-    fn take(self: &Arc<Self>, app: &AppKey, bytes: usize) -> Option<Place> {
+impl PendingQueue {
+    fn take(self: &Arc<Self>, app: &AppKey, bytes: usize) -> Option<QueueSlot> {
         let mut taken = self.0.lock().expect("no panic while it is locked");
         let of_app = taken.by_app.get(app).copied().unwrap_or(0);
         if of_app >= MOST_OF_AN_APP || taken.requests >= MOST || taken.bytes + bytes > MOST_BYTES {
@@ -66,11 +66,11 @@ impl Lot {
         taken.by_app.insert(app.clone(), of_app + 1);
         taken.requests += 1;
         taken.bytes += bytes;
-        Some(Place { lot: Arc::clone(self), app: app.clone(), bytes })
+        Some(QueueSlot { lot: Arc::clone(self), app: app.clone(), bytes })
     }
 }
 
-impl Drop for Place {
+impl Drop for QueueSlot {
     fn drop(&mut self) {
         let mut taken = self.lot.0.lock().expect("no panic while it is locked");
         taken.requests -= 1;
@@ -211,7 +211,7 @@ impl Drop for Waits {
 }
 
 /// Whether a request that nobody has taken may be taken by who comes next.
-pub fn helps(worker: &Worker, service: &Service, ask: &Ask, failed: &Failed) -> bool {
+pub fn helps(worker: &Worker, service: &Service, ask: &UpstreamRequest, failed: &Failed) -> bool {
     // What was begun, and may happen twice, costs as any other retry.
     let may_go_again = || !failed.sent || (ask.may_happen_twice() && worker.budget_spent());
     failed.nobody_left && service.may_come() && ask.is_whole() && may_go_again()
@@ -225,7 +225,7 @@ pub async fn wait(
     worker: &Rc<Worker>,
     client: &Arc<Watched>,
     service: &Rc<Service>,
-    ask: &Ask,
+    ask: &UpstreamRequest,
     began: Instant,
     mut failed: Failed,
 ) -> Result<Exchanged, Failed> {
@@ -267,7 +267,7 @@ pub async fn wait(
 
 /// Never ends. hyper does not look at a socket whose next bytes are a body that nobody wants yet, so it is
 /// had to: it polls this, and then the socket, which says whether the client has left.
-async fn stays(client: &Arc<Watched>, ask: &Ask) {
+async fn stays(client: &Arc<Watched>, ask: &UpstreamRequest) {
     if ask.upload.is_none() {
         return std::future::pending().await;
     }
@@ -278,7 +278,7 @@ async fn stays(client: &Arc<Watched>, ask: &Ask) {
 }
 
 /// What a waiting request holds in memory, at most.
-fn bytes_of(ask: &Ask) -> usize {
+fn bytes_of(ask: &UpstreamRequest) -> usize {
     let head: usize = ask.headers.iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
     let body = ask.upload.as_ref().map_or(0, |upload| upload.length().unwrap_or(u64::MAX));
     head + body.min(STREAM_WINDOW.into()) as usize
@@ -288,7 +288,7 @@ fn bytes_of(ask: &Ask) -> usize {
 mod tests {
     use super::*;
     use crate::model::ids::{AppName, InstanceId, ProcessKey, ProcessName, ReleaseNumber, TenantName};
-    use crate::model::routes::{self, Place as Listed};
+    use crate::model::routes::{self, BackendLocation as Listed};
     use crate::proxy::backend::{Backend, Way};
     use crate::proxy::balance::Balance;
 
@@ -298,7 +298,7 @@ mod tests {
 
     #[test]
     fn the_lot_is_bounded_for_an_app_in_requests_and_in_bytes() {
-        let lot = Arc::<Lot>::default();
+        let lot = Arc::<PendingQueue>::default();
         let mut places: Vec<_> = (0..MOST_OF_AN_APP).map(|_| lot.take(&app("a"), 1).unwrap()).collect();
         assert!(lot.take(&app("a"), 1).is_none());
         let big = lot.take(&app("b"), MOST_BYTES - MOST_OF_AN_APP).unwrap();

@@ -2,7 +2,7 @@
 //! worker threads and serves the control socket (`control.rs`) until shutdown.
 
 use super::control::{self, Control};
-use super::parking::Lot;
+use super::parking::PendingQueue;
 use super::sockets::{Counts, Sockets};
 use super::{Limits, confine, convert, descriptors, wire, worker};
 use crate::discovery;
@@ -133,7 +133,7 @@ fn start_workers(
     trouble: &tokio::sync::mpsc::Sender<wire::Trouble>,
 ) -> Result<Vec<worker::Handle>, Error> {
     let mut handles = Vec::with_capacity(workers);
-    let lot = Arc::<Lot>::default();
+    let lot = Arc::<PendingQueue>::default();
     for number in 0..workers {
         // The sockets come address by address, one for each worker.
         let own = |all: &[TcpListener]| {

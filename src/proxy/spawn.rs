@@ -43,13 +43,13 @@ pub struct First<'a> {
 pub enum Left {
     Nothing,
     /// A proxy that serves what is wanted.
-    Proxy(Living, Sockets),
+    Proxy(ProxyProcess, Sockets),
     /// The sockets of one that has ended, since it took no hops, or no containers, where that is wanted.
     Sockets(Sockets),
 }
 
 /// A proxy process that has answered.
-pub struct Living {
+pub struct ProxyProcess {
     pub pid: u32,
     pub pidfd: OwnedFd,
     pub link: UnixStream,
@@ -118,7 +118,7 @@ pub fn adopt(config: &Config) -> Result<Left, Error> {
     };
     handover::resume(&sockets);
     let listeners = receive_listeners(&link, &hello)?;
-    let living = Living { pid, pidfd, link, hello, listeners, child: None };
+    let living = ProxyProcess { pid, pidfd, link, hello, listeners, child: None };
     if !serves(&sockets.addresses(), &config.http) {
         tracing::info!(pid, "replacing the running proxy: its listen address changed");
         drop(sockets);
@@ -174,7 +174,7 @@ pub fn reconnect(config: &Config, pid: u32) -> Result<(UnixStream, wire::Hello),
 }
 
 /// Starts a proxy on `sockets` with what it must know from its first request on.
-pub fn spawn(config: &Config, sockets: &Sockets, first: First<'_>) -> Result<Living, Error> {
+pub fn spawn(config: &Config, sockets: &Sockets, first: First<'_>) -> Result<ProxyProcess, Error> {
     let start = |source| Error::Start { program: config.program.clone(), source };
     let (ours, theirs) = UnixStream::pair().map_err(start)?;
     ours.set_read_timeout(Some(READY_WITHIN)).map_err(start)?;
@@ -193,7 +193,7 @@ pub fn spawn(config: &Config, sockets: &Sockets, first: First<'_>) -> Result<Liv
         .spawn()
         .map_err(start)?;
     match boot(config, sockets, first, &ours, child.id()) {
-        Ok((pidfd, link, hello)) => Ok(Living {
+        Ok((pidfd, link, hello)) => Ok(ProxyProcess {
             pid: child.id(),
             pidfd,
             link,
@@ -273,7 +273,7 @@ fn boot(
 }
 
 /// Asks a proxy to end, waits for as long as it may drain, then ends it.
-pub fn end(living: Living, drain: Duration) {
+pub fn end(living: ProxyProcess, drain: Duration) {
     let shutdown = wire::Body::Shutdown(wire::Number { value: drain.as_millis() as u64 });
     let asked = descriptors::send_frame(&living.link, shutdown, &[]).is_ok();
     let patience = if asked { drain + Duration::from_secs(2) } else { Duration::ZERO };

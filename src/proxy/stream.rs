@@ -15,7 +15,7 @@ use super::guard::Watched;
 use super::hop;
 use super::stats::{ServiceCounters, count};
 use super::table::Service;
-use super::worker::{Place, Worker};
+use super::worker::{ConnectionRegistration, Worker};
 use socket2::{SockRef, TcpKeepalive};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -42,7 +42,13 @@ enum Reached {
 }
 
 /// Serves one client's connection until it ends.
-pub async fn serve(place: Place, mut client: TcpStream, app_number: u16, port: u16, watched: Arc<Watched>) {
+pub async fn serve(
+    place: ConnectionRegistration,
+    mut client: TcpStream,
+    app_number: u16,
+    port: u16,
+    watched: Arc<Watched>,
+) {
     watched.becomes_raw();
     resets_when_dropped(&client);
     let worker = Rc::clone(&place.worker);

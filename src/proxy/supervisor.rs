@@ -9,7 +9,7 @@ use super::edge::handle::EdgeHandle;
 use super::edge::listeners::ListenerSet;
 use super::link::Link;
 use super::sockets::{Inside, Sockets};
-use super::spawn::{self, First, Living};
+use super::spawn::{self, First, ProxyProcess};
 use super::stats::Stats;
 use super::{ANSWER_TIMEOUT, AccessPage, AccessQuery, Config, Error, convert, handover, wire};
 use crate::model::ids::{InstanceId, ProcessKey, ViewVersion};
@@ -54,7 +54,7 @@ pub struct GateClosed {
     pub in_flight: u64,
 }
 
-enum Ask {
+enum SupervisorRequest {
     Gate { instance: InstanceId, attempt: u32, drain: Duration, reply: oneshot::Sender<GateClosed> },
     Stats { reply: oneshot::Sender<Stats> },
     AccessLog { query: AccessQuery, reply: oneshot::Sender<AccessPage> },
@@ -64,7 +64,7 @@ enum Ask {
 /// The node's handle on its proxy.
 #[derive(Debug)]
 pub struct Supervisor {
-    asks: mpsc::Sender<Ask>,
+    asks: mpsc::Sender<SupervisorRequest>,
     table: watch::Sender<Option<Arc<RoutingTable>>>,
     credentials: watch::Sender<Option<Credentials>>,
     edge: EdgeHandle,
@@ -170,7 +170,7 @@ impl Supervisor {
         let asks = self.asks.clone();
         async move {
             let (reply, answer) = oneshot::channel();
-            let ask = Ask::Gate { instance, attempt, drain, reply };
+            let ask = SupervisorRequest::Gate { instance, attempt, drain, reply };
             question(&asks, ask, answer, drain + ANSWER_TIMEOUT).await
         }
     }
@@ -181,7 +181,7 @@ impl Supervisor {
     /// There is no proxy that answers.
     pub async fn stats(&self) -> Result<Stats, Error> {
         let (reply, answer) = oneshot::channel();
-        question(&self.asks, Ask::Stats { reply }, answer, ANSWER_TIMEOUT).await
+        question(&self.asks, SupervisorRequest::Stats { reply }, answer, ANSWER_TIMEOUT).await
     }
 
     /// Returns the access log entries that the proxy holds for an app.
@@ -190,7 +190,7 @@ impl Supervisor {
     /// As [`Self::stats`].
     pub async fn access_log(&self, query: AccessQuery) -> Result<AccessPage, Error> {
         let (reply, answer) = oneshot::channel();
-        question(&self.asks, Ask::AccessLog { query, reply }, answer, ANSWER_TIMEOUT).await
+        question(&self.asks, SupervisorRequest::AccessLog { query, reply }, answer, ANSWER_TIMEOUT).await
     }
 
     /// What the proxy counted for releases that share their app's requests. It is asked only if there
@@ -254,7 +254,7 @@ impl Supervisor {
     pub async fn shutdown(&self) {
         self.edge.listeners.send_replace(ListenerSet::new());
         let (reply, answer) = oneshot::channel();
-        if self.asks.send(Ask::Shutdown { reply }).await.is_ok() {
+        if self.asks.send(SupervisorRequest::Shutdown { reply }).await.is_ok() {
             // An error means that the task is gone, and with it what should be shut down. What was sent while
             // it went lies in the channel, unanswered.
             tokio::select! {
@@ -268,8 +268,8 @@ impl Supervisor {
 }
 
 async fn question<T>(
-    asks: &mpsc::Sender<Ask>,
-    ask: Ask,
+    asks: &mpsc::Sender<SupervisorRequest>,
+    ask: SupervisorRequest,
     answer: oneshot::Receiver<T>,
     patience: Duration,
 ) -> Result<T, Error> {
@@ -281,7 +281,7 @@ async fn question<T>(
     }
 }
 
-fn start_or_adopt(config: &Config, program: &str) -> Result<(Living, Sockets), Error> {
+fn start_or_adopt(config: &Config, program: &str) -> Result<(ProxyProcess, Sockets), Error> {
     spawn::prepare_folder(&config.run_dir)?;
     let sockets = match spawn::adopt(config)? {
         spawn::Left::Proxy(living, sockets) => return Ok((living, sockets)),
@@ -303,7 +303,7 @@ struct Task {
     config: Arc<Config>,
     /// `None` once they were closed to end.
     sockets: Option<Arc<Sockets>>,
-    asked: mpsc::Receiver<Ask>,
+    asked: mpsc::Receiver<SupervisorRequest>,
     table: watch::Receiver<Option<Arc<RoutingTable>>>,
     credentials: watch::Receiver<Option<Credentials>>,
     edge: watch::Receiver<Option<wire::Edge>>,
@@ -335,7 +335,7 @@ enum End {
 }
 
 impl Task {
-    async fn run(mut self, mut living: Living) {
+    async fn run(mut self, mut living: ProxyProcess) {
         loop {
             let born = Instant::now();
             let next = match self.keep(&mut living).await {
@@ -355,7 +355,7 @@ impl Task {
     }
 
     /// Talks to one process until it ends, over as many connections as that takes.
-    async fn keep(&mut self, living: &mut Living) -> End {
+    async fn keep(&mut self, living: &mut ProxyProcess) -> End {
         let Ok(mut exited) = spawn::watch_end(&living.pidfd) else { return End::Exited };
         loop {
             let end = match self.open_link(living).await {
@@ -380,7 +380,7 @@ impl Task {
         }
     }
 
-    async fn open_link(&mut self, living: &Living) -> io::Result<Link> {
+    async fn open_link(&mut self, living: &ProxyProcess) -> io::Result<Link> {
         let mut link = Link::open(&living.link)?;
         let serves = living.hello.table.as_ref().map(convert::version_from_wire);
         self.served.send_replace(serves);
@@ -443,7 +443,7 @@ impl Task {
                 },
                 ask = self.asked.recv() => match ask {
                     None => return End::HandleGone,
-                    Some(Ask::Shutdown { reply }) => return End::Shutdown(reply),
+                    Some(SupervisorRequest::Shutdown { reply }) => return End::Shutdown(reply),
                     Some(ask) => link.send(self.frame_for(ask)).await,
                 },
                 Ok(()) = self.credentials.changed() => self.send_identity(&mut link).await,
@@ -473,11 +473,11 @@ impl Task {
         }
     }
 
-    fn frame_for(&mut self, ask: Ask) -> wire::Body {
+    fn frame_for(&mut self, ask: SupervisorRequest) -> wire::Body {
         let request = self.next_request;
         self.next_request += 1;
         match ask {
-            Ask::Gate { instance, attempt, drain, reply } => {
+            SupervisorRequest::Gate { instance, attempt, drain, reply } => {
                 let drain_ms = drain.as_millis() as u64;
                 let gate = wire::CloseGate { instance: instance.0, attempt, drain_ms, request };
                 self.waiting_gates.insert(request, (gate.clone(), reply));
@@ -487,18 +487,18 @@ impl Task {
                 self.gates.push_back(wire::CloseGate { drain_ms: 0, request: 0, ..gate.clone() });
                 wire::Body::CloseGate(gate)
             }
-            Ask::Stats { reply } => {
+            SupervisorRequest::Stats { reply } => {
                 // Forget those who no longer wait.
                 self.waiting_stats.retain(|_, reply| !reply.is_closed());
                 self.waiting_stats.insert(request, reply);
                 wire::Body::AskStats(wire::Number { value: request })
             }
-            Ask::AccessLog { query, reply } => {
+            SupervisorRequest::AccessLog { query, reply } => {
                 self.waiting_logs.retain(|_, reply| !reply.is_closed());
                 self.waiting_logs.insert(request, reply);
                 wire::Body::AccessQuery(AccessQuery { request, ..query })
             }
-            Ask::Shutdown { .. } => unreachable!("the caller ends on it"),
+            SupervisorRequest::Shutdown { .. } => unreachable!("the caller ends on it"),
         }
     }
 
@@ -541,7 +541,7 @@ impl Task {
     }
 
     /// A new process in the place of one that ended; `None` when the node no longer wants one.
-    async fn replace(&mut self, dead: Living, lived: Duration) -> Option<Living> {
+    async fn replace(&mut self, dead: ProxyProcess, lived: Duration) -> Option<ProxyProcess> {
         self.pid.send_replace(None);
         let served = self.served.send_replace(None).is_some();
         self.tell(Event::Died { pid: dead.pid });
@@ -565,7 +565,7 @@ impl Task {
     }
 
     /// Starts the successor of a proxy that is draining.
-    async fn succeed(&mut self, retired: Living) -> Option<Living> {
+    async fn succeed(&mut self, retired: ProxyProcess) -> Option<ProxyProcess> {
         tracing::info!(pid = retired.pid, "replacing the proxy of another build");
         // The old process may still accept on its control socket for a moment.
         if let Some(sockets) = self.sockets.as_mut().and_then(Arc::get_mut) {
@@ -579,7 +579,7 @@ impl Task {
     }
 
     /// Starts a process on the kept sockets after `delay`, retrying until it serves or is no longer wanted.
-    async fn start_next(&mut self, mut delay: Duration) -> Option<Living> {
+    async fn start_next(&mut self, mut delay: Duration) -> Option<ProxyProcess> {
         loop {
             tokio::time::sleep(delay).await;
             if self.asked.is_closed() {
@@ -626,7 +626,7 @@ impl Task {
                             },
                             ask = self.asked.recv() => match ask {
                                 None => return false,
-                                Some(Ask::Shutdown { reply }) => {
+                                Some(SupervisorRequest::Shutdown { reply }) => {
                                     self.sockets = None;
                                     let config = Arc::clone(&self.config);
                                     let _ = blocking(move || {
@@ -652,7 +652,7 @@ impl Task {
         }
     }
 
-    async fn shut_down(&mut self, mut living: Living) {
+    async fn shut_down(&mut self, mut living: ProxyProcess) {
         let (config, sockets) = (Arc::clone(&self.config), self.sockets.take());
         let ended = blocking(move || {
             // Ours first: new clients are refused at once when the proxy closes its copies.

@@ -7,12 +7,12 @@ use super::edge::accept::{AcceptLoops, dispatch};
 use super::edge::listeners::{ListenerSet, Protocol};
 use super::guard::{Phase, Watched};
 use super::hop::{self, Hops, Tls};
-use super::parking::{Lot, Queue};
+use super::parking::{PendingQueue, Queue};
 use super::stats::{InstanceStats, ServiceCounters, Stats};
 use super::table::{Lasting, Table};
 use super::{AccessEntry, AccessQuery, Limits, inside, tick, wire};
 use crate::model::ids::{InstanceId, NodeId, ProcessKey};
-use crate::model::routes::{Place as Listed, RoutingTable};
+use crate::model::routes::{BackendLocation as Listed, RoutingTable};
 use http::HeaderValue;
 use std::cell::{Cell, Ref, RefCell};
 use std::collections::{HashMap, VecDeque};
@@ -118,10 +118,10 @@ pub struct Worker {
     pub hop_counters: Rc<ServiceCounters>,
     /// What uploads keep for being sent again, in bytes.
     pub kept_bytes: Rc<Cell<usize>>,
-    pub inside: inside::Crowd,
+    pub inside: inside::ContainerConnections,
     /// There is a new one.
     pub table_changed: Notify,
-    pub lot: Arc<Lot>,
+    pub lot: Arc<PendingQueue>,
     /// Requests of this worker in the lot.
     pub waiting: Rc<Cell<usize>>,
 }
@@ -147,7 +147,7 @@ pub struct Listeners {
 pub fn main(
     listeners: Listeners,
     limits: Limits,
-    lot: Arc<Lot>,
+    lot: Arc<PendingQueue>,
     trouble: mpsc::Sender<wire::Trouble>,
     asks: mpsc::UnboundedReceiver<ToWorker>,
     up: impl FnOnce(io::Result<()>),
@@ -268,7 +268,7 @@ async fn sweep(worker: Rc<Worker>) {
 }
 
 impl Worker {
-    fn new(limits: Limits, lot: Arc<Lot>, trouble: mpsc::Sender<wire::Trouble>) -> Self {
+    fn new(limits: Limits, lot: Arc<PendingQueue>, trouble: mpsc::Sender<wire::Trouble>) -> Self {
         Self {
             limits,
             table: RefCell::default(),
@@ -290,7 +290,7 @@ impl Worker {
             hops: Hops::default(),
             hop_counters: Rc::default(),
             kept_bytes: Rc::default(),
-            inside: inside::Crowd::default(),
+            inside: inside::ContainerConnections::default(),
             table_changed: Notify::new(),
             lot,
             waiting: Rc::default(),
@@ -490,12 +490,12 @@ impl Worker {
     /// A task for a connection that was accepted, with its entry.
     pub fn spawn_connection<F: Future<Output = ()> + 'static>(
         self: &Rc<Self>,
-        serve: impl FnOnce(Place, Arc<Watched>, Rc<Notify>) -> F,
+        serve: impl FnOnce(ConnectionRegistration, Arc<Watched>, Rc<Notify>) -> F,
     ) {
         let number = self.next_connection.get();
         self.next_connection.set(number + 1);
         let (watched, finish) = (Watched::new(), Rc::new(Notify::new()));
-        let place = Place { worker: Rc::clone(self), number };
+        let place = ConnectionRegistration { worker: Rc::clone(self), number };
         let serving = serve(place, Arc::clone(&watched), Rc::clone(&finish));
         let task = tokio::task::spawn_local(serving).abort_handle();
         self.connections.borrow_mut().insert(number, Connection { watched, finish, task });
@@ -572,15 +572,14 @@ impl Worker {
     }
 }
 
-/// A connection's entry in its worker, taken out when the connection, or the tunnel that it
-/// became, has ended in whatever way.
+/// Registers a connection with its worker until the connection, or its tunnel, ends.
 #[derive(Debug)]
-pub struct Place {
+pub struct ConnectionRegistration {
     pub worker: Rc<Worker>,
     number: u64,
 }
 
-impl Drop for Place {
+impl Drop for ConnectionRegistration {
     fn drop(&mut self) {
         self.worker.connections.borrow_mut().remove(&self.number);
         self.worker.one_ended();

@@ -115,12 +115,12 @@ pub(super) struct Inner {
 }
 
 struct Open {
-    held: Held,
+    held: StoreResources,
     caretaker: tokio::task::JoinHandle<()>,
 }
 
-/// What a running store holds of its folder, in the order in which it lets go.
-pub(super) struct Held {
+/// The files and lock of a running store, in drop order.
+pub(super) struct StoreResources {
     pub queue: Queue,
     /// Resolves when the disk's files are closed.
     pub released: oneshot::Receiver<()>,
@@ -142,7 +142,7 @@ impl Handle {
         snapshots: Arc<Snapshots>,
         too_much: Arc<Notify>,
         disk: Weak<dyn Disk>,
-        held: Held,
+        held: StoreResources,
     ) -> Handle {
         let (tell, leadership) = watch::channel(Leadership::default());
         let (tell_leader, leader) = watch::channel(None);

@@ -27,19 +27,20 @@ pub(super) struct Known {
     pub vote: Option<Vote>,
 }
 
-pub(super) struct Mark {
+pub(super) struct Watermark {
     file: File,
     sequence: u64,
     store_id: String,
     pub known: Known,
 }
 
-impl Mark {
+impl Watermark {
     /// A fresh mark, durable.
-    pub fn create(path: &Path, store_id: &str) -> io::Result<Mark> {
+    pub fn create(path: &Path, store_id: &str) -> io::Result<Watermark> {
         let file = File::options().read(true).write(true).create(true).truncate(true).open(path)?;
         file.set_len(2 * SLOT_BYTES)?;
-        let mut mark = Mark { file, sequence: 0, store_id: store_id.to_owned(), known: Known::default() };
+        let mut mark =
+            Watermark { file, sequence: 0, store_id: store_id.to_owned(), known: Known::default() };
         mark.write(Known::default())?;
         mark.write(Known::default())?;
         mark.file.sync_all()?;
@@ -50,7 +51,7 @@ impl Mark {
     ///
     /// # Errors
     /// `InvalidData` if neither slot is sound, or the mark is another store's.
-    pub fn open(path: &Path, store_id: &str) -> io::Result<Mark> {
+    pub fn open(path: &Path, store_id: &str) -> io::Result<Watermark> {
         let file = File::options().read(true).write(true).open(path)?;
         let newest = [0, 1].into_iter().filter_map(|slot| read_slot(&file, slot)).max_by_key(|m| m.sequence);
         let invalid = |why: &str| io::Error::new(io::ErrorKind::InvalidData, why.to_owned());
@@ -60,10 +61,10 @@ impl Mark {
         }
         let known =
             Known { last: optional_log_id(found.last)?, vote: found.vote.map(vote_from_wire).transpose()? };
-        Ok(Mark { file, sequence: found.sequence, store_id: found.store_id, known })
+        Ok(Watermark { file, sequence: found.sequence, store_id: found.store_id, known })
     }
 
-    /// Not durable until [`Mark::sync`] or until the kernel gets round to it.
+    /// Not durable until [`Watermark::sync`] or until the kernel gets round to it.
     pub fn write(&mut self, known: Known) -> io::Result<()> {
         self.sequence += 1;
         let message = v1::Mark {

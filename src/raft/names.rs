@@ -20,7 +20,7 @@ use tokio::sync::oneshot;
 const CACHE_BYTES: u64 = 256 << 10;
 const SEGMENT_BYTES: usize = 64 << 10;
 
-pub(super) struct Names {
+pub(super) struct MetadataStore {
     db: sled::Db,
     /// Sled's file, for the sync that sled leaves out.
     file: File,
@@ -28,7 +28,7 @@ pub(super) struct Names {
     _released: oneshot::Sender<()>,
 }
 
-impl Names {
+impl MetadataStore {
     /// Opens what is in `dir`, or makes it.
     ///
     /// # Errors

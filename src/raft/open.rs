@@ -15,11 +15,11 @@ use super::Config;
 use super::disk::{Disk, Op};
 use super::envelope::Fault;
 use super::error::Error;
-use super::handle::{Handle, Held, Setting};
+use super::handle::{Handle, Setting, StoreResources};
 use super::hub::Hub;
 use super::log::LogStore;
 use super::machine::{Growth, Machine, Snapshots};
-use super::mark::Mark;
+use super::mark::Watermark;
 use super::network::Network;
 use super::parts::{self, Opened};
 use super::recover::{Recovered, recover};
@@ -69,7 +69,7 @@ pub(super) struct Store {
     lock: File,
     pub disk: Arc<dyn Disk>,
     released: oneshot::Receiver<()>,
-    mark: Mark,
+    mark: Watermark,
     pub recovered: Recovered,
     pub raft_id: u64,
 }
@@ -105,7 +105,7 @@ pub(super) fn open_store(config: &Config) -> Result<Store, Error> {
     let opened = parts::Parts::open(dir, config.raft_id, config.segment_bytes, is_old);
     let Opened { disk, identity, released } = opened.map_err(|e| trouble("open the log", e))?;
     let disk: Arc<dyn Disk> = Arc::new(disk);
-    let mark = is_old.then(|| Mark::open(&dir.join("mark"), &identity.store_id)).transpose();
+    let mark = is_old.then(|| Watermark::open(&dir.join("mark"), &identity.store_id)).transpose();
     let mark = mark.map_err(|e| trouble("open the mark", e))?;
     let known = mark.as_ref().map(|mark| mark.known.clone()).unwrap_or_default();
     let recovered = recover(&*disk, &snapshots, &known).map_err(fault)?;
@@ -191,7 +191,7 @@ fn write_version(dir: &Path) -> io::Result<()> {
 }
 
 /// The mark comes last when a store is made, and whole: where there is one, there is a store.
-fn create_mark(dir: &Path, identity: &v1::StoreIdentity) -> io::Result<Mark> {
+fn create_mark(dir: &Path, identity: &v1::StoreIdentity) -> io::Result<Watermark> {
     // The folder's own name, and its parent's, must survive before anything in it is promised.
     for above in dir.ancestors().skip(1).take(2).filter(|above| !above.as_os_str().is_empty()) {
         match File::open(above) {
@@ -201,7 +201,7 @@ fn create_mark(dir: &Path, identity: &v1::StoreIdentity) -> io::Result<Mark> {
         }
     }
     let temporary = dir.join("mark.new");
-    let mark = Mark::create(&temporary, &identity.store_id)?;
+    let mark = Watermark::create(&temporary, &identity.store_id)?;
     std::fs::rename(&temporary, dir.join("mark"))?;
     File::open(dir)?.sync_all()?;
     Ok(mark)
@@ -261,7 +261,7 @@ async fn start(config: Config, store: Store) -> Result<Handle, Error> {
     }
     let setting =
         Setting { raft_id, dialer: config.dialer.clone(), snapshot_dir: dir.join("snapshots"), election };
-    let held = Held { queue, released, _lock: lock };
+    let held = StoreResources { queue, released, _lock: lock };
     let handle = Handle::start(raft, setting, hub, snapshots, too_much, Arc::downgrade(&disk), held);
     drop(disk);
     handle.caught_up(START_TIMEOUT).await.map_err(failed)?;

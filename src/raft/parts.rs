@@ -6,7 +6,7 @@
 
 use super::disk::{Disk, Name, Op};
 use super::envelope::{Fault, Kind, open, seal};
-use super::names::Names;
+use super::names::MetadataStore;
 use super::snapshot;
 use super::wal::Wal;
 use crate::clock;
@@ -19,7 +19,7 @@ use tokio::sync::oneshot;
 
 pub(super) struct Parts {
     wal: Wal,
-    names: Names,
+    names: MetadataStore,
 }
 
 /// A disk that was opened.
@@ -45,7 +45,7 @@ impl Parts {
         let record = wal.identity().clone();
         let identity: v1::StoreIdentity = open(Kind::Identity, Name::Identity.as_str().as_bytes(), &record)
             .map_err(|fault| fault.within("the identity in the log"))?;
-        let opened = Names::open(&names).and_then(|(names, released)| {
+        let opened = MetadataStore::open(&names).and_then(|(names, released)| {
             check_names(&names, is_old)?;
             Ok((names, released))
         });
@@ -80,7 +80,7 @@ fn new_identity(raft_id: u64) -> Bytes {
 }
 
 /// That what sled holds is whole.
-fn check_names(names: &Names, is_old: bool) -> io::Result<()> {
+fn check_names(names: &MetadataStore, is_old: bool) -> io::Result<()> {
     let check = |name: Name, what: Option<Result<(), Fault>>| match what {
         // A version that knows more has to say so, in `recover.rs`.
         None | Some(Ok(()) | Err(Fault::Newer(_))) => Ok(()),
@@ -105,7 +105,11 @@ fn no_snapshots(dir: &Path) -> io::Result<bool> {
     Ok(std::fs::read_dir(dir.join("snapshots"))?.next().is_none())
 }
 
-fn made_anew(dir: &Path, place: &Path, identity: &Bytes) -> io::Result<(Names, oneshot::Receiver<()>)> {
+fn made_anew(
+    dir: &Path,
+    place: &Path,
+    identity: &Bytes,
+) -> io::Result<(MetadataStore, oneshot::Receiver<()>)> {
     let aside = dir.join("names.damaged");
     let pointers = v1::SnapshotPointers { snapshots: snapshot::sound_ones(&dir.join("snapshots"))? };
     match std::fs::remove_dir_all(&aside) {
@@ -116,7 +120,7 @@ fn made_anew(dir: &Path, place: &Path, identity: &Bytes) -> io::Result<(Names, o
         Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
         _ => {}
     }
-    let (names, released) = Names::open(place)?;
+    let (names, released) = MetadataStore::open(place)?;
     let sealed = seal(Kind::SnapshotPointers, Name::Snapshots.as_str().as_bytes(), &pointers);
     names.put(Name::Snapshots, &sealed)?;
     // Last: without it all this is done again.

@@ -3,7 +3,7 @@
 //! buffered until the next write.
 
 use super::disk::{Disk, Name, Op};
-use super::mark::{Known, Mark};
+use super::mark::{Known, Watermark};
 use super::types::{LogId, TypeConfig, Vote};
 use crate::telemetry::figures;
 use bytes::Bytes;
@@ -90,7 +90,11 @@ impl Queue {
 }
 
 /// Starts the thread. It ends when every [`Queue`] is gone, with all synced.
-pub(super) fn spawn(disk: Arc<dyn Disk>, mark: Mark, written: u64) -> io::Result<(Queue, JoinHandle<()>)> {
+pub(super) fn spawn(
+    disk: Arc<dyn Disk>,
+    mark: Watermark,
+    written: u64,
+) -> io::Result<(Queue, JoinHandle<()>)> {
     let (jobs, inbox) = channel();
     let written = Arc::new(AtomicU64::new(written));
     let committed = Arc::default();
@@ -103,7 +107,7 @@ pub(super) fn spawn(disk: Arc<dyn Disk>, mark: Mark, written: u64) -> io::Result
 
 struct Writer {
     disk: Arc<dyn Disk>,
-    mark: Mark,
+    mark: Watermark,
     written: Arc<AtomicU64>,
     /// Newest wins; taken with the next write.
     committed: Arc<Mutex<Option<Committed>>>,

@@ -8,7 +8,7 @@
 //! it; it joins the session keyring of whoever calls it; it keeps the supplementary groups of its
 //! caller where a specification names none; a failing execve after the start is told to nobody.
 
-use crate::runtime::confine::{Confinement, Held};
+use crate::runtime::confine::{CapabilitySets, Confinement};
 use crate::runtime::inside::{Inside, find_executable};
 use crate::runtime::seccomp::{self, Filters};
 use crate::runtime::{init, sys};
@@ -213,7 +213,7 @@ impl Confined {
     ) -> Self {
         let mut confinement = Confinement { filters, ..Confinement::default() };
         if let Some(process) = spec.process_mut() {
-            confinement.held = Held::of(process.capabilities().as_ref());
+            confinement.held = CapabilitySets::of(process.capabilities().as_ref());
             confinement.no_new_privileges = process.no_new_privileges().unwrap_or(false);
             process.set_capabilities(None);
         }

@@ -42,26 +42,26 @@ pub fn layout() -> io::Result<Layout> {
 
 /// A group by its name in every hierarchy.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Place {
+pub struct CgroupPath {
     pub layout: Layout,
     /// Absolute within each hierarchy: `/nodectl-ab12/7.1`.
     pub path: String,
 }
 
-impl Place {
+impl CgroupPath {
     /// The root of each hierarchy.
-    pub fn root(layout: Layout) -> Place {
-        Place { layout, path: "/".to_owned() }
+    pub fn root(layout: Layout) -> CgroupPath {
+        CgroupPath { layout, path: "/".to_owned() }
     }
 
     /// The group of this name below this one.
-    pub fn child(&self, name: &str) -> Place {
-        Place { layout: self.layout, path: format!("{}/{name}", self.path.trim_end_matches('/')) }
+    pub fn child(&self, name: &str) -> CgroupPath {
+        CgroupPath { layout: self.layout, path: format!("{}/{name}", self.path.trim_end_matches('/')) }
     }
 
-    pub fn parent(&self) -> Place {
+    pub fn parent(&self) -> CgroupPath {
         let path = self.path.rsplit_once('/').map_or("", |(parent, _)| parent);
-        Place { layout: self.layout, path: path.to_owned() }
+        CgroupPath { layout: self.layout, path: path.to_owned() }
     }
 
     /// Its folder in each hierarchy where it exists.
@@ -109,7 +109,7 @@ impl Place {
     ///
     /// # Errors
     /// It exists nowhere, or may not be entered.
-    pub fn door(&self) -> io::Result<Door> {
+    pub fn door(&self) -> io::Result<CgroupHandle> {
         let open = |dir: PathBuf| {
             // v1's way for a thread that moves itself waits for nobody; v2 has only the other.
             let tasks = dir.join("tasks");
@@ -119,7 +119,7 @@ impl Place {
         let files = self.dirs().into_iter().map(open).collect::<io::Result<Vec<_>>>()?;
         match files.is_empty() {
             true => Err(io::ErrorKind::NotFound.into()),
-            false => Ok(Door(files)),
+            false => Ok(CgroupHandle(files)),
         }
     }
 
@@ -304,11 +304,11 @@ impl Place {
     }
 }
 
-/// A group that can be entered from where its path leads nowhere: with other mounts, by a process that has
-/// no rights there any more. The kernel asks what its opener might do.
-pub struct Door(Vec<fs::File>);
+/// Open cgroup files, through which a process can join from another mount namespace or after
+/// dropping privileges: the kernel checks the opener's permissions.
+pub struct CgroupHandle(Vec<fs::File>);
 
-impl Door {
+impl CgroupHandle {
     /// Moves this process, which has one thread, into the group.
     ///
     /// # Errors
@@ -356,6 +356,12 @@ fn value_of(text: &str, key: &str) -> Option<u64> {
     text.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(' ')?.trim().parse().ok())
 }
 
+#[doc(hidden)]
+pub use self::CgroupPath as Place;
+
+#[doc(hidden)]
+pub use self::CgroupHandle as Door;
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -370,7 +376,7 @@ mod tests {
 
     #[test]
     fn a_child_lies_below_its_parent() {
-        let place = Place { layout: Layout::V2, path: "/nodectl-x".into() };
+        let place = CgroupPath { layout: Layout::V2, path: "/nodectl-x".into() };
         assert_eq!(place.child("7.1").path, "/nodectl-x/7.1");
         assert_eq!(place.child("7.1").parent(), place);
     }

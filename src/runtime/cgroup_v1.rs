@@ -6,7 +6,7 @@
 //! them by `tasks`, which for a thread that moves itself waits for nothing. libcontainer's
 //! manager is shown a tree in which there is nothing left to do ([`hide_from_libcontainer`]).
 
-use crate::runtime::cgroup::{Layout, Place};
+use crate::runtime::cgroup::{CgroupPath, Layout};
 use crate::runtime::launch::Resources;
 use crate::runtime::stage::{self, Stage};
 use crate::runtime::sys;
@@ -35,9 +35,9 @@ pub(crate) fn quota_us(milli: u32) -> u64 {
 ///
 /// # Errors
 /// The kernel refuses.
-pub(crate) fn make(place: &Place) -> io::Result<()> {
+pub(crate) fn make(place: &CgroupPath) -> io::Result<()> {
     for controller in CONTROLLERS {
-        if Place::root(place.layout).file(controller, "tasks").exists() {
+        if CgroupPath::root(place.layout).file(controller, "tasks").exists() {
             fs::create_dir_all(place.file(controller, ""))?;
         }
     }
@@ -48,7 +48,7 @@ pub(crate) fn make(place: &Place) -> io::Result<()> {
 ///
 /// # Errors
 /// The kernel refuses.
-pub(crate) fn join(place: &Place) -> io::Result<()> {
+pub(crate) fn join(place: &CgroupPath) -> io::Result<()> {
     for controller in CONTROLLERS {
         match fs::write(place.file(controller, "tasks"), "0") {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
@@ -60,7 +60,7 @@ pub(crate) fn join(place: &Place) -> io::Result<()> {
 
 /// Moves this process out of where processes are counted, since its end may take longer than
 /// the app's first fork. Best effort: it ends a moment later anyway.
-pub(crate) fn leave(place: &Place) {
+pub(crate) fn leave(place: &CgroupPath) {
     let _ = fs::write(place.parent().file("pids", "tasks"), "0");
 }
 
@@ -69,7 +69,7 @@ pub(crate) fn leave(place: &Place) {
 /// # Errors
 /// The host has no such controller, or the kernel refuses: a memory limit below what is in
 /// use already.
-pub(crate) fn limit(place: &Place, limits: &Resources) -> io::Result<()> {
+pub(crate) fn limit(place: &CgroupPath, limits: &Resources) -> io::Result<()> {
     let counts_sockets = place.file("memory", "memory.kmem.tcp.limit_in_bytes").exists();
     for (controller, file, value) in settings(limits, place.counts_swap(), counts_sockets) {
         fs::write(place.file(controller, file), value.to_string())
@@ -111,7 +111,7 @@ fn settings(
 
 /// Whether this is a hybrid host, where libcontainer can be shown something else.
 pub(crate) fn has_v2_tree() -> bool {
-    Place::root(Layout::V1).file("unified", "cgroup.controllers").exists()
+    CgroupPath::root(Layout::V1).file("unified", "cgroup.controllers").exists()
 }
 
 /// Lays the node's own empty v2 group over /sys/fs/cgroup of this process's mount namespace,
@@ -121,8 +121,8 @@ pub(crate) fn has_v2_tree() -> bool {
 ///
 /// # Errors
 /// The kernel refuses.
-pub(crate) fn hide_from_libcontainer(place: &Place, stage: &Stage) -> io::Result<Option<&'static str>> {
-    let unified = Place { layout: Layout::V1, path: place.parent().path }.file("unified", "");
+pub(crate) fn hide_from_libcontainer(place: &CgroupPath, stage: &Stage) -> io::Result<Option<&'static str>> {
+    let unified = CgroupPath { layout: Layout::V1, path: place.parent().path }.file("unified", "");
     if !has_v2_tree() {
         return Ok(None);
     }

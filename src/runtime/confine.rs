@@ -16,7 +16,7 @@ const SYS_ADMIN: u64 = 1 << 21;
 
 /// Capability sets, one bit for each number of linux/capability.h.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Held {
+pub(crate) struct CapabilitySets {
     pub bounding: u64,
     pub effective: u64,
     pub permitted: u64,
@@ -24,7 +24,7 @@ pub(crate) struct Held {
     pub ambient: u64,
 }
 
-impl Held {
+impl CapabilitySets {
     /// The sets of a specification; without any, none are held.
     pub(crate) fn of(capabilities: Option<&LinuxCapabilities>) -> Self {
         let Some(sets) = capabilities else { return Self::default() };
@@ -65,7 +65,7 @@ fn bits(set: &Capabilities) -> u64 {
 /// All of it for one process.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Confinement {
-    pub held: Held,
+    pub held: CapabilitySets,
     pub no_new_privileges: bool,
     pub filters: Filters,
 }
@@ -186,11 +186,11 @@ mod tests {
     #[test]
     fn names_of_a_specification_become_the_kernels_numbers() {
         let set: Capabilities = CAPABILITIES.into_iter().collect();
-        assert_eq!(bits(&set), Held::bounded(&CAPABILITY_NUMBERS, true).permitted);
+        assert_eq!(bits(&set), CapabilitySets::bounded(&CAPABILITY_NUMBERS, true).permitted);
         let text = r#"{"bounding":["CAP_CHECKPOINT_RESTORE"],"ambient":["CAP_CHOWN"]}"#;
         let sets: LinuxCapabilities = serde_json::from_str(text).expect("sets");
-        let held = Held { bounding: 1 << 40, ambient: 1, ..Held::default() };
-        assert_eq!(Held::of(Some(&sets)), held);
-        assert_eq!(Held::of(None), Held::default());
+        let held = CapabilitySets { bounding: 1 << 40, ambient: 1, ..CapabilitySets::default() };
+        assert_eq!(CapabilitySets::of(Some(&sets)), held);
+        assert_eq!(CapabilitySets::of(None), CapabilitySets::default());
     }
 }

@@ -4,7 +4,7 @@ use crate::model::ids::InstanceId;
 use crate::runtime::boottime::BootTime;
 use crate::runtime::exec::{ExecSession, ExecSpec, OpenError};
 use crate::runtime::exit::Exit;
-use crate::runtime::launch::Order;
+use crate::runtime::launch::ContainerConfig;
 use crate::runtime::manager::{Error, Inner};
 use crate::runtime::protocol::{self, Answer, Reply, Request, Snapshot, Verb};
 use crate::runtime::reclaim::Remains;
@@ -42,7 +42,7 @@ pub struct Container {
 
 struct Shared {
     runtime: Arc<Inner>,
-    order: Order,
+    order: ContainerConfig,
     remains: Remains,
     pid: i32,
     start_time: u64,
@@ -50,10 +50,10 @@ struct Shared {
     state: watch::Receiver<State>,
     /// True once the shim has ended too.
     gone: watch::Receiver<bool>,
-    requests: mpsc::Sender<Ask>,
+    requests: mpsc::Sender<ShimRequest>,
 }
 
-struct Ask {
+struct ShimRequest {
     verb: Verb,
     answer: oneshot::Sender<Answer>,
 }
@@ -62,7 +62,7 @@ struct Ask {
 pub(crate) struct Link {
     state: watch::Receiver<State>,
     gone: watch::Receiver<bool>,
-    requests: mpsc::Sender<Ask>,
+    requests: mpsc::Sender<ShimRequest>,
 }
 
 impl Link {
@@ -129,10 +129,10 @@ impl Link {
     }
 }
 
-async fn ask(requests: &mpsc::Sender<Ask>, verb: Verb) -> Result<(), String> {
+async fn ask(requests: &mpsc::Sender<ShimRequest>, verb: Verb) -> Result<(), String> {
     let (answer, mut reply) = oneshot::channel();
     let ended = || "it has ended".to_owned();
-    requests.send(Ask { verb, answer }).await.map_err(|_| ended())?;
+    requests.send(ShimRequest { verb, answer }).await.map_err(|_| ended())?;
     // What is sent while the other end is dropped is neither taken nor dropped: it lies in the channel, and
     // with it the sender of its answer, for as long as we hold ours.
     let answer = tokio::select! {
@@ -149,7 +149,7 @@ async fn ask(requests: &mpsc::Sender<Ask>, verb: Verb) -> Result<(), String> {
 async fn converse(
     mut socket: UnixStream,
     mut buffer: Vec<u8>,
-    mut requests: mpsc::Receiver<Ask>,
+    mut requests: mpsc::Receiver<ShimRequest>,
     state: &watch::Sender<State>,
 ) -> Option<Exit> {
     let mut waiting: std::collections::BTreeMap<u64, oneshot::Sender<Answer>> = Default::default();
@@ -178,7 +178,7 @@ async fn converse(
                 _ => return exit,
             },
             asked = requests.recv(), if open => match asked {
-                Some(Ask { verb, answer }) => {
+                Some(ShimRequest { verb, answer }) => {
                     let id = next_id;
                     next_id += 1;
                     let request = Request { id, verb: Some(verb) };
@@ -203,7 +203,7 @@ pub(crate) fn exit_record(folder: &Path) -> Option<Exit> {
 impl Container {
     pub(crate) fn new(
         runtime: Arc<Inner>,
-        order: Order,
+        order: ContainerConfig,
         remains: Remains,
         snapshot: &Snapshot,
         address: Option<IpAddr>,

@@ -1,8 +1,8 @@
 //! Fixed CPU weights. A container's weight is its reservation, set by its shim. The proxy runs in
 //! a sibling cgroup with a high weight, so that busy containers cannot starve request handling.
 
-use crate::runtime::cgroup::Place;
-use crate::runtime::launch::Order;
+use crate::runtime::cgroup::CgroupPath;
+use crate::runtime::launch::ContainerConfig;
 use std::{fs, io};
 
 /// The name of the proxy's cgroup.
@@ -11,7 +11,7 @@ pub(crate) const PROXY_GROUP: &str = "proxy";
 const PROXY_CPU_MILLI: u32 = 10_000;
 
 /// Moves the proxy into its cgroup below `base`. Only the CPU controllers apply to it.
-pub(crate) fn prioritize_proxy(base: &Place, pid: u32) -> io::Result<()> {
+pub(crate) fn prioritize_proxy(base: &CgroupPath, pid: u32) -> io::Result<()> {
     let group = base.child(PROXY_GROUP);
     for controller in ["cpu", "cpuacct"] {
         if base.file(controller, "cgroup.procs").exists() {
@@ -24,7 +24,7 @@ pub(crate) fn prioritize_proxy(base: &Place, pid: u32) -> io::Result<()> {
 
 /// Resets an adopted container to its configured weight and cap. Version 0.1 adjusted both at
 /// run time and may have left them changed. Best effort: the container may have just exited.
-pub(crate) fn restore(order: &Order) {
+pub(crate) fn restore(order: &ContainerConfig) {
     if let Some(milli) = order.resources.cpu_milli {
         let _ = order.cgroup.set_cpu(milli);
     }

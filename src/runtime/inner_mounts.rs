@@ -6,7 +6,7 @@
 //! root yet, and each mount point is opened without following anything. What needs the pid,
 //! network or ipc namespace (/proc, /sys, /dev/mqueue, /dev/pts) is in the spec.
 
-use crate::runtime::launch::Order;
+use crate::runtime::launch::ContainerConfig;
 use crate::runtime::rootdir::{Error, Root, io_error};
 use crate::runtime::stage::{self, ETC_FILES, Stage};
 use crate::runtime::sys;
@@ -25,7 +25,7 @@ pub(crate) const READ_ONLY: u64 =
 const DEFAULT_TMPFS_BYTES: u64 = 64 << 20;
 
 /// Lays /dev, /dev/shm and the files of /etc over an image's.
-pub(crate) fn make(root: &Root, stage: &Stage, order: &Order) -> Result<(), Error> {
+pub(crate) fn make(root: &Root, stage: &Stage, order: &ContainerConfig) -> Result<(), Error> {
     let owner = order.id_base.unwrap_or(0);
     // Entrypoint scripts append to /etc/hosts. Each container has its own copy of these files.
     let attributes = if order.read_only_root { READ_ONLY } else { READ_ONLY & !libc::MOUNT_ATTR_RDONLY };

@@ -142,9 +142,9 @@ impl Default for LogLimits {
     }
 }
 
-/// What a shim needs to know, complete: it asks nobody back.
+/// The complete configuration of a container, as its shim receives it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Order {
+pub struct ContainerConfig {
     pub format: u32,
     pub instance: u64,
     pub attempt: u32,
@@ -155,7 +155,7 @@ pub struct Order {
     pub scratch: PathBuf,
     pub log_dir: PathBuf,
     pub log_limits: LogLimits,
-    pub cgroup: crate::runtime::cgroup::Place,
+    pub cgroup: crate::runtime::cgroup::CgroupPath,
     pub args: Vec<String>,
     pub env: Variables,
     pub cwd: String,
@@ -182,7 +182,7 @@ pub struct Order {
     pub seccomp: Vec<crate::runtime::seccomp::Program>,
 }
 
-/// The format of [`Order`] that this binary writes.
+/// The format of [`ContainerConfig`] that this binary writes.
 pub const ORDER_FORMAT: u32 = 1;
 
 /// Why an image and a launch give no runnable process.
@@ -272,6 +272,9 @@ pub fn volumes(image: &oci_spec::image::Config) -> Vec<String> {
     let volumes = image.volumes().iter().flatten();
     volumes.filter(|path| path.starts_with('/') && !path.contains('\0')).cloned().collect()
 }
+
+#[doc(hidden)]
+pub use self::ContainerConfig as Order;
 
 #[cfg(test)]
 mod tests {

@@ -5,14 +5,14 @@
 //! misses nothing. What belongs to another node on this host has another tag, and is not touched.
 
 use crate::model::placement::EXCLUSIVE_LIFE;
-use crate::runtime::cgroup::{self, Place};
+use crate::runtime::cgroup::{self, CgroupPath};
 use crate::runtime::container::{Container, Link, exit_record};
 use crate::runtime::cpu_weights::{self, PROXY_GROUP};
 use crate::runtime::exe::SealedExe;
 use crate::runtime::exit;
 use crate::runtime::ids::{self, Pool};
 use crate::runtime::launch::{
-    self, Launch, LogLimits, MountSource, ORDER_FORMAT, Order, ProcessError, UserNamespace,
+    self, ContainerConfig, Launch, LogLimits, MountSource, ORDER_FORMAT, ProcessError, UserNamespace,
 };
 use crate::runtime::logs;
 use crate::runtime::nameservers;
@@ -129,7 +129,7 @@ pub(crate) struct Inner {
     pub(crate) exe: SealedExe,
     pub(crate) wiring: Arc<dyn Wiring>,
     ids: Pool,
-    base: Place,
+    base: CgroupPath,
     seccomp: Vec<Program>,
     /// Why private user namespaces can't be had; `None` when they can.
     no_idmap: Option<String>,
@@ -165,7 +165,7 @@ impl Runtime {
         let no_idmap = spawn::probe(&exe, &config.data_dir).await?;
         let ids = Pool::open(config.id_pool_dir.clone(), config.id_base, &config.tag)
             .map_err(io_error("make the folder", &config.id_pool_dir))?;
-        let base = Place { layout, path: format!("{}/nodectl-{}", config.cgroup_parent, config.tag) };
+        let base = CgroupPath { layout, path: format!("{}/nodectl-{}", config.cgroup_parent, config.tag) };
         let seccomp = seccomp::default_programs(&spec::CAPABILITY_NUMBERS)?;
         let wiring = config.wiring.clone();
         Ok(Self {
@@ -288,7 +288,7 @@ impl Inner {
 
     async fn run(
         self: Arc<Self>,
-        order: &mut Order,
+        order: &mut ContainerConfig,
         remains: &mut Remains,
         launch: &Launch,
         shim_ended: &mut Option<JoinHandle<()>>,
@@ -334,11 +334,11 @@ impl Inner {
             .map_err(|why| format!("could not connect its network: {why}"))
     }
 
-    fn order(&self, launch: &Launch, key: &str) -> Result<Order, Error> {
+    fn order(&self, launch: &Launch, key: &str) -> Result<ContainerConfig, Error> {
         let cannot = |source| Error::Process { name: launch.name.clone(), source };
         let image_signal = launch.image.stop_signal().as_deref().and_then(exit::parse_signal);
         let log_dir = logs::dir(&self.config.data_dir, &launch.name);
-        Ok(Order {
+        Ok(ContainerConfig {
             format: ORDER_FORMAT,
             instance: launch.instance.0,
             attempt: launch.attempt,
@@ -377,7 +377,8 @@ impl Inner {
     /// A container by what its run folder holds; `None` when only remains are left of it.
     async fn adopt(self: &Arc<Self>, key: &str) -> Option<Container> {
         let folder = self.folder(key);
-        let order: Order = serde_json::from_slice(&fs::read(folder.join(shim::ORDER)).ok()?).ok()?;
+        let order: ContainerConfig =
+            serde_json::from_slice(&fs::read(folder.join(shim::ORDER)).ok()?).ok()?;
         let remains = self.remains(key, order.id_base);
         let link = match spawn::connect(&folder).await {
             Some((socket, buffer, snapshot)) => {

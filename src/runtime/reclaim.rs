@@ -1,6 +1,6 @@
 //! Releases all host resources of a container, whatever state it was left in.
 
-use crate::runtime::cgroup::Place;
+use crate::runtime::cgroup::CgroupPath;
 use crate::runtime::ids::Pool;
 use crate::runtime::remove::remove_all;
 use std::io;
@@ -11,7 +11,7 @@ use std::time::Duration;
 #[derive(Clone, Debug)]
 pub(crate) struct Remains {
     pub key: String,
-    pub cgroup: Place,
+    pub cgroup: CgroupPath,
     pub folder: PathBuf,
     pub scratch: PathBuf,
     pub id_base: Option<u32>,

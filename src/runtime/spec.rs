@@ -6,7 +6,7 @@
 //! with `nodev` on the root, there is nothing for them to stop).
 
 use crate::runtime::cgroup_v1;
-use crate::runtime::launch::{Order, Resources};
+use crate::runtime::launch::{ContainerConfig, Resources};
 use crate::runtime::users::Identity;
 use oci_spec::OciSpecError;
 use oci_spec::runtime::{
@@ -81,7 +81,7 @@ const READ_ONLY: [&str; 5] = ["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys",
 ///
 /// # Errors
 /// A builder refuses a value: a fault of this module.
-pub fn build(order: &Order, scene: &Scene<'_>) -> Result<Spec, OciSpecError> {
+pub fn build(order: &ContainerConfig, scene: &Scene<'_>) -> Result<Spec, OciSpecError> {
     SpecBuilder::default()
         .version("1.0.2")
         .root(RootBuilder::default().path(scene.rootfs).readonly(order.read_only_root).build()?)
@@ -92,7 +92,7 @@ pub fn build(order: &Order, scene: &Scene<'_>) -> Result<Spec, OciSpecError> {
         .build()
 }
 
-fn process(order: &Order, scene: &Scene<'_>) -> Result<Process, OciSpecError> {
+fn process(order: &ContainerConfig, scene: &Scene<'_>) -> Result<Process, OciSpecError> {
     let held: Capabilities = CAPABILITIES.into_iter().collect();
     // A user other than root holds none unless it gains them by a set-uid file, which
     // no_new_privs rules out: the same as Docker gives it.
@@ -175,7 +175,7 @@ fn mount(destination: &str, typ: &str, source: &Path, options: &[&str]) -> Resul
         .build()
 }
 
-fn linux(order: &Order, scene: &Scene<'_>) -> Result<Linux, OciSpecError> {
+fn linux(order: &ContainerConfig, scene: &Scene<'_>) -> Result<Linux, OciSpecError> {
     use LinuxNamespaceType::{Cgroup, Ipc, Mount, Network, Pid, User, Uts};
     let namespace = |typ| LinuxNamespaceBuilder::default().typ(typ).build();
     let mut namespaces: Vec<LinuxNamespace> =

@@ -10,7 +10,7 @@ use crate::model::time::Timestamp;
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Clone, Debug, Default)]
-pub struct Agenda {
+pub struct WorkQueue {
     /// Everything is to be planned: at first, and when leadership is gained.
     all: bool,
     dirty: BTreeSet<AppKey>,
@@ -26,7 +26,7 @@ pub struct Agenda {
     draining: BTreeSet<NodeId>,
 }
 
-impl Agenda {
+impl WorkQueue {
     /// With everything on it.
     pub fn full() -> Self {
         Self { all: true, ..Self::default() }

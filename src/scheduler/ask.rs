@@ -11,7 +11,7 @@ use crate::model::placement::{Affinity, Attribute, Extent, Placement};
 use crate::model::resources::Resources;
 use std::collections::{BTreeMap, BTreeSet};
 
-pub(super) struct Ask<'a> {
+pub(super) struct PlacementRequirements<'a> {
     pub need: Resources,
     pub needs_user_namespace: bool,
     pub placement: &'a Placement,
@@ -47,7 +47,7 @@ pub(super) struct Placed<'a> {
     pub node: &'a Node,
 }
 
-impl<'a> Ask<'a> {
+impl<'a> PlacementRequirements<'a> {
     /// `there`: the nodes of those instances that stay, as wanted.
     pub fn of(
         ctx: &Context<'a>,

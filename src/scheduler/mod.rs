@@ -54,8 +54,11 @@ mod script_stages;
 #[cfg(test)]
 pub(crate) mod world;
 
-pub use agenda::Agenda;
+pub use agenda::WorkQueue;
 pub use extent::wanted;
 pub use plan::{MAX_CHANGES, Plan, plan};
 pub use refusal::{Kind, Reason, Refusal, Remedy, Shortage};
 pub use unplaced::Unplaced;
+
+#[doc(hidden)]
+pub use self::WorkQueue as Agenda;

@@ -5,7 +5,7 @@
 //! decides, each zone's order of nodes by room is walked once by a process, and no further than
 //! needed; where there are preferences, each node is looked at once.
 
-use super::ask::{Ask, Placed};
+use super::ask::{Placed, PlacementRequirements};
 use super::pool::{Pool, Score, score};
 use super::refusal::Refusal;
 use super::spread::{Count, Spread};
@@ -24,7 +24,7 @@ type Rank = (i64, Count, i64, usize);
 
 pub(super) struct Placer<'p, 'a> {
     pool: &'p mut Pool<'a>,
-    pub ask: Ask<'a>,
+    pub ask: PlacementRequirements<'a>,
     app: &'a AppKey,
     process: &'a ProcessName,
     groups: Vec<Group>,
@@ -57,7 +57,7 @@ impl<'p, 'a> Placer<'p, 'a> {
     /// `held`: nodes that have the release's image.
     pub fn new(
         pool: &'p mut Pool<'a>,
-        ask: Ask<'a>,
+        ask: PlacementRequirements<'a>,
         spread: &Spread<'a>,
         (app, process): (&'a AppKey, &'a ProcessName),
         held: &BTreeSet<NodeId>,

@@ -3,7 +3,7 @@
 
 mod made_up;
 
-use super::ask::Ask;
+use super::ask::PlacementRequirements;
 use super::context::Context;
 use super::goal::{Goal, Why};
 use super::placer::Placer;
@@ -240,7 +240,7 @@ impl<'a> Planner<'_, 'a> {
         step: &Step<'a>,
         starts: &mut Starts<'_, 'a>,
         (number, stuck): (ReleaseNumber, Vec<u32>),
-        ask: Ask<'a>,
+        ask: PlacementRequirements<'a>,
     ) {
         let room = self.room();
         let (state, ctx) = (self.state, self.ctx);
@@ -304,7 +304,7 @@ impl<'a> Planner<'_, 'a> {
         step: &Step<'a>,
         starts: &mut Starts<'_, 'a>,
         (number, stuck): (ReleaseNumber, Vec<u32>),
-        ask: Ask<'a>,
+        ask: PlacementRequirements<'a>,
     ) {
         let room = self.room();
         let (state, ctx) = (self.state, self.ctx);

@@ -1,6 +1,6 @@
 //! Tracks each node's free capacity during a plan. `placer.rs` chooses among the nodes.
 
-use super::ask::{Ask, Placed};
+use super::ask::{Placed, PlacementRequirements};
 use super::filter::{self, Offer};
 use super::refusal::{self, Refusal};
 use crate::model::ClusterState;
@@ -85,33 +85,33 @@ impl<'a> Pool<'a> {
     }
 
     /// Whether some node would take it now.
-    pub fn fits(&self, ask: &Ask<'_>) -> bool {
+    pub fn fits(&self, ask: &PlacementRequirements<'_>) -> bool {
         self.offers().any(|offer| filter::check(ask, &offer).is_ok())
     }
 
     /// The nodes that would take it now.
-    pub fn open(&self, ask: &Ask<'_>) -> Vec<NodeName> {
+    pub fn open(&self, ask: &PlacementRequirements<'_>) -> Vec<NodeName> {
         let open = self.offers().filter(|offer| filter::check(ask, offer).is_ok());
         open.map(|offer| offer.node.name.clone()).collect()
     }
 
     /// Why no node takes it; ask only when none does.
-    pub fn refusal(&self, ask: &Ask<'_>) -> Refusal {
+    pub fn refusal(&self, ask: &PlacementRequirements<'_>) -> Refusal {
         refusal::refusal(ask, self.offers())
     }
 
     /// The same of these zones; of all, when none is named.
-    pub fn refusal_in(&self, ask: &Ask<'_>, zones: &BTreeSet<&Zone>) -> Refusal {
+    pub fn refusal_in(&self, ask: &PlacementRequirements<'_>, zones: &BTreeSet<&Zone>) -> Refusal {
         let asked = |offer: &Offer<'_>| zones.is_empty() || zones.contains(&offer.node.zone);
         refusal::refusal(ask, self.offers().filter(asked))
     }
 
-    pub fn accepts(&self, ask: &Ask<'_>, at: usize) -> bool {
+    pub fn accepts(&self, ask: &PlacementRequirements<'_>, at: usize) -> bool {
         filter::check(ask, &self.nodes[at].offer()).is_ok()
     }
 
     /// Zones that have nodes for it of which none takes it now.
-    pub fn zones_without_place(&self, ask: &Ask<'_>) -> BTreeSet<&'a Zone> {
+    pub fn zones_without_place(&self, ask: &PlacementRequirements<'_>) -> BTreeSet<&'a Zone> {
         let asked = |entry: &&Entry<'a>| ask.matches(entry.node);
         let mut zones: BTreeSet<&Zone> = self.nodes.iter().filter(asked).map(|e| &e.node.zone).collect();
         for entry in self.nodes.iter().filter(asked) {

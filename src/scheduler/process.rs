@@ -1,6 +1,6 @@
 //! One process's instances, classified against the desired state.
 
-use super::ask::{Ask, Placed};
+use super::ask::{Placed, PlacementRequirements};
 use super::context::Context;
 use super::extent;
 use super::goal::{Goal, Standing, Why, standing};
@@ -223,9 +223,14 @@ impl<'a> Process<'a> {
     }
 
     /// What one of it asks of a node. `there`: those that stay, as wanted.
-    pub fn ask(&self, ctx: &Context<'a>, there: &[&'a Instance], placed: &[Placed<'a>]) -> Option<Ask<'a>> {
+    pub fn ask(
+        &self,
+        ctx: &Context<'a>,
+        there: &[&'a Instance],
+        placed: &[Placed<'a>],
+    ) -> Option<PlacementRequirements<'a>> {
         let nodes = there.iter().filter_map(|i| ctx.node_of(i));
-        Some(Ask::of(ctx, self.app, self.name, self.spec?, nodes, placed))
+        Some(PlacementRequirements::of(ctx, self.app, self.name, self.spec?, nodes, placed))
     }
 
     /// Each slot stays with its data.

@@ -4,7 +4,7 @@
 //! the nodes' instance counts relative to their memory. Each is a sum of squares that a move
 //! strictly lowers, so rebalancing ends and a second run moves nothing.
 
-use super::ask::Ask;
+use super::ask::PlacementRequirements;
 use super::context::Context;
 use super::filter::{self, Offer};
 use super::spread::{Count, Spread};
@@ -193,7 +193,7 @@ impl Process<'_> {
         candidates.sort_by_key(|(gain, ..)| std::cmp::Reverse(*gain));
         let (_, instance, from, to) = candidates.into_iter().find(|(_, instance, from, to)| {
             let others = placed.iter().filter(|(other, _)| other.id != instance.id).map(|(_, node)| *node);
-            let ask = Ask::of(&ctx, &self.app.key, self.name, self.spec, others, &[]);
+            let ask = PlacementRequirements::of(&ctx, &self.app.key, self.name, self.spec, others, &[]);
             let offer = Offer { node: to, free: to.capacity.saturating_sub(state.used_on(to.id)) };
             filter::check(&ask, &offer).is_ok() && ask.points(to) >= ask.points(from)
         })?;

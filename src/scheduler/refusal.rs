@@ -1,7 +1,7 @@
 //! Explains a placement failure: node rejections counted by reason, and the smallest change that
 //! would help.
 
-use super::ask::Ask;
+use super::ask::PlacementRequirements;
 use super::filter::{CHAIN, No, Offer, check};
 use crate::model::ids::NodeName;
 use crate::model::placement::{Extent, Pools};
@@ -40,7 +40,7 @@ pub enum Reason {
 }
 
 impl Reason {
-    fn of(ask: &Ask<'_>, no: No) -> Reason {
+    fn of(ask: &PlacementRequirements<'_>, no: No) -> Reason {
         match no {
             No::Witness => Reason::Witness,
             No::Pool => Reason::Pool(match &ask.placement.pool {
@@ -147,7 +147,10 @@ impl Refusal {
 const NAMES_KEPT: usize = 3;
 
 /// Sums the refusals of all nodes up. Call it only when [`check`] refused every one.
-pub(super) fn refusal<'a>(ask: &Ask<'_>, offers: impl Iterator<Item = Offer<'a>> + Clone) -> Refusal {
+pub(super) fn refusal<'a>(
+    ask: &PlacementRequirements<'_>,
+    offers: impl Iterator<Item = Offer<'a>> + Clone,
+) -> Refusal {
     let mut by_reason: BTreeMap<No, (u32, Vec<NodeName>)> = BTreeMap::new();
     let mut nodes = 0;
     for offer in offers.clone() {
@@ -178,18 +181,21 @@ pub(super) fn refusal<'a>(ask: &Ask<'_>, offers: impl Iterator<Item = Offer<'a>>
 }
 
 /// What every filter says of the node.
-fn all_against(ask: &Ask<'_>, offer: &Offer<'_>) -> Vec<No> {
+fn all_against(ask: &PlacementRequirements<'_>, offer: &Offer<'_>) -> Vec<No> {
     CHAIN.iter().filter_map(|filter| filter(ask, offer).err()).collect()
 }
 
 /// Whether nothing but these speaks against the node.
-fn only_lacks(ask: &Ask<'_>, offer: &Offer<'_>, allowed: &[No]) -> bool {
+fn only_lacks(ask: &PlacementRequirements<'_>, offer: &Offer<'_>, allowed: &[No]) -> bool {
     CHAIN.iter().filter_map(|filter| filter(ask, offer).err()).all(|no| allowed.contains(&no))
 }
 
 type Amount = fn(Resources) -> u64;
 
-fn shortages<'a>(ask: &Ask<'_>, open: impl Iterator<Item = Offer<'a>> + Clone) -> Vec<Shortage> {
+fn shortages<'a>(
+    ask: &PlacementRequirements<'_>,
+    open: impl Iterator<Item = Offer<'a>> + Clone,
+) -> Vec<Shortage> {
     let kinds: [(Kind, Amount); 3] =
         [(Kind::Cpu, |r| r.cpu_milli), (Kind::Memory, |r| r.memory_bytes), (Kind::Disk, |r| r.disk_bytes)];
     let mut short = Vec::new();
@@ -211,7 +217,7 @@ fn shortages<'a>(ask: &Ask<'_>, open: impl Iterator<Item = Offer<'a>> + Clone) -
 }
 
 /// The one change after which a node would take it; of several the one that costs least.
-fn remedy<'a>(ask: &Ask<'_>, offers: impl Iterator<Item = Offer<'a>> + Clone) -> Remedy {
+fn remedy<'a>(ask: &PlacementRequirements<'_>, offers: impl Iterator<Item = Offer<'a>> + Clone) -> Remedy {
     if !ask.bound.is_empty() && !offers.clone().any(|o| ask.bound.contains(&o.node.id)) {
         return Remedy::RemoveVolume;
     }

@@ -1,7 +1,7 @@
 //! Simulates node loss or addition: runs [`plan`] on a modified copy of the state, with instant
 //! agents, until it converges. The result is exact for that state.
 
-use super::agenda::Agenda;
+use super::agenda::WorkQueue;
 use super::impact::Impact;
 use super::plan::{Plan, plan};
 use super::unplaced::Unplaced;
@@ -297,8 +297,8 @@ impl Copy {
     /// Plans until nothing changes. `dirty`: what has to be planned at first; `None` is all.
     fn settle(mut self, dirty: Option<BTreeSet<AppKey>>) -> Rest {
         let mut agenda = match dirty {
-            Some(dirty) => Agenda::of(&self.state, dirty),
-            None => Agenda::full(),
+            Some(dirty) => WorkQueue::of(&self.state, dirty),
+            None => WorkQueue::full(),
         };
         let end = self.state.now.saturating_add(HORIZON);
         let mut last = self.state.now;
@@ -349,7 +349,7 @@ impl Copy {
     }
 
     /// Applies what was planned, and has every reachable agent do it at once.
-    fn obey(&mut self, planned: &Plan, agenda: &mut Agenda) {
+    fn obey(&mut self, planned: &Plan, agenda: &mut WorkQueue) {
         let first = self.state.next_instance;
         let mut touched = self.act(Action::Apply { term: 0, changes: planned.changes.clone() });
         let placed = (first..self.state.next_instance).map(|n| InstanceId(n + 1));

@@ -1,7 +1,7 @@
 //! A cluster for tests, in memory and without time of its own: the real `apply` and the real
 //! `plan`, and agents that say what the test has them say.
 
-use super::agenda::Agenda;
+use super::agenda::WorkQueue;
 use super::plan::{Plan, plan};
 use crate::model::ClusterState;
 use crate::model::app::AppSpec;
@@ -21,7 +21,7 @@ pub struct World {
     /// Whether each command is followed by a check of the indexes.
     checked: bool,
     /// Kept as the controller keeps it.
-    pub agenda: Agenda,
+    pub agenda: WorkQueue,
     /// All that was touched since a test took it.
     pub touched: Touched,
     /// The last report of each instance and those before it, to be repeated late.
@@ -38,7 +38,7 @@ impl World {
             state: ClusterState::default(),
             now: Timestamp::from_unix_ms(1_000_000_000),
             checked: true,
-            agenda: Agenda::full(),
+            agenda: WorkQueue::full(),
             touched: Touched::default(),
             reports: Vec::new(),
         };

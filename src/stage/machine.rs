@@ -1,7 +1,7 @@
 //! Controls one simulated machine: power, network and injected faults.
 
 use super::inner::{Order, Said, Start};
-use crate::runtime::cgroup::{self, Place};
+use crate::runtime::cgroup::{self, CgroupPath};
 use crate::runtime::network::wires::{self, Cut, Detour, Lag};
 use anyhow::Context;
 use nix::sys::signal::{Signal, kill};
@@ -438,7 +438,7 @@ fn sweep_cgroups(data_dir: &Path) -> anyhow::Result<()> {
     let Ok(identity) = std::fs::read_to_string(data_dir.join("identity")) else { return Ok(()) };
     let tag = identity.lines().find_map(|line| line.strip_prefix("node ")).and_then(|id| id.get(..6));
     if let Some(tag) = tag {
-        let place = Place { layout: cgroup::layout()?, path: format!("/nodectl-{tag}") };
+        let place = CgroupPath { layout: cgroup::layout()?, path: format!("/nodectl-{tag}") };
         place.destroy_tree(END_WITHIN).context("could not remove control groups")?;
     }
     Ok(())

@@ -4,7 +4,7 @@
 use crate::support::*;
 use nodectl::clock;
 use nodectl::model::ids::{InstanceId, NodeId, ReleaseNumber, ViewVersion, Zone};
-use nodectl::model::routes::{Backend, Peer, Place, RoutingTable, Rule, Service};
+use nodectl::model::routes::{Backend, BackendLocation, Peer, RoutingTable, Rule, Service};
 use nodectl::pki::{Authority, Credentials, Identity, Role, SHORT_LIVED};
 use nodectl::proxy::Limits;
 use std::net::SocketAddr;
@@ -80,7 +80,7 @@ impl Mesh {
         let backend = |(id, on, address): &Listed| Backend {
             instance: InstanceId(*id),
             attempt: 0,
-            place: if *on == at { Place::Here(*address) } else { Place::On(node(*on)) },
+            place: if *on == at { BackendLocation::Here(*address) } else { BackendLocation::On(node(*on)) },
             release: ReleaseNumber(release_of(*id)),
         };
         let others = (0..self.nodes.len()).filter(|other| *other != at);

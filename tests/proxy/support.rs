@@ -9,7 +9,7 @@ use hyper_util::rt::TokioIo;
 use nodectl::model::ids::{
     AppKey, AppName, InstanceId, ProcessKey, ProcessName, ReleaseNumber, TenantName, ViewVersion,
 };
-use nodectl::model::routes::{Backend, Place, RoutingTable, Rule, Service};
+use nodectl::model::routes::{Backend, BackendLocation, RoutingTable, Rule, Service};
 use nodectl::proxy::{Config, Limits, Supervisor};
 use std::net::SocketAddr;
 use std::path::Path;
@@ -53,7 +53,7 @@ pub fn table(index: u64, apps: &[(&str, &[(u64, SocketAddr)])]) -> RoutingTable 
                 let backends = backends.iter().map(|(id, address)| Backend {
                     instance: InstanceId(*id),
                     attempt: 0,
-                    place: Place::Here(*address),
+                    place: BackendLocation::Here(*address),
                     release: ReleaseNumber(release_of(*id)),
                 });
                 (key(app), Service { backends: backends.collect(), ..Default::default() })

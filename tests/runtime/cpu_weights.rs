@@ -1,7 +1,7 @@
 //! CPU weights of containers and of the proxy.
 
 use super::support::{Host, cannot_run};
-use nodectl::runtime::cgroup::{Layout, Place, layout};
+use nodectl::runtime::cgroup::{CgroupPath, Layout, layout};
 use std::process::Command;
 
 #[tokio::test]
@@ -16,7 +16,8 @@ async fn weights_follow_reservations_and_the_proxy_has_a_high_one() {
         launch.resources.cpu_milli = Some(milli);
         containers.push(host.start(launch).await);
     }
-    let base = Place { layout: layout().expect("control groups"), path: format!("/nodectl-{}", host.tag) };
+    let base =
+        CgroupPath { layout: layout().expect("control groups"), path: format!("/nodectl-{}", host.tag) };
     let part = |name: &str| {
         let (file, one) = if base.layout == Layout::V1 { ("cpu.shares", 1024) } else { ("cpu.weight", 100) };
         let text = std::fs::read_to_string(base.child(name).file("cpu", file)).expect(file);

@@ -67,7 +67,7 @@ async fn limits_are_what_the_kernel_was_told() {
     };
     let container = host.start(launch).await;
     until("the limit of processes", || container.stats().pids >= 19).await;
-    let group = nodectl::runtime::cgroup::Place {
+    let group = nodectl::runtime::cgroup::CgroupPath {
         layout: nodectl::runtime::cgroup::layout().expect("cgroups"),
         path: format!("/nodectl-{}/{}", host.tag, container.key()),
     };

@@ -1,7 +1,7 @@
 //! What all containers have from one host: none of them can take it from the others, nor from the host.
 
 use super::support::{Host, cannot_run, until};
-use nodectl::runtime::cgroup::{Layout, Place, layout};
+use nodectl::runtime::cgroup::{CgroupPath, Layout, layout};
 use std::fs::{self, File};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;
@@ -35,7 +35,8 @@ async fn what_is_counted_for_a_user_is_not_counted_for_root() {
         return;
     }
     let host = Host::new().await;
-    let base = Place { layout: layout().expect("control groups"), path: format!("/nodectl-{}", host.tag) };
+    let base =
+        CgroupPath { layout: layout().expect("control groups"), path: format!("/nodectl-{}", host.tag) };
     let (mut owners, mut containers) = (Vec::new(), Vec::new());
     for instance in [1, 2] {
         let container = host.start(host.launch(instance, "exec sleep 1000")).await;
@@ -61,7 +62,8 @@ async fn processes_terminals_and_what_waits_in_sockets_are_bounded() {
         return;
     }
     let host = Host::new().await;
-    let base = Place { layout: layout().expect("control groups"), path: format!("/nodectl-{}", host.tag) };
+    let base =
+        CgroupPath { layout: layout().expect("control groups"), path: format!("/nodectl-{}", host.tag) };
     let mut launch = host.launch(1, "busybox grep devpts /proc/mounts; exec sleep 1000");
     launch.resources.memory_bytes = Some(64 << 20);
     let container = host.start(launch).await;

@@ -119,7 +119,7 @@ impl Drop for Host {
     /// A failing test leaves nothing either: with their containers, shims end.
     fn drop(&mut self) {
         let Ok(layout) = nodectl::runtime::cgroup::layout() else { return };
-        let base = nodectl::runtime::cgroup::Place { layout, path: format!("/nodectl-{}", self.tag) };
+        let base = nodectl::runtime::cgroup::CgroupPath { layout, path: format!("/nodectl-{}", self.tag) };
         let _ = base.destroy_tree(Duration::from_secs(5));
         let _ = fs::remove_dir_all(&self.config.run_dir);
     }

@@ -2,9 +2,9 @@
 //! written here agree, and what nobody thought of is denied.
 
 use super::*;
-use crate::api::{Gatekeeper, Place, Who, allowed, is_member, routes, serve};
+use crate::api::{ApiListener, CallerKind, Gatekeeper, allowed, is_member, routes, serve};
 use crate::clock;
-use crate::mesh::{self, Caller, Dialer, Lifelines, Timing};
+use crate::mesh::{self, Caller, ConnectionRegistry, Dialer, Timing};
 use crate::model::command::Action;
 use crate::model::ids::NodeId;
 use crate::model::members::{Operator, Token, TokenKind};
@@ -23,19 +23,21 @@ use tonic::transport::Channel;
 const CLUSTER: u128 = 7;
 
 /// Who may call each service, written down by hand: the second opinion on `access.rs`.
-fn expected(service: &str, method: &str) -> BTreeSet<Who> {
-    let people = BTreeSet::from([Who::Local, Who::Operator]);
+fn expected(service: &str, method: &str) -> BTreeSet<CallerKind> {
+    let people = BTreeSet::from([CallerKind::Local, CallerKind::Operator]);
     match service.strip_prefix("nodectl.v1.").unwrap_or(service) {
         "Apps" | "Instances" | "Images" | "Nodes" | "Cluster" | "Events" | "Tokens" | "Volumes"
         | "Config" | "Secrets" | "Ingress" | "SshKeys" | "Registry" => people,
-        "Access" if method == "Renew" => [Who::Operator, Who::Server, Who::Worker, Who::Expired].into(),
-        "Access" => [Who::Stranger].into(),
-        "Tasks" | "Upgrades" => [Who::Local, Who::Operator, Who::Server].into(),
+        "Access" if method == "Renew" => {
+            [CallerKind::Operator, CallerKind::Server, CallerKind::Worker, CallerKind::Expired].into()
+        }
+        "Access" => [CallerKind::Stranger].into(),
+        "Tasks" | "Upgrades" => [CallerKind::Local, CallerKind::Operator, CallerKind::Server].into(),
         "VolumeData" | "Rebalancer" => people,
-        "Raft" | "Machine" => [Who::Server].into(),
-        "Agents" if method == "Ages" => [Who::Server].into(),
-        "Blobs" if matches!(method, "Keep" | "Collect") => [Who::Server].into(),
-        "Agents" | "Blobs" => [Who::Server, Who::Worker].into(),
+        "Raft" | "Machine" => [CallerKind::Server].into(),
+        "Agents" if method == "Ages" => [CallerKind::Server].into(),
+        "Blobs" if matches!(method, "Keep" | "Collect") => [CallerKind::Server].into(),
+        "Agents" | "Blobs" => [CallerKind::Server, CallerKind::Worker].into(),
         "grpc.health.v1.Health" | "grpc.reflection.v1.ServerReflection" => people,
         _ => BTreeSet::new(),
     }
@@ -61,7 +63,7 @@ fn every_call() -> Vec<(String, String)> {
 #[test]
 fn the_table_says_what_was_meant_and_nothing_is_left_out() {
     for (service, method) in every_call() {
-        let table: BTreeSet<Who> = allowed(&service, &method).iter().copied().collect();
+        let table: BTreeSet<CallerKind> = allowed(&service, &method).iter().copied().collect();
         assert_eq!(table, expected(&service, &method), "{service}/{method}");
         // Chaos is spoken with the parent of a stage of nodes, on its own socket: never with a node.
         if service != "nodectl.v1.NoSuchService" && service != "nodectl.v1.Chaos" {
@@ -74,7 +76,7 @@ struct World {
     authority: Authority,
     address: SocketAddr,
     store: Arc<Memory>,
-    lifelines: Lifelines,
+    lifelines: ConnectionRegistry,
     _dir: tempfile::TempDir,
 }
 
@@ -129,7 +131,7 @@ async fn world() -> World {
     let address = listener.local_addr().unwrap();
     let own = Identity { cluster: CLUSTER, role: Role::Server, id: 1 };
     let credentials = Rotating::new(authority.credentials(own, clock::now(), SHORT_LIVED).unwrap());
-    let lifelines = Lifelines::default();
+    let lifelines = ConnectionRegistry::default();
     let members = store.clone();
     let may_connect = move |caller: &Caller| match caller {
         Caller::Member(peer) if !is_member(&members.state(), &peer.identity) => match peer.identity.role {
@@ -138,7 +140,7 @@ async fn world() -> World {
         },
         _ => mesh::Entry::AsItself,
     };
-    let place = Place::Mesh(mesh::accept(
+    let place = ApiListener::Mesh(mesh::accept(
         listener,
         &credentials,
         lifelines.clone(),
@@ -220,13 +222,13 @@ async fn only_a_stranger_is_told_that_it_is_one() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_call_by_every_caller_is_let_through_or_denied_as_the_table_says() {
     let world = world().await;
-    let callers: BTreeMap<Who, Option<Credentials>> = BTreeMap::from([
-        (Who::Operator, Some(world.credentials(Role::Operator, 3, SHORT_LIVED))),
-        (Who::Server, Some(world.credentials(Role::Server, 1, SHORT_LIVED))),
-        (Who::Worker, Some(world.credentials(Role::Worker, 2, SHORT_LIVED))),
-        (Who::Proxy, Some(world.credentials(Role::Proxy, 2, SHORT_LIVED))),
-        (Who::Expired, Some(world.credentials(Role::Worker, 2, Duration::from_secs(60)))),
-        (Who::Stranger, None),
+    let callers: BTreeMap<CallerKind, Option<Credentials>> = BTreeMap::from([
+        (CallerKind::Operator, Some(world.credentials(Role::Operator, 3, SHORT_LIVED))),
+        (CallerKind::Server, Some(world.credentials(Role::Server, 1, SHORT_LIVED))),
+        (CallerKind::Worker, Some(world.credentials(Role::Worker, 2, SHORT_LIVED))),
+        (CallerKind::Proxy, Some(world.credentials(Role::Proxy, 2, SHORT_LIVED))),
+        (CallerKind::Expired, Some(world.credentials(Role::Worker, 2, Duration::from_secs(60)))),
+        (CallerKind::Stranger, None),
     ]);
     let mut tried = 0;
     for (who, credentials) in &callers {

@@ -5,7 +5,7 @@ use crate::api::access::AccessLayer;
 use crate::api::{Blobs, Freed, HostError, ImageKeeper, Keeping, RemoteBlobs};
 use crate::clock;
 use crate::images::{Limits, Peer, Store};
-use crate::mesh::{Caller, Dialer, Entry, Lifelines, Timing, accept};
+use crate::mesh::{Caller, ConnectionRegistry, Dialer, Entry, Timing, accept};
 use crate::model::ids::{Digest, NodeId};
 use crate::pki::{Authority, Identity, Role, Rotating, SHORT_LIVED};
 use std::collections::{BTreeMap, BTreeSet};
@@ -111,7 +111,7 @@ impl World {
         let everybody = |_: &Caller| Entry::AsItself;
         let credentials = self.credentials(Role::Server, id);
         let incoming =
-            accept(listener, &credentials, Lifelines::default(), everybody, None, self.stop.clone());
+            accept(listener, &credentials, ConnectionRegistry::default(), everybody, None, self.stop.clone());
         let service = Blobs::server(store.clone(), keeper.clone());
         let serving = Server::builder()
             .layer(AccessLayer(None))

@@ -71,7 +71,7 @@ enum Key {
 
 /// Keeps blobs and layers from being collected while it, or a clone of it, lives.
 #[derive(Clone)]
-pub struct Pin(#[allow(dead_code)] Arc<Held>);
+pub struct Pin(#[allow(dead_code)] Arc<LeasedContent>);
 
 impl std::fmt::Debug for Pin {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -79,12 +79,12 @@ impl std::fmt::Debug for Pin {
     }
 }
 
-struct Held {
+struct LeasedContent {
     store: Store,
     keys: BTreeSet<Key>,
 }
 
-impl Drop for Held {
+impl Drop for LeasedContent {
     fn drop(&mut self) {
         let mut names = self.store.names();
         for key in &self.keys {
@@ -349,7 +349,7 @@ impl Store {
         for key in &keys {
             *names.pins.entry(key.clone()).or_default() += 1;
         }
-        Pin(Arc::new(Held { store: self.clone(), keys }))
+        Pin(Arc::new(LeasedContent { store: self.clone(), keys }))
     }
 
     pub(crate) fn temporary_path(&self, purpose: &str) -> PathBuf {

@@ -206,7 +206,7 @@ impl Staging {
             *names.pins.entry(key.clone()).or_default() += 1;
         }
         drop(names);
-        Ok(Pin(std::sync::Arc::new(super::Held { store: self.store.clone(), keys })))
+        Ok(Pin(std::sync::Arc::new(super::LeasedContent { store: self.store.clone(), keys })))
     }
 
     fn blob_path(&self, digest: &Digest) -> PathBuf {

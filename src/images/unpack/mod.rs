@@ -21,7 +21,7 @@ pub(crate) use lower::ImpliedParents;
 
 use super::error::{Doing, Fault, refuse, shown};
 use super::limits::Limits;
-use super::paths::{self, Place};
+use super::paths::{self, EntryTarget};
 use super::tar::{Entry, Kind, Reader};
 use root::{Directory, Found, Root};
 use rustix::fs::{self, AtFlags, FileType, Mode, OFlags, Timespec};
@@ -78,13 +78,13 @@ impl Unpacker<'_> {
     fn add(&mut self, entry: &Entry, reader: &mut Reader<'_, impl Read>) -> Result<(), Fault> {
         self.so_far.entries += 1;
         match paths::place(&entry.path, self.limits)? {
-            Place::Root if entry.kind == Kind::Folder => self.set_root(entry),
-            Place::Root | Place::Ignored => Ok(()),
-            Place::At { parent, name } => {
+            EntryTarget::Root if entry.kind == Kind::Folder => self.set_root(entry),
+            EntryTarget::Root | EntryTarget::Ignored => Ok(()),
+            EntryTarget::At { parent, name } => {
                 self.make(entry, &parent, &name, reader).map_err(|fault| fault.within(shown(&entry.path)))
             }
-            Place::Whiteout { parent, name } => self.whiteout(&parent, &name),
-            Place::Opaque { folder } => attributes::set_opaque(self.root.folder(&folder)?.as_fd()),
+            EntryTarget::Whiteout { parent, name } => self.whiteout(&parent, &name),
+            EntryTarget::Opaque { folder } => attributes::set_opaque(self.root.folder(&folder)?.as_fd()),
         }
     }
 

@@ -38,7 +38,7 @@ impl World {
         self.act(Action::CreateToken(token)).unwrap();
     }
 
-    fn join(&mut self, id: u128, name: &str, wish: Wish) -> Result<Reply, Rejection> {
+    fn join(&mut self, id: u128, name: &str, wish: RequestedRole) -> Result<Reply, Rejection> {
         self.act(Action::Join {
             token: "t".into(),
             secret_hash: [1; 32],
@@ -62,7 +62,9 @@ fn why(refused: Result<Reply, Rejection>) -> String {
 fn a_cluster_goes_on_from_one_survivor_with_its_workers_and_without_the_other_servers() {
     let mut world = World::new();
     world.token(TokenKind::Server, None);
-    for (id, name, wish) in [(1, "a", Wish::Server), (2, "b", Wish::Server), (3, "c", Wish::Worker)] {
+    for (id, name, wish) in
+        [(1, "a", RequestedRole::Server), (2, "b", RequestedRole::Server), (3, "c", RequestedRole::Worker)]
+    {
         world.join(id, name, wish).unwrap();
     }
     let before = world.state.clone();
@@ -88,25 +90,26 @@ fn a_cluster_goes_on_from_one_survivor_with_its_workers_and_without_the_other_se
 fn a_single_use_token_lets_exactly_one_in() {
     let mut world = World::new();
     world.token(TokenKind::Server, Some(1));
-    let joined: Vec<bool> = (1..=100).map(|n| world.join(n, &format!("n{n}"), Wish::Any).is_ok()).collect();
+    let joined: Vec<bool> =
+        (1..=100).map(|n| world.join(n, &format!("n{n}"), RequestedRole::Any).is_ok()).collect();
     assert_eq!(joined.iter().filter(|joined| **joined).count(), 1);
     assert_eq!(world.state.nodes.len(), 1);
-    assert!(why(world.join(200, "late", Wish::Any)).contains("used up"));
+    assert!(why(world.join(200, "late", RequestedRole::Any)).contains("used up"));
 }
 
 #[test]
 fn who_did_not_hear_that_it_is_in_asks_again() {
     let mut world = World::new();
     world.token(TokenKind::Server, Some(1));
-    let first = world.join(1, "one", Wish::Any).unwrap();
+    let first = world.join(1, "one", RequestedRole::Any).unwrap();
     let state = world.state.clone();
-    assert_eq!(world.join(1, "one", Wish::Any).unwrap(), first);
+    assert_eq!(world.join(1, "one", RequestedRole::Any).unwrap(), first);
     assert_eq!((world.state.nodes.len(), &world.state.tokens), (1, &state.tokens));
     // Whoever else knows its id has to know a token, too.
     let token = Action::Join {
         token: "t".into(),
         secret_hash: [2; 32],
-        wish: Wish::Any,
+        wish: RequestedRole::Any,
         facts: NodeFacts::plain(NodeId(1), "one"),
         may_rename: false,
     };
@@ -117,11 +120,11 @@ fn who_did_not_hear_that_it_is_in_asks_again() {
 fn a_bad_token_is_refused_with_its_reason_and_costs_nothing() {
     let mut world = World::new();
     world.token(TokenKind::Worker, None);
-    assert!(why(world.join(1, "one", Wish::Server)).contains("is for a worker, not for a server"));
+    assert!(why(world.join(1, "one", RequestedRole::Server)).contains("is for a worker, not for a server"));
     let wrong = Action::Join {
         token: "t".into(),
         secret_hash: [2; 32],
-        wish: Wish::Any,
+        wish: RequestedRole::Any,
         facts: NodeFacts::plain(NodeId(1), "one"),
         may_rename: false,
     };
@@ -129,9 +132,9 @@ fn a_bad_token_is_refused_with_its_reason_and_costs_nothing() {
     let login = Action::Login { token: "t".into(), secret_hash: [1; 32], operator: 5, name: "me".into() };
     assert!(why(world.act(login)).contains("is for a worker, not for a operator"));
     world.now = world.now.saturating_add(Duration::from_secs(61));
-    assert!(why(world.join(1, "one", Wish::Any)).contains("has expired"));
+    assert!(why(world.join(1, "one", RequestedRole::Any)).contains("has expired"));
     world.act(Action::RevokeToken { id: "t".into() }).unwrap();
-    assert!(why(world.join(1, "one", Wish::Any)).contains("was revoked"));
+    assert!(why(world.join(1, "one", RequestedRole::Any)).contains("was revoked"));
     assert!(world.state.nodes.is_empty() && world.state.operators.is_empty());
 }
 
@@ -140,38 +143,38 @@ fn plain_joins_make_five_servers_then_workers_and_raft_ids_are_never_used_again(
     let mut world = World::new();
     world.token(TokenKind::Server, None);
     let ids: Vec<Option<u64>> =
-        (1..=6).map(|n| raft_id(world.join(n, &format!("n{n}"), Wish::Any).unwrap())).collect();
+        (1..=6).map(|n| raft_id(world.join(n, &format!("n{n}"), RequestedRole::Any).unwrap())).collect();
     assert_eq!(ids, [Some(1), Some(2), Some(3), Some(4), Some(5), None]);
-    assert_eq!(raft_id(world.join(7, "n7", Wish::Server).unwrap()), Some(6));
+    assert_eq!(raft_id(world.join(7, "n7", RequestedRole::Server).unwrap()), Some(6));
     world.act(Action::SetNodeStatus { node: NodeId(7), status: NodeStatus::Down }).unwrap();
     world.act(Action::RemoveNode { node: NodeId(7), leaving: false }).unwrap();
-    assert_eq!(raft_id(world.join(8, "n8", Wish::Server).unwrap()), Some(7), "6 was another's");
+    assert_eq!(raft_id(world.join(8, "n8", RequestedRole::Server).unwrap()), Some(7), "6 was another's");
     assert_eq!(raft_id(world.act(Action::NewIncarnation { node: NodeId(1) }).unwrap()), Some(8));
     for n in 9..=10 {
-        world.join(n, &format!("n{n}"), Wish::Server).unwrap();
+        world.join(n, &format!("n{n}"), RequestedRole::Server).unwrap();
     }
-    world.join(11, "n11", Wish::Server).unwrap();
-    assert!(why(world.join(12, "n12", Wish::Server)).contains("9 servers"));
+    world.join(11, "n11", RequestedRole::Server).unwrap();
+    assert!(why(world.join(12, "n12", RequestedRole::Server)).contains("9 servers"));
 }
 
 #[test]
 fn a_name_is_taken_over_from_the_dead_and_never_from_the_living() {
     let mut world = World::new();
     world.token(TokenKind::Server, None);
-    world.join(1, "one", Wish::Any).unwrap();
-    world.join(2, "two", Wish::Any).unwrap();
-    assert!(why(world.join(3, "two", Wish::Any)).contains("--name"));
+    world.join(1, "one", RequestedRole::Any).unwrap();
+    world.join(2, "two", RequestedRole::Any).unwrap();
+    assert!(why(world.join(3, "two", RequestedRole::Any)).contains("--name"));
     let renamed = Action::Join {
         token: "t".into(),
         secret_hash: [1; 32],
-        wish: Wish::Any,
+        wish: RequestedRole::Any,
         facts: NodeFacts::plain(NodeId(3), "two"),
         may_rename: true,
     };
     world.act(renamed).unwrap();
     assert_eq!(world.state.nodes[&NodeId(3)].name.as_str(), "two-2");
     world.act(Action::SetNodeStatus { node: NodeId(2), status: NodeStatus::Down }).unwrap();
-    world.join(4, "two", Wish::Any).unwrap();
+    world.join(4, "two", RequestedRole::Any).unwrap();
     assert!(!world.state.nodes.contains_key(&NodeId(2)), "the dead one made room");
     assert!(why(world.act(Action::RemoveNode { node: NodeId(1), leaving: false })).contains("is up"));
 }
@@ -201,7 +204,7 @@ fn who_joined_has_room_once_it_runs() {
     world.token(TokenKind::Server, None);
     let mut facts = NodeFacts::plain(NodeId(1), "one");
     facts.capacity.cpu_milli = 4000;
-    let (token, secret_hash, wish, may_rename) = ("t".into(), [1; 32], Wish::Any, false);
+    let (token, secret_hash, wish, may_rename) = ("t".into(), [1; 32], RequestedRole::Any, false);
     world.act(Action::Join { token, secret_hash, wish, facts: facts.clone(), may_rename }).unwrap();
     let capacity = |world: &World| world.state.nodes[&NodeId(1)].capacity.cpu_milli;
     assert_eq!(capacity(&world), 0);

@@ -4,7 +4,7 @@
 use crate::model::event::EventKind;
 use crate::model::ids::{InstanceId, NodeId};
 use crate::model::instance::Instance;
-use crate::node::ground::Ground;
+use crate::node::ground::StateSource;
 use crate::raft;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 
 type Instances = BTreeMap<InstanceId, Arc<Instance>>;
 
-pub(super) async fn run(ground: Ground, node: NodeId) -> anyhow::Result<()> {
+pub(super) async fn run(ground: StateSource, node: NodeId) -> anyhow::Result<()> {
     let mut instances = Instances::new();
     let mut logged_index = ground.store().map_or(0, |store| store.view().state.index);
     let mut leader = None;

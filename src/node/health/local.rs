@@ -7,7 +7,7 @@ use crate::model::cluster::condition::{Findings, Kind, Observer};
 use crate::model::command::Action;
 use crate::model::ids::{Digest, NodeId};
 use crate::model::resources::Bytes;
-use crate::node::ground::Ground;
+use crate::node::ground::StateSource;
 use crate::node::host::{Fresh, ThisHost, blocking};
 use crate::runtime::Runtime;
 use std::collections::BTreeSet;
@@ -44,7 +44,7 @@ impl DiskSpace {
 
 pub(super) struct Monitor {
     node: NodeId,
-    ground: Ground,
+    ground: StateSource,
     data_dir: PathBuf,
     images: images::Store,
     fresh: Fresh,
@@ -114,8 +114,8 @@ impl Monitor {
     /// Stores the findings, and returns the images that the cluster relies on this node to keep.
     async fn report(&self) -> anyhow::Result<BTreeSet<Digest>> {
         let store = match &self.ground {
-            Ground::Worker(link) => return link.report_findings(&self.findings).await,
-            Ground::Server(store) => store,
+            StateSource::Worker(link) => return link.report_findings(&self.findings).await,
+            StateSource::Server(store) => store,
         };
         let state = store.read().await?.state;
         let stored = state.nodes.get(&self.node).map(|node| node.findings_by(Observer::Node));

@@ -1,7 +1,7 @@
 //! Protobuf conversions for tokens, operators and requested roles.
 
 use super::{Error, hex_u128, ms, timestamp};
-use crate::model::members::{Operator, Timing, Token, TokenKind, Wish};
+use crate::model::members::{Operator, RequestedRole, Timing, Token, TokenKind};
 use crate::proto::v1;
 
 impl From<&Token> for v1::Token {
@@ -85,22 +85,22 @@ impl TryFrom<v1::Operator> for Operator {
     }
 }
 
-impl From<Wish> for v1::Wish {
-    fn from(wish: Wish) -> Self {
+impl From<RequestedRole> for v1::Wish {
+    fn from(wish: RequestedRole) -> Self {
         match wish {
-            Wish::Any => v1::Wish::Any,
-            Wish::Server => v1::Wish::Server,
-            Wish::Worker => v1::Wish::Worker,
+            RequestedRole::Any => v1::Wish::Any,
+            RequestedRole::Server => v1::Wish::Server,
+            RequestedRole::Worker => v1::Wish::Worker,
         }
     }
 }
 
-impl From<v1::Wish> for Wish {
+impl From<v1::Wish> for RequestedRole {
     fn from(wish: v1::Wish) -> Self {
         match wish {
-            v1::Wish::Any => Wish::Any,
-            v1::Wish::Server => Wish::Server,
-            v1::Wish::Worker => Wish::Worker,
+            v1::Wish::Any => RequestedRole::Any,
+            v1::Wish::Server => RequestedRole::Server,
+            v1::Wish::Worker => RequestedRole::Worker,
         }
     }
 }

@@ -7,7 +7,7 @@ use crate::model::ids::{
 use crate::model::project::{Assignment, Assignments};
 use crate::model::routes::internal::Internal;
 use crate::model::routes::options::RouteOptions;
-use crate::model::routes::{Backend, Peer, Place, RoutingTable, Rule, Service, TableDelta};
+use crate::model::routes::{Backend, BackendLocation, Peer, RoutingTable, Rule, Service, TableDelta};
 use crate::proto::v1;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -102,8 +102,8 @@ fn service_to_wire((key, service): (&ProcessKey, &Service)) -> v1::WireService {
         instance: backend.instance.0,
         attempt: backend.attempt,
         place: Some(match backend.place {
-            Place::Here(address) => WirePlace::Address(address.to_string()),
-            Place::On(node) => WirePlace::NodeId(node.to_string()),
+            BackendLocation::Here(address) => WirePlace::Address(address.to_string()),
+            BackendLocation::On(node) => WirePlace::NodeId(node.to_string()),
         }),
         release: backend.release.0,
     };
@@ -123,10 +123,10 @@ fn service(wire: v1::WireService) -> Result<(ProcessKey, Service), Error> {
             instance: InstanceId(wire.instance),
             attempt: wire.attempt,
             place: match wire.place {
-                Some(WirePlace::Address(text)) => {
-                    Place::Here(text.parse().map_err(|_| Error::new("address", "is not an address"))?)
-                }
-                Some(WirePlace::NodeId(id)) => Place::On(node_id(&id, "node_id")?),
+                Some(WirePlace::Address(text)) => BackendLocation::Here(
+                    text.parse().map_err(|_| Error::new("address", "is not an address"))?,
+                ),
+                Some(WirePlace::NodeId(id)) => BackendLocation::On(node_id(&id, "node_id")?),
                 None => return Err(Error::new("place", "is missing")),
             },
             release: ReleaseNumber(wire.release),

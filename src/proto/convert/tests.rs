@@ -19,7 +19,7 @@ use crate::model::ids::{
     TenantName, Zone,
 };
 use crate::model::instance::{Cause, Desired, Exit, Instance, Observed, Phase};
-use crate::model::members::{Timing, Token, TokenKind, Wish};
+use crate::model::members::{RequestedRole, Timing, Token, TokenKind};
 use crate::model::node::{Node, NodeStatus};
 use crate::model::placement::{
     Affinity, Attribute, Constraint, Extent, Packing, Pattern, Placement, Pools, Preference, Test,
@@ -651,8 +651,8 @@ fn timing() -> impl Strategy<Value = Timing> {
     prop_oneof![Just(Timing::Lan), Just(Timing::Wan)]
 }
 
-fn wish() -> impl Strategy<Value = Wish> {
-    prop_oneof![Just(Wish::Any), Just(Wish::Server), Just(Wish::Worker)]
+fn wish() -> impl Strategy<Value = RequestedRole> {
+    prop_oneof![Just(RequestedRole::Any), Just(RequestedRole::Server), Just(RequestedRole::Worker)]
 }
 
 fn token() -> impl Strategy<Value = Token> {

@@ -2,12 +2,12 @@
 
 use super::*;
 use crate::model::ids::{InstanceId, NodeId, Zone};
-use crate::model::routes::{self, Place};
+use crate::model::routes::{self, BackendLocation};
 use crate::proxy::backend::{Lease, Way};
 use crate::proxy::hop::Peer;
 use proptest::prelude::*;
 
-fn listed(id: u64, release: u64, place: Place) -> routes::Backend {
+fn listed(id: u64, release: u64, place: BackendLocation) -> routes::Backend {
     routes::Backend { instance: InstanceId(id), attempt: 0, place, release: ReleaseNumber(release) }
 }
 
@@ -15,7 +15,7 @@ fn listed(id: u64, release: u64, place: Place) -> routes::Backend {
 fn backends(of: &[(u64, bool)]) -> Vec<(Rc<Backend>, bool)> {
     let backends = of.iter().enumerate().map(|(at, (release, near))| {
         let address = ([127, 0, 0, 1], 1).into();
-        let listed = listed(at as u64, *release, Place::Here(address));
+        let listed = listed(at as u64, *release, BackendLocation::Here(address));
         (Rc::new(Backend::new(&listed, Way::Here(address), false, false)), *near)
     });
     backends.collect()
@@ -180,8 +180,9 @@ fn nodes_that_are_suspected_or_down_are_the_last_choice() {
     let (here, there) = (([127, 0, 0, 1], 1).into(), NodeId(7));
     let peer = Rc::new(Peer::new(there));
     let as_listed = |up| routes::Peer { hops: vec![], zone: Zone::new("a").unwrap(), up };
-    let local = Backend::new(&listed(0, 1, Place::Here(here)), Way::Here(here), false, false);
-    let remote = Backend::new(&listed(1, 1, Place::On(there)), Way::There(Rc::clone(&peer)), false, false);
+    let local = Backend::new(&listed(0, 1, BackendLocation::Here(here)), Way::Here(here), false, false);
+    let remote =
+        Backend::new(&listed(1, 1, BackendLocation::On(there)), Way::There(Rc::clone(&peer)), false, false);
     let both = vec![(Rc::new(local), true), (Rc::new(remote), true)];
     let balance = Balance::new(both, &BTreeMap::new(), || 0);
     peer.update(&as_listed(true));
@@ -201,7 +202,8 @@ fn nodes_that_are_suspected_or_down_are_the_last_choice() {
 fn a_new_backend_begins_with_a_small_part_of_its_share_while_others_are_there() {
     let address = ([127, 0, 0, 1], 1).into();
     let new = |id| {
-        let backend = Backend::new(&listed(id, 1, Place::Here(address)), Way::Here(address), false, true);
+        let backend =
+            Backend::new(&listed(id, 1, BackendLocation::Here(address)), Way::Here(address), false, true);
         (Rc::new(backend), true)
     };
     let none = BTreeMap::new();

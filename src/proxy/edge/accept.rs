@@ -6,7 +6,7 @@ use super::proxy_protocol::{self, ProxyHeader};
 use crate::proxy::guard::Watched;
 use crate::proxy::headers::Peer;
 use crate::proxy::tls::ACME_ALPN;
-use crate::proxy::worker::{self, Place, Worker};
+use crate::proxy::worker::{self, ConnectionRegistration, Worker};
 use crate::proxy::{connection, stream};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -93,7 +93,7 @@ enum Negotiated {
 }
 
 async fn serve_negotiated(
-    place: Place,
+    place: ConnectionRegistration,
     stream: TcpStream,
     from: IpAddr,
     is_tls: bool,

@@ -15,7 +15,7 @@
 
 use crate::model::ids::{InstanceId, ViewVersion};
 use crate::proxy::backend::Key;
-use crate::proxy::exchange::Ask;
+use crate::proxy::exchange::UpstreamRequest;
 use crate::proxy::upstream::Settings;
 use crate::proxy::{headers, host};
 use http::header::{CONNECTION, HOST, TE, UPGRADE};
@@ -72,7 +72,7 @@ const WORDS: [(Word, &str); 5] = [
 ///
 /// # Errors
 /// It has no spelling in HTTP/2.
-pub fn request(ask: &Ask, backend: Key) -> Result<Request<()>, http::Error> {
+pub fn request(ask: &UpstreamRequest, backend: Key) -> Result<Request<()>, http::Error> {
     let mut headers = ask.headers.clone();
     headers.remove(CONNECTION);
     if let Some(protocol) = headers.remove(UPGRADE) {
@@ -291,13 +291,20 @@ pub fn upgraded_to(headers: &HeaderMap) -> Option<HeaderValue> {
 mod tests {
     use super::*;
 
-    fn ask(method: &str, uri: &'static str, fields: &[(&'static str, &'static str)]) -> Ask {
+    fn ask(method: &str, uri: &'static str, fields: &[(&'static str, &'static str)]) -> UpstreamRequest {
         let mut headers = HeaderMap::new();
         for (name, value) in fields {
             headers.append(*name, HeaderValue::from_static(value));
         }
         let method = method.parse().unwrap();
-        Ask { method, uri: Uri::from_static(uri), headers, upload: None, upgrade: false, ..Ask::default() }
+        UpstreamRequest {
+            method,
+            uri: Uri::from_static(uri),
+            headers,
+            upload: None,
+            upgrade: false,
+            ..UpstreamRequest::default()
+        }
     }
 
     const TO: Key = (InstanceId(17), 2);

@@ -127,7 +127,7 @@ impl Hops {
 pub fn spawn<F: Future<Output = ()> + 'static>(
     worker: &Rc<Worker>,
     met: Met,
-    serve: impl FnOnce(Place, Rc<Notify>) -> F,
+    serve: impl FnOnce(PeerRegistration, Rc<Notify>) -> F,
 ) -> bool {
     let hops = &worker.hops;
     let full = hops.connections.borrow().len() >= MAX_CONNECTIONS;
@@ -141,20 +141,20 @@ pub fn spawn<F: Future<Output = ()> + 'static>(
         // It hears so in good order, and that nothing of it was processed.
         finish.notify_one();
     }
-    let place = Place { worker: Rc::clone(worker), number };
+    let place = PeerRegistration { worker: Rc::clone(worker), number };
     let task = tokio::task::spawn_local(serve(place, Rc::clone(&finish))).abort_handle();
     hops.connections.borrow_mut().insert(number, Connection { met, finish, task });
     true
 }
 
-/// A peer's connection's entry in its worker, taken out when nothing of it is left.
+/// Registers a peer's connection with its worker until it is dropped.
 #[derive(Debug)]
-pub struct Place {
+pub struct PeerRegistration {
     pub worker: Rc<Worker>,
     number: u64,
 }
 
-impl Drop for Place {
+impl Drop for PeerRegistration {
     fn drop(&mut self) {
         self.worker.hops.connections.borrow_mut().remove(&self.number);
         self.worker.one_ended();

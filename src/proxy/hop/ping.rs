@@ -8,7 +8,7 @@ use super::HANDSHAKE_TIMEOUT;
 use super::identity::Tls;
 use crate::clock;
 use crate::model::ids::NodeId;
-use crate::model::routes::{Place, RoutingTable};
+use crate::model::routes::{BackendLocation, RoutingTable};
 use crate::model::time::Timestamp;
 use crate::proxy::Limits;
 use bytes::Bytes;
@@ -69,8 +69,8 @@ impl Pinger {
         let places = table.services.values().flat_map(|service| &service.backends);
         let wanted: BTreeSet<NodeId> = places
             .filter_map(|backend| match backend.place {
-                Place::On(node) => Some(node),
-                Place::Here(_) => None,
+                BackendLocation::On(node) => Some(node),
+                BackendLocation::Here(_) => None,
             })
             .collect();
         let hops = |node: &NodeId| table.peers.get(node).map(|peer| &peer.hops);

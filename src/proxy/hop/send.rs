@@ -2,7 +2,7 @@
 
 use super::super::backend::{Backend, Lease};
 use super::super::body::{Outgoing, Source};
-use super::super::exchange::{Ask, By, Exchanged, Failure, error_chain, in_time};
+use super::super::exchange::{By, Exchanged, Failure, UpstreamRequest, error_chain, in_time};
 use super::super::pages::Problem;
 use super::super::stats::count;
 use super::super::worker::Worker;
@@ -28,7 +28,7 @@ pub async fn attempt(
     worker: &Rc<Worker>,
     lease: Lease,
     peer: &Rc<Peer>,
-    ask: &Ask,
+    ask: &UpstreamRequest,
     another: impl Fn() -> bool,
 ) -> Result<Exchanged, Failure> {
     let limits = worker.limits();

@@ -4,13 +4,13 @@
 use super::super::balance::Balance;
 use super::super::body::{Active, Download, Reply, Upload};
 use super::super::connection;
-use super::super::exchange::{Ask, Backends, Exchanged, Failed, exchange};
+use super::super::exchange::{Backends, Exchanged, Failed, UpstreamRequest, exchange};
 use super::super::guard::Watched;
 use super::super::headers;
 use super::super::pages::Problem;
 use super::super::worker::Worker;
 use super::head::{self, Word};
-use super::hops::{self, Place};
+use super::hops::{self, PeerRegistration};
 use super::identity::Met;
 use super::raw::{Raw, carry};
 use super::{HANDSHAKE_TIMEOUT, bytes, server_builder};
@@ -88,11 +88,11 @@ async fn handshake(worker: Rc<Worker>, stream: TcpStream) {
 #[derive(Debug)]
 struct Sender {
     watched: Arc<Watched>,
-    _place: Place,
+    _place: PeerRegistration,
 }
 
 /// Serves one peer's connection until it ends, or `finish` asks it to end after what it does.
-async fn serve(place: Place, stream: TlsStream<TcpStream>, met: Met, finish: Rc<Notify>) {
+async fn serve(place: PeerRegistration, stream: TlsStream<TcpStream>, met: Met, finish: Rc<Notify>) {
     let worker = Rc::clone(&place.worker);
     let sender = Rc::new(Sender { watched: Watched::new(), _place: place });
     let service = service_fn(move |request| handle(Rc::clone(&worker), Rc::clone(&sender), request));
@@ -137,14 +137,14 @@ async fn handle(
         (Some(Rc::new(upload)), None)
     };
     let http::request::Parts { method, uri, headers, .. } = parts;
-    let ask = Ask {
+    let ask = UpstreamRequest {
         method,
         uri,
         headers,
         upload,
         upgrade: asked.upgrade.is_some(),
         settings: asked.settings,
-        ..Ask::default()
+        ..UpstreamRequest::default()
     };
     let backends = Balance::of_one(backend);
     Ok(match exchange(&worker, Backends::Fixed(&backends), &counters, &ask, None).await {

@@ -3,7 +3,7 @@
 use crate::proxy::backend::{Backend, Lease};
 use crate::proxy::body::{Outgoing, Source};
 use crate::proxy::connection::LocalExecutor;
-use crate::proxy::exchange::{Ask, By, Exchanged, Failure, connect_failed, error_chain, in_time};
+use crate::proxy::exchange::{By, Exchanged, Failure, UpstreamRequest, connect_failed, error_chain, in_time};
 use crate::proxy::hop::STREAM_WINDOW;
 use crate::proxy::pages::Problem;
 use crate::proxy::stats::count;
@@ -100,7 +100,7 @@ impl Pool {
 ///
 /// # Errors
 /// The app did not respond.
-pub async fn attempt(worker: &Worker, lease: Lease, ask: &Ask) -> Result<Exchanged, Failure> {
+pub async fn attempt(worker: &Worker, lease: Lease, ask: &UpstreamRequest) -> Result<Exchanged, Failure> {
     let backend = Rc::clone(lease.backend());
     let connection = backend.h2c.get(&backend, ask.connect_timeout(worker)).await;
     let connection = connection.map_err(|error| connect_failed(worker, &backend, ask, &error))?;
@@ -142,7 +142,7 @@ pub async fn attempt(worker: &Worker, lease: Lease, ask: &Ask) -> Result<Exchang
     Err(Failure::Broken(if connection.has_answered.get() { By::Kept } else { By::App }))
 }
 
-fn request(ask: &Ask) -> Result<Request<Outgoing>, http::Error> {
+fn request(ask: &UpstreamRequest) -> Result<Request<Outgoing>, http::Error> {
     let mut headers = ask.headers.clone();
     headers.remove(CONNECTION);
     let host = headers.remove(HOST).filter(|host| !host.is_empty());

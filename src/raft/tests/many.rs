@@ -3,7 +3,7 @@
 
 use super::support::*;
 use crate::clock;
-use crate::mesh::{Caller, Dialer, Entry, Lifelines, Timing, accept};
+use crate::mesh::{Caller, ConnectionRegistry, Dialer, Entry, Timing, accept};
 use crate::model::command::Action;
 use crate::model::ids::NodeId;
 use crate::pki::{Authority, Identity, Role, Rotating, SHORT_LIVED};
@@ -19,7 +19,7 @@ struct Node {
     store: Handle,
     address: String,
     stop: CancellationToken,
-    lifelines: Lifelines,
+    lifelines: ConnectionRegistry,
     serving: tokio::task::JoinHandle<()>,
 }
 
@@ -49,7 +49,7 @@ async fn start(authority: &Authority, dir: &Path, raft_id: u64, address: &str) -
         Some(Role::Server) => Entry::AsItself,
         _ => Entry::Never,
     };
-    let lifelines = Lifelines::default();
+    let lifelines = ConnectionRegistry::default();
     let incoming = accept(listener, &credentials, lifelines.clone(), is_server, None, stop.clone());
     let service = Service::new(store.clone());
     let stopped = stop.clone();
@@ -287,8 +287,14 @@ async fn another_store_at_the_same_address_never_answers_for_the_lost_one() {
     let store = open(config).await.unwrap();
     let listener = TcpListener::bind(&address).await.unwrap();
     let stop = CancellationToken::new();
-    let incoming =
-        accept(listener, &credentials, Lifelines::default(), |_| Entry::AsItself, None, stop.clone());
+    let incoming = accept(
+        listener,
+        &credentials,
+        ConnectionRegistry::default(),
+        |_| Entry::AsItself,
+        None,
+        stop.clone(),
+    );
     let serving = tokio::spawn(
         Server::builder().add_service(Service::new(store.clone())).serve_with_incoming(incoming),
     );

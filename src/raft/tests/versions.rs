@@ -3,7 +3,7 @@
 use super::super::disk::{Disk, Name, Op};
 use super::super::envelope::{Kind, seal};
 use super::super::hub::View;
-use super::super::mark::{Known, Mark};
+use super::super::mark::{Known, Watermark};
 use super::super::open::open_store;
 use super::super::parts::Parts;
 use super::super::types::{LeaderId, LogId, Vote, log_id_to_wire, open_entry};
@@ -77,8 +77,8 @@ fn the_mark_of_the_first_format_is_still_read() {
     let dir = tempfile::tempdir().expect("a folder");
     let path = dir.path().join("mark");
     fs::copy(fixtures().join("mark"), &path).expect("copied");
-    assert_eq!(Mark::open(&path, STORE_ID).expect("sound").known, marked());
-    assert!(Mark::open(&path, "another").is_err());
+    assert_eq!(Watermark::open(&path, STORE_ID).expect("sound").known, marked());
+    assert!(Watermark::open(&path, "another").is_err());
 }
 
 #[test]

@@ -46,7 +46,7 @@ pub(super) struct Wal {
     /// The one writer's.
     tail: Mutex<Tail>,
     /// What readers look at.
-    held: Mutex<Held>,
+    held: Mutex<WalIndex>,
 }
 
 /// Where the next group goes.
@@ -64,9 +64,9 @@ struct Tail {
     spare: Option<Arc<Segment>>,
 }
 
-/// What the log holds, and where.
+/// The log's segments, and the location of each record.
 #[derive(Debug, Default)]
-struct Held {
+struct WalIndex {
     segments: BTreeMap<u64, Arc<Segment>>,
     entries: Entries,
     names: BTreeMap<Name, Bytes>,
@@ -76,11 +76,11 @@ struct Held {
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Entries {
     first: u64,
-    places: VecDeque<Place>,
+    places: VecDeque<RecordLocation>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Place {
+struct RecordLocation {
     segment: u64,
     offset: u32,
     length: u32,
@@ -93,7 +93,7 @@ impl Entries {
 
     /// Puts the entry at the end; `false` if it does not fit there.
     #[must_use]
-    fn push(&mut self, index: u64, place: Place) -> bool {
+    fn push(&mut self, index: u64, place: RecordLocation) -> bool {
         if self.places.is_empty() {
             self.first = index;
         }
@@ -123,7 +123,7 @@ impl Entries {
         true
     }
 
-    fn get(&self, index: u64) -> Option<Place> {
+    fn get(&self, index: u64) -> Option<RecordLocation> {
         self.places.get(usize::try_from(index.checked_sub(self.first)?).ok()?).copied()
     }
 }
@@ -134,12 +134,12 @@ impl Wal {
         std::fs::create_dir_all(dir)?;
         let (segment, written) = segment::create(dir, 1, 0, segment_bytes, &identity)?;
         let segment = Arc::new(segment);
-        let held = Held { segments: BTreeMap::from([(1, segment.clone())]), ..Held::default() };
+        let held = WalIndex { segments: BTreeMap::from([(1, segment.clone())]), ..WalIndex::default() };
         let tail = Tail::new(segment, START, written, 0);
         Ok(Wal::new(dir, segment_bytes, identity, tail, held))
     }
 
-    fn new(dir: &Path, segment_bytes: u64, identity: Bytes, tail: Tail, held: Held) -> Wal {
+    fn new(dir: &Path, segment_bytes: u64, identity: Bytes, tail: Tail, held: WalIndex) -> Wal {
         let (tail, held) = (Mutex::new(tail), Mutex::new(held));
         Wal { dir: dir.to_owned(), segment_bytes, identity, tail, held }
     }
@@ -160,7 +160,7 @@ impl Wal {
         &self.identity
     }
 
-    fn held(&self) -> MutexGuard<'_, Held> {
+    fn held(&self) -> MutexGuard<'_, WalIndex> {
         self.held.lock().expect("no panic while it is locked")
     }
 
@@ -297,11 +297,16 @@ impl Wal {
 
     /// The first entry from `start` on that is there, and those that lie behind it in its segment:
     /// as many as fit into `limit_bytes`, at least one. Under one lock: the first may go meanwhile.
-    fn run(&self, start: u64, end: u64, limit_bytes: usize) -> Option<(u64, Arc<Segment>, Vec<Place>)> {
+    fn run(
+        &self,
+        start: u64,
+        end: u64,
+        limit_bytes: usize,
+    ) -> Option<(u64, Arc<Segment>, Vec<RecordLocation>)> {
         let held = self.held();
         let start = start.max(held.entries.first);
         let first = held.entries.get(start)?;
-        let run: Vec<Place> = (start..end)
+        let run: Vec<RecordLocation> = (start..end)
             .map_while(|index| held.entries.get(index))
             .take_while(|place| {
                 *place == first
@@ -362,7 +367,7 @@ impl Tail {
     }
 }
 
-impl Held {
+impl WalIndex {
     /// Takes over what the group at `bytes[start..]`, which lies at `offset` of `segment`, says.
     fn take(&mut self, segment: u64, group: &[u8], start: usize, offset: u32) -> io::Result<()> {
         let bytes = &group[start..];
@@ -373,7 +378,7 @@ impl Held {
         for piece in group::pieces(bytes, offset)? {
             let fits = match piece {
                 group::Piece::Entry { index, offset, length } => {
-                    self.entries.push(index, Place { segment, offset, length })
+                    self.entries.push(index, RecordLocation { segment, offset, length })
                 }
                 group::Piece::Gone(range) => self.entries.remove(&range),
                 group::Piece::Named { name, offset, length } => {

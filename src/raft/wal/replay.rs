@@ -1,7 +1,7 @@
 //! Replays an existing log, verifying each group and distinguishing a torn tail from corruption.
 
 use super::segment::{self, START, Segment};
-use super::{Held, Tail, Wal, group};
+use super::{Tail, Wal, WalIndex, group};
 use crate::raft::envelope::Fault;
 use bytes::Bytes;
 use memchr::memmem;
@@ -17,7 +17,7 @@ impl Wal {
     /// # Errors
     /// `InvalidData` with a [`Fault`] for a log that a crash alone does not explain.
     pub fn open(dir: &Path, segment_bytes: u64) -> io::Result<Wal> {
-        let mut held = Held::default();
+        let mut held = WalIndex::default();
         let mut identity: Option<Bytes> = None;
         let mut last: Option<(Arc<Segment>, u64)> = None;
         let mut newest = (0, Vec::new());
@@ -63,7 +63,7 @@ impl Wal {
 
 /// Takes over the groups of one segment; says where the last one starts and ends.
 fn replay(
-    held: &mut Held,
+    held: &mut WalIndex,
     segment: &Segment,
     bytes: &[u8],
     sequence: &mut u64,

@@ -3,7 +3,7 @@
 
 use super::super::disk::{Name, Op};
 use super::segment::{self, START};
-use super::{Place, Wal, group};
+use super::{RecordLocation, Wal, group};
 use bytes::Bytes;
 use proptest::prelude::*;
 use std::collections::BTreeMap;
@@ -85,7 +85,7 @@ fn a_group_that_went_bad_with_a_sound_one_after_it_is_damage() {
         // The last of the first segment has no sound group behind it in its own file.
         let place = |n: u64| wal.held().entries.get(n).expect("there");
         let last = (0..60).rev().map(place).find(|place| place.segment == 1).expect("some");
-        let Place { segment, offset, .. } = if spoilt == 1 { place(1) } else { last };
+        let RecordLocation { segment, offset, .. } = if spoilt == 1 { place(1) } else { last };
         drop(wal);
         let file = File::options().write(true).open(segment::path(dir.path(), segment)).expect("opened");
         file.write_all_at(&[0xff], u64::from(offset) + 5).expect("spoilt");

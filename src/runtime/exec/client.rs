@@ -1,7 +1,7 @@
 //! The node's end of an exec: streams, resize, signals, the exit status.
 
 use super::pty::Master;
-use super::{Order, Refused, Say, Word};
+use super::{ExecConfig, Refused, Say, Word};
 use crate::runtime::exe::SealedExe;
 use crate::runtime::{protocol, sys};
 use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags};
@@ -208,9 +208,9 @@ impl Streams {
     }
 }
 
-fn order(spec: &ExecSpec) -> Order {
+fn order(spec: &ExecSpec) -> ExecConfig {
     let (rows, columns) = spec.terminal.unwrap_or_default();
-    Order {
+    ExecConfig {
         args: spec.command.clone(),
         env: spec.env.iter().map(|(name, value)| format!("{name}={value}")).collect(),
         user: spec.user.clone().unwrap_or_default(),

@@ -6,8 +6,8 @@
 use super::client::{receive, send_order};
 use super::command::{Command, Stopped, Streams, c_strings};
 use super::enter::Target;
-use super::{Order, Say, Word, pty};
-use crate::runtime::confine::{Confinement, Held};
+use super::{ExecConfig, Say, Word, pty};
+use crate::runtime::confine::{CapabilitySets, Confinement};
 use crate::runtime::launch;
 use crate::runtime::protocol;
 use crate::runtime::rootdir::Root;
@@ -58,7 +58,7 @@ fn number(text: &OsString) -> Option<u64> {
 fn run(socket: &mut UnixStream, folder: &Path, pid: i32, start_time: u64) -> Result<i32, Stopped> {
     let (order, mut descriptors) = receive_order(socket).map_err(|e| format!("no order came: {e}"))?;
     let container = fs::read(folder.join(ORDER)).map_err(|_| "the container is gone".to_owned())?;
-    let container: launch::Order = serde_json::from_slice(&container)
+    let container: launch::ContainerConfig = serde_json::from_slice(&container)
         .map_err(|e| format!("could not read the container's order: {e}"))?;
     let target = Target::of_node(pid, start_time, container.id_base.is_some())?;
     let into_group =
@@ -130,10 +130,10 @@ fn run(socket: &mut UnixStream, folder: &Path, pid: i32, start_time: u64) -> Res
     Ok(watch(socket, child))
 }
 
-fn receive_order(socket: &UnixStream) -> io::Result<(Order, Vec<OwnedFd>)> {
+fn receive_order(socket: &UnixStream) -> io::Result<(ExecConfig, Vec<OwnedFd>)> {
     let (mut buffer, mut descriptors) = (Vec::new(), Vec::new());
     loop {
-        if let Some(order) = protocol::take::<Order>(&mut buffer)? {
+        if let Some(order) = protocol::take::<ExecConfig>(&mut buffer)? {
             return Ok((order, descriptors));
         }
         let bytes = receive(socket, &mut descriptors)?;
@@ -145,7 +145,11 @@ fn receive_order(socket: &UnixStream) -> io::Result<(Order, Vec<OwnedFd>)> {
 }
 
 /// What is to be executed, as the container's own processes are held.
-fn command(order: &Order, container: &launch::Order, identity: &Identity) -> Result<Command, String> {
+fn command(
+    order: &ExecConfig,
+    container: &launch::ContainerConfig,
+    identity: &Identity,
+) -> Result<Command, String> {
     let mut env = container.env.to_vec();
     let extra = order.env.iter().filter_map(|entry| entry.split_once('='));
     for (name, value) in extra {
@@ -169,7 +173,7 @@ fn command(order: &Order, container: &launch::Order, identity: &Identity) -> Res
         rlimits: vec![(Resource::RLIMIT_CORE, 0, 0)],
         confinement: Confinement {
             // Root keeps the container's capabilities, anybody else none.
-            held: Held::bounded(&spec::CAPABILITY_NUMBERS, identity.uid == 0),
+            held: CapabilitySets::bounded(&spec::CAPABILITY_NUMBERS, identity.uid == 0),
             no_new_privileges: !(container.options.allow_setuid && container.id_base.is_some()),
             filters: container.seccomp.clone().into(),
         },

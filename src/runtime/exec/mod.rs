@@ -3,7 +3,7 @@
 //! libcontainer's exec leaves the process in the host's user namespace and without filters,
 //! so this is ours: [`client`] is the node's end, [`helper`] a short-lived process of this
 //! binary that joins the container's groups and namespaces and executes the command there.
-//! They talk over a socket: one [`Order`] with descriptors, then [`Word`]s both ways. Closing
+//! They talk over a socket: one [`ExecConfig`] with descriptors, then [`Word`]s both ways. Closing
 //! the socket kills the process.
 
 pub mod client;
@@ -14,9 +14,9 @@ pub(crate) mod pty;
 
 pub use client::{ExecSession, ExecSpec, OpenError};
 
-/// What to execute; sent with the three ends of its pipes, unless it gets a terminal.
+/// The command to execute. Sent with its three pipes, unless it gets a terminal.
 #[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct Order {
+pub(crate) struct ExecConfig {
     #[prost(string, repeated, tag = "1")]
     pub args: Vec<String>,
     /// `NAME=value`, over the container's own.

@@ -13,7 +13,7 @@ use super::config::is_bind;
 use super::host_mounts::{self, HostMounts};
 use super::record::Container;
 use super::{device_rules, devices, propagation};
-use crate::runtime::cgroup::{Layout, Place};
+use crate::runtime::cgroup::{CgroupPath, Layout};
 use crate::runtime::inside::{Finish, Inside, Writes};
 use crate::runtime::rootdir::Root;
 use crate::runtime::users;
@@ -232,7 +232,7 @@ fn mode_in(rootfs: &Path, path: &Path) -> Option<u32> {
 }
 
 /// On v1: the container's own group of each controller, read-only if it is to be.
-fn cgroup_mounts(mount: &Mount, place: &Place) -> oci_spec::Result<Vec<Mount>> {
+fn cgroup_mounts(mount: &Mount, place: &CgroupPath) -> oci_spec::Result<Vec<Mount>> {
     let asked = mount.options().clone().unwrap_or_default();
     let mut options: Vec<String> =
         ["bind", "rprivate", "nosuid", "noexec", "nodev"].map(str::to_owned).to_vec();
@@ -242,7 +242,7 @@ fn cgroup_mounts(mount: &Mount, place: &Place) -> oci_spec::Result<Vec<Mount>> {
     let base = MountBuilder::default().destination(path).typ("tmpfs").source("tmpfs").options(tmpfs);
     let mut mounts = vec![base.build()?];
     for controller in V1_CONTROLLERS {
-        if !Place::root(Layout::V1).file(controller, "tasks").exists() {
+        if !CgroupPath::root(Layout::V1).file(controller, "tasks").exists() {
             continue;
         }
         let bind = MountBuilder::default()

@@ -16,7 +16,7 @@ use super::record::{Container, Record, Status, boot_id, mount_of, refuse_taken};
 use super::signal::HeldBack;
 use super::{Error, adapt, config, propagation};
 use crate::runtime::bundle::{self, Bundle, Creator};
-use crate::runtime::cgroup::{self, Layout, Place};
+use crate::runtime::cgroup::{self, CgroupPath, Layout};
 use crate::runtime::exec::helper;
 use crate::runtime::forked::{self, Maker};
 use crate::runtime::rootdir::{self, Root};
@@ -52,7 +52,7 @@ pub(super) fn create(
     let host_uid = host_uid(&spec, spec.process().as_ref().map_or(0, |process| process.user().uid()));
     own_pipes(streams.as_ref(), host_uid);
     let rootfs = guarded_root(&spec, &bundle)?;
-    let cgroup = Place { layout, path: cgroup_path(&spec, &args.id)? };
+    let cgroup = CgroupPath { layout, path: cgroup_path(&spec, &args.id)? };
     check_group(&cgroup)?;
     let me = std::process::id() as i32;
     let record = Record {
@@ -85,7 +85,7 @@ fn has_mounts_of_its_own(spec: &Spec) -> bool {
 }
 
 /// What is in the container's group is the container's, and dies with it: so nobody else may be.
-fn check_group(group: &Place) -> Result<(), Error> {
+fn check_group(group: &CgroupPath) -> Result<(), Error> {
     match group.pids().len() {
         0 => Ok(()),
         count => Err(Error::Refused(format!(
@@ -158,7 +158,7 @@ fn waits_for_memory(spec: &Spec) -> bool {
 
 /// libcgroups lets every container write to the host's console, /dev/console outside, and here as on v2 nobody
 /// has that who does not ask for it.
-fn deny_console(rules: &[LinuxDeviceCgroup], group: &Place) -> io::Result<()> {
+fn deny_console(rules: &[LinuxDeviceCgroup], group: &CgroupPath) -> io::Result<()> {
     let file = group.file("devices", "devices.deny");
     let denied: String = ['r', 'w'].into_iter().filter(|letter| !allows_console(rules, *letter)).collect();
     match !file.exists() || denied.is_empty() {
@@ -325,9 +325,9 @@ fn device_rules(spec: &Spec) -> Vec<LinuxDeviceCgroup> {
 /// On v1 the container's process is also in its own group of systemd's tree, and of the unified one of a hybrid host,
 /// where libcgroups leaves it with its caller: it would end with the unit that the caller is of. They limit nothing, so
 /// it does without where that fails.
-fn join_trees_without_limits(group: &Place) {
+fn join_trees_without_limits(group: &CgroupPath) {
     let trees = ["systemd", "unified"].into_iter().filter(|_| group.layout == Layout::V1);
-    for tree in trees.filter(|tree| Place::root(Layout::V1).file(tree, "cgroup.procs").exists()) {
+    for tree in trees.filter(|tree| CgroupPath::root(Layout::V1).file(tree, "cgroup.procs").exists()) {
         let made = fs::create_dir_all(group.file(tree, ""));
         let _ = made.and_then(|()| fs::write(group.file(tree, "cgroup.procs"), "0"));
     }

@@ -8,8 +8,8 @@ use super::foreground::{Foreground, own_pipes};
 use super::log::Log;
 use super::record::{Container, Record, Status};
 use super::{Error, adapt};
-use crate::runtime::cgroup::{Door, Layout, Place};
-use crate::runtime::confine::{Confinement, Held};
+use crate::runtime::cgroup::{CgroupHandle, CgroupPath, Layout};
+use crate::runtime::confine::{CapabilitySets, Confinement};
 use crate::runtime::exec::command::{Command, Stopped, Streams, c_strings};
 use crate::runtime::exec::enter::Target;
 use crate::runtime::exec::{helper, pty};
@@ -154,7 +154,7 @@ fn command(args: &Exec, process: &Process, spec: &Spec, container: &Container) -
     let own = spec.process().as_ref();
     // What it does not say is as for the container's own process, as in runc.
     let capabilities = process.capabilities().as_ref().or(own.and_then(|own| own.capabilities().as_ref()));
-    let mut held = Held::of(capabilities);
+    let mut held = CapabilitySets::of(capabilities);
     for name in &args.cap {
         let unknown = |_| Error::Refused(format!("--cap: there is no capability {name:?}"));
         let capability: Capability = serde_json::from_value(name.clone().into()).map_err(unknown)?;
@@ -284,11 +284,11 @@ impl Outside {
 /// what the container may use is its own.
 struct Group {
     /// The container's; on v1 it may have one below for some controllers.
-    doors: Vec<Door>,
+    doors: Vec<CgroupHandle>,
     /// On the unified hierarchy a group with others below it may take no processes (cgroups(7), "no internal
     /// processes"): then the container's first process has made itself another, as systemd does, and that is the
     /// place, as for runc.
-    or_else: Option<Door>,
+    or_else: Option<CgroupHandle>,
     /// The CPUs to run on from then on.
     cpus: Option<Vec<usize>>,
 }
@@ -296,7 +296,7 @@ struct Group {
 impl Group {
     fn find(record: &Record, below: &str, cpus: Option<Vec<usize>>) -> Result<Self, Error> {
         let group = &record.cgroup;
-        let door = |place: &Place| {
+        let door = |place: &CgroupPath| {
             let wrap = |error| Error::io(format!("enter the control group {}", place.path), error);
             place.door().map_err(wrap)
         };
@@ -312,7 +312,7 @@ impl Group {
                 let text = fs::read_to_string(format!("/proc/{}/cgroup", record.pid)).unwrap_or_default();
                 let path = text.lines().find_map(|line| line.strip_prefix("0::")).unwrap_or_default();
                 let is_its = path.starts_with(&group.path) && path != group.path;
-                is_its.then(|| door(&Place { layout: Layout::V2, path: path.to_owned() })).transpose()?
+                is_its.then(|| door(&CgroupPath { layout: Layout::V2, path: path.to_owned() })).transpose()?
             }
         };
         Ok(Self { doors, or_else, cpus })
@@ -320,7 +320,7 @@ impl Group {
 
     /// In the child.
     fn enter(&self) -> io::Result<()> {
-        match (self.doors.iter().try_for_each(Door::enter), &self.or_else) {
+        match (self.doors.iter().try_for_each(CgroupHandle::enter), &self.or_else) {
             (Err(error), Some(other)) if error.raw_os_error() == Some(libc::EBUSY) => other.enter()?,
             (entered, _) => entered?,
         }
@@ -329,7 +329,7 @@ impl Group {
 }
 
 /// The group that `--cgroup` names, counted from the container's; `None` is that one.
-fn group_below(group: &Place, below: &str) -> Result<Option<Place>, Error> {
+fn group_below(group: &CgroupPath, below: &str) -> Result<Option<CgroupPath>, Error> {
     let below = below.trim_matches('/');
     if below.is_empty() {
         return Ok(None);

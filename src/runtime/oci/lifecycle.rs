@@ -9,7 +9,7 @@ use super::record::{Container, Status, boot_id};
 use super::terminal::Arrival;
 use super::{Error, config, signal};
 use crate::runtime::bundle;
-use crate::runtime::cgroup::Place;
+use crate::runtime::cgroup::CgroupPath;
 use crate::runtime::hooks;
 use crate::runtime::shim::chain;
 use crate::runtime::sys;
@@ -249,11 +249,11 @@ fn change(root: &Path, id: &str, verb: &str, from: Status, to: FreezerState) -> 
     freeze(&container.record.cgroup, to)
 }
 
-fn freeze(group: &Place, state: FreezerState) -> Result<(), Error> {
+fn freeze(group: &CgroupPath, state: FreezerState) -> Result<(), Error> {
     manager(group)?.freeze(state).map_err(|error| Error::Making(chain(&error)))
 }
 
-fn manager(group: &Place) -> Result<AnyCgroupManager, Error> {
+fn manager(group: &CgroupPath) -> Result<AnyCgroupManager, Error> {
     let config = CgroupConfig {
         cgroup_path: group.path.clone().into(),
         systemd_cgroup: false,

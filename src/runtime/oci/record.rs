@@ -12,7 +12,7 @@
 //! not made to its end, and locked by nobody, has lost its maker and counts as stopped.
 
 use super::Error;
-use crate::runtime::cgroup::Place;
+use crate::runtime::cgroup::CgroupPath;
 use crate::runtime::sys;
 use oci_spec::runtime::{Hook, Hooks, Spec};
 use rustix::fs::{AtFlags, FlockOperation, RenameFlags, StatxFlags};
@@ -39,7 +39,7 @@ pub(super) struct Record {
     pub rootfs: PathBuf,
     pub created: String,
     pub annotations: BTreeMap<String, String>,
-    pub cgroup: Place,
+    pub cgroup: CgroupPath,
     /// Folders of it that were there before the container: they stay, and so does what is in them.
     pub groups_before: Vec<PathBuf>,
     /// For one without a mount namespace of its own: the mount that its root was on before, statx(2).

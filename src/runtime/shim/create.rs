@@ -9,7 +9,7 @@
 
 use super::maker;
 use crate::runtime::cgroup::Layout;
-use crate::runtime::launch::{Order, Resources};
+use crate::runtime::launch::{ContainerConfig, Resources};
 use crate::runtime::logs;
 use crate::runtime::stage::{ETC_FILES, Stage};
 use crate::runtime::{bundle, cgroup_v1, forked, rootdir, sys, users};
@@ -76,7 +76,7 @@ impl Created {
     }
 }
 
-pub(super) fn create(order: &Order) -> Result<Created, Error> {
+pub(super) fn create(order: &ContainerConfig) -> Result<Created, Error> {
     let stage = Stage::new(order.id_base.unwrap_or(0))?;
     let [hosts, _, _] = [
         (ETC_FILES[0], String::new()),

@@ -11,7 +11,7 @@ use super::create::{APP, Error, Outputs, STATE, io_error};
 use crate::runtime::bundle::{self, Bundle};
 use crate::runtime::cgroup::Layout;
 use crate::runtime::inside::Inside;
-use crate::runtime::launch::Order;
+use crate::runtime::launch::ContainerConfig;
 use crate::runtime::rootdir::{self, Root};
 use crate::runtime::spec::{self, Groups, Scene};
 use crate::runtime::stage::Stage;
@@ -22,7 +22,12 @@ use std::os::fd::OwnedFd;
 use std::path::Path;
 
 /// Makes the container; the pid of its first process, which waits for the start.
-pub(super) fn make(order: &Order, stage: &Stage, outputs: Outputs, shim: OwnedFd) -> Result<i32, Error> {
+pub(super) fn make(
+    order: &ContainerConfig,
+    stage: &Stage,
+    outputs: Outputs,
+    shim: OwnedFd,
+) -> Result<i32, Error> {
     let Outputs { stdout, stderr, executing } = outputs;
     let owner = order.id_base.unwrap_or(0);
     rootdir::leave_host_mounts()?;
@@ -100,7 +105,7 @@ pub(super) fn make(order: &Order, stage: &Stage, outputs: Outputs, shim: OwnedFd
 }
 
 /// On a hybrid host: joins the container's group, so that all that comes of this process is in it.
-fn groups<'a>(order: &'a Order, stage: &Stage, place: &Path) -> Result<Groups<'a>, Error> {
+fn groups<'a>(order: &'a ContainerConfig, stage: &Stage, place: &Path) -> Result<Groups<'a>, Error> {
     let group = &order.cgroup;
     if group.layout == Layout::V2 {
         return Ok(Groups::Libcontainer { counts_swap: group.counts_swap() });

@@ -19,7 +19,7 @@ mod probe;
 mod serve;
 
 use crate::runtime::exit::Exit;
-use crate::runtime::launch::Order;
+use crate::runtime::launch::ContainerConfig;
 use crate::runtime::protocol::{self, Answer, Reply};
 use crate::runtime::sys;
 use std::fs::{self, File};
@@ -157,7 +157,7 @@ fn start_up(folder: &Path) -> Result<serve::Shim, String> {
     let dir: OwnedFd = File::open(folder).map_err(at_home("open the run folder"))?.into();
     let home = Home { path: sys::fd_path(&dir), _dir: dir };
     let order = fs::read(home.file(ORDER)).map_err(at_home("read the order"))?;
-    let order: Order =
+    let order: ContainerConfig =
         serde_json::from_slice(&order).map_err(|error| format!("could not read the order: {error}"))?;
     // First of all, so that a node that comes back sees that this container has a shim.
     let listener = UnixListener::bind(home.file(SOCKET)).map_err(at_home("listen"))?;

@@ -5,7 +5,7 @@ use super::create::Created;
 use super::lease::Lease;
 use crate::runtime::boottime::BootTime;
 use crate::runtime::exit::Exit;
-use crate::runtime::launch::Order;
+use crate::runtime::launch::ContainerConfig;
 use crate::runtime::logs::format::Stream;
 use crate::runtime::logs::writer::Writer;
 use crate::runtime::protocol::{self, Answer, Done, Reply, Request, Snapshot, Verb};
@@ -58,7 +58,7 @@ enum Phase {
 
 pub(super) struct Shim {
     home: Home,
-    order: Order,
+    order: ContainerConfig,
     listener: UnixListener,
     signals: SignalFd,
     created: Created,
@@ -86,7 +86,7 @@ pub(super) struct Shim {
 impl Shim {
     pub(super) fn new(
         home: Home,
-        order: Order,
+        order: ContainerConfig,
         listener: UnixListener,
         mut created: Created,
     ) -> io::Result<Self> {
