@@ -6,12 +6,12 @@
 
 use nix::time::{ClockId, clock_gettime};
 use nodectl::model::ClusterState;
+use nodectl::model::app::placement::{Attribute, Constraint, Pattern, Placement, Preference, Test};
 use nodectl::model::app::{AppSpec, ProcessSpec};
+use nodectl::model::cluster::node::NodeStatus;
 use nodectl::model::command::{Action, Command, NodeFacts, Outcome, Report};
 use nodectl::model::ids::{AppKey, AppName, Digest, NodeId, NodeName, ProcessName, TenantName, Zone};
 use nodectl::model::instance::Phase;
-use nodectl::model::node::NodeStatus;
-use nodectl::model::placement::{Attribute, Constraint, Pattern, Placement, Preference, Test};
 use nodectl::model::resources::Resources;
 use nodectl::model::time::Timestamp;
 use nodectl::scheduler::{WorkQueue, plan, simulate};

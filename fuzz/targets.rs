@@ -5,7 +5,8 @@
 
 use nodectl::images::{Limits, Store};
 use nodectl::model::manifest::{self, ImageFacts};
-use nodectl::runtime::{oci, protocol};
+use nodectl::runtime::oci;
+use nodectl::runtime::shim::protocol;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use std::collections::BTreeSet;
@@ -162,7 +163,7 @@ fn both_ways<M: prost::Message + Default + PartialEq + std::fmt::Debug>(bytes: &
 /// the parser that hyper uses must end an accepted head at the same byte as the scanner.
 pub fn http_framing(bytes: &[u8]) {
     let scan = |size: usize| {
-        let mut scanner = nodectl::proxy::framing::Scanner::default();
+        let mut scanner = nodectl::proxy::http::framing::Scanner::default();
         let (mut passed, mut first_head_end) = (Vec::<u8>::new(), None);
         for part in bytes.chunks(size) {
             scanner.scan(part).map_err(|violation| violation.why)?;

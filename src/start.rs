@@ -2,7 +2,7 @@
 //! other.
 
 use nodectl::cli::{self, How, MemberOptions, MemberUp, RecoverOptions, StageOptions, StageUp};
-use nodectl::model::members::RequestedRole;
+use nodectl::model::cluster::members::RequestedRole;
 use nodectl::{node, stage};
 use std::path::Path;
 use std::process::ExitCode;

@@ -2,9 +2,9 @@
 
 use super::http::{Client, RetryAfter};
 use super::{Error, Issuer};
+use crate::model::app::secret::SecretValue;
+use crate::model::cluster::settings::SettingWrite;
 use crate::model::ingress::options::IngressOption;
-use crate::model::secret::SecretValue;
-use crate::model::settings::SettingWrite;
 use instant_acme::{Account, NewAccount};
 
 impl Issuer {

@@ -16,9 +16,9 @@ mod plan;
 
 use crate::api::{StoreError, write_settings};
 use crate::model::ClusterState;
-use crate::model::features::LEVEL_2;
+use crate::model::cluster::features::LEVEL_2;
+use crate::model::cluster::settings::SettingWrite;
 use crate::model::ingress::acme_directory;
-use crate::model::settings::SettingWrite;
 use crate::raft::Handle;
 use crate::vault::Vault;
 use std::collections::BTreeMap;

@@ -5,11 +5,11 @@ use super::http::RetryAfter;
 use super::{Error, Issuer, describe, plan};
 use crate::api::StoreError;
 use crate::model::ClusterState;
+use crate::model::app::secret::SecretValue;
+use crate::model::cluster::settings::SettingWrite;
 use crate::model::edge::Challenge;
 use crate::model::ingress::certificates::{OrderRecord, acme_key, challenge_key, order_key};
 use crate::model::ingress::options::IngressOption;
-use crate::model::secret::SecretValue;
-use crate::model::settings::SettingWrite;
 use crate::{clock, pki};
 use instant_acme::{
     AuthorizationStatus, ChallengeStatus, ChallengeType, Identifier, NewOrder, Order, OrderStatus,

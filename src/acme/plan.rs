@@ -2,10 +2,10 @@
 
 use super::Error;
 use crate::model::ClusterState;
+use crate::model::cluster::settings::SettingWrite;
 use crate::model::ingress::certificates::{
     CHALLENGES, CertificateIndex, ORDERS, OrderRecord, acme_key, challenge_key, order_key,
 };
-use crate::model::settings::SettingWrite;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -77,9 +77,9 @@ pub(super) fn back_off(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::model::cluster::settings::SettingChange;
     use crate::model::command::{Action, Command};
     use crate::model::ingress::certificates::{Certificate, manual_key};
-    use crate::model::settings::SettingChange;
 
     const DAY_MS: u64 = 86_400_000;
     const HOST: &str = "shop.example.com";

@@ -2,17 +2,17 @@
 
 mod tasks;
 
-use super::hidden::hide;
 use super::leases::{Confirmed, Leases};
+use super::redact::hide;
 use super::{Adopted, Answer, Containers, Ended};
 use crate::clock;
 use crate::images;
+use crate::model::app::secret::{SECRETS_DIR, SecretRef, SecretValue};
+use crate::model::app::volume::{Source, VolumeKey, VolumeRecord};
 use crate::model::app::{Check, ContainerOptions, Health, ProcessSpec, StopPolicy, UserNamespace};
 use crate::model::ids::{Digest, InstanceId, SecretName};
 use crate::model::instance::Exit;
 use crate::model::project::Assignment;
-use crate::model::secret::{SECRETS_DIR, SecretRef, SecretValue};
-use crate::model::volume::{Source, VolumeKey, VolumeRecord};
 use crate::runtime::volumes::Volumes;
 use crate::runtime::{self, Container, ExecSpec, Launch, Runtime, State};
 use crate::telemetry::figures;

@@ -1,8 +1,8 @@
 //! Leases for exclusive instances: which ones may run, and when the lease was requested. The node
 //! renews leases and the shims enforce them.
 
+use crate::model::app::placement::EXCLUSIVE_FRESH;
 use crate::model::ids::InstanceId;
-use crate::model::placement::EXCLUSIVE_FRESH;
 use crate::runtime::BootTime;
 use std::collections::BTreeSet;
 use std::time::Duration;

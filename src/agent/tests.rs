@@ -543,7 +543,7 @@ fn an_old_view_forgets_nothing() {
 }
 
 fn exclusive() -> ProcessSpec {
-    let placement = crate::model::placement::Placement { exclusive: true, ..Default::default() };
+    let placement = crate::model::app::placement::Placement { exclusive: true, ..Default::default() };
     ProcessSpec { port: Some(8080), placement, ..ProcessSpec::default() }
 }
 

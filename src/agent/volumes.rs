@@ -103,8 +103,8 @@ fn tidy(host: &Host, view: &Assignments, now: Timestamp) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::model::app::volume::{VolumeKey, VolumeRecord};
     use crate::model::ids::{AppKey, AppName, ProcessName, TenantName, ViewVersion};
-    use crate::model::volume::{VolumeKey, VolumeRecord};
     use std::sync::Arc;
 
     fn record(made_at: u64) -> VolumeRecord {

@@ -6,7 +6,7 @@
 use super::Api;
 use crate::mesh::Caller;
 use crate::model::ClusterState;
-use crate::model::members::TokenKind;
+use crate::model::cluster::members::TokenKind;
 use crate::pki::{Role, Token};
 use http::request::Parts;
 use http::{Request, Response, header};
@@ -14,7 +14,8 @@ use std::convert::Infallible;
 use tonic::body::Body;
 use tonic::service::Routes;
 
-const PREFIXES: &[&str] = &[super::metrics::PATH, super::distribution::PREFIX, super::git::PREFIX];
+const PREFIXES: &[&str] =
+    &[super::public::cluster::metrics::PATH, super::public::distribution::PREFIX, super::public::git::PREFIX];
 
 /// The `WWW-Authenticate` value that makes docker and git send their credentials.
 pub(super) const BASIC_CHALLENGE: &str = "Basic realm=\"nodectl\"";

@@ -9,73 +9,36 @@
 //!
 //! A change is parsed and resolved here, then proposed; what may be changed is for
 //! `ClusterState::apply` to say. Watches read views of the state as their clients take them:
-//! a slow client skips views, it never queues them. Start with `apps.rs`.
+//! a slow client skips views, it never queues them. Start with `public/workloads/apps.rs`.
 
-mod access;
-mod agents;
-mod apps;
-mod backup;
-mod blobs;
-mod blobs_remote;
-mod capacity;
-mod conditions;
-mod config;
-mod deploy;
-mod distribution;
-mod events;
-mod git;
 mod host;
 mod http;
-mod identity;
-mod images;
-mod ingress;
-mod instances;
 mod listen;
-mod logs;
-mod machine;
-mod members;
-mod metrics;
-mod nodes;
-mod panics;
-mod plan;
-mod prefetch;
-mod projection;
+mod middleware;
+mod peer;
+mod public;
 mod raft_store;
-mod rebalance;
-mod registry;
-mod releases;
-mod roll;
-mod routing; // route ls, route explain, the access log
-mod secrets;
 mod settings;
-mod show;
-mod simulate;
 mod status;
 mod store;
 mod stream;
-mod target;
-mod tasks;
 #[cfg(test)]
 mod tests;
-mod upload;
-mod volume_data;
-mod volumes;
-mod why;
 
-pub use access::{CallerKind, allowed, is_to_a_stranger};
-pub use agents::{Heartbeat, Heartbeats};
-pub use backup::write_backup;
-pub use blobs::{Blobs, ImageKeeper, Keeping};
-pub use blobs_remote::RemoteBlobs;
-pub use deploy::content_hash;
 pub use host::{
     ExecInput, ExecOutput, ExecRequest, ExecSession, Freed, Host, HostError, Image, Layer, Loaded, LogItem,
     LogLine, LogQuery, LogSource, LogStream, Progress, Secured, Step, TerminalSize, VolumeUsage,
 };
-pub(crate) use identity::SESSION_KEY;
-pub use ingress::IngressStatus;
-pub use machine::{Machine, Remote};
-pub use members::{Gatekeeper, is_member};
+pub use middleware::access::{CallerKind, allowed, is_to_a_stranger};
+pub use peer::agents::{Heartbeat, Heartbeats};
+pub use peer::blobs::{Blobs, ImageKeeper, Keeping};
+pub use peer::blobs_remote::RemoteBlobs;
+pub(crate) use peer::identity::SESSION_KEY;
+pub use peer::machine::{Machine, Remote};
+pub use public::cluster::backup::write_backup;
+pub use public::cluster::members::{Gatekeeper, is_member};
+pub use public::ingress::IngressStatus;
+pub use public::workloads::deploy::content_hash;
 pub use settings::write_settings;
 pub use status::Fault;
 pub use store::{Leader, Store, StoreError, Watch};
@@ -138,16 +101,16 @@ const SHUTDOWN_GRACE: Duration = Duration::from_secs(3);
 struct Api {
     store: Arc<dyn Store>,
     host: Arc<dyn Host>,
-    uploads: Arc<upload::Uploads>,
+    uploads: Arc<public::upload::Uploads>,
     tasks: Option<Arc<crate::task::Runner>>,
     /// Read while an image is on its way to a name or a release, written by the collection of
     /// what has neither: what is about to be used is not freed.
     naming: Arc<RwLock<()>>,
-    pull_locks: registry::PullLocks,
+    pull_locks: public::registry::PullLocks,
     vault: Option<Vault>,
     gatekeeper: Option<Gatekeeper>,
     heartbeats: Heartbeats,
-    projections: projection::Projections,
+    projections: peer::projection::Projections,
     node: Option<NodeId>,
     dialer: Option<Dialer>,
     /// Places for strangers who present tokens.
@@ -186,7 +149,7 @@ impl Api {
 /// # Errors
 /// The upload folder cannot be made or emptied.
 pub fn routes(deps: Deps, stopping: CancellationToken) -> Result<Routes, ServeError> {
-    let uploads = upload::Uploads::open(deps.upload_dir.clone())
+    let uploads = public::upload::Uploads::open(deps.upload_dir.clone())
         .map_err(|source| ServeError::UploadDir { path: deps.upload_dir, source })?;
     let deps_host = deps.machine;
     let api = Api {
@@ -195,14 +158,14 @@ pub fn routes(deps: Deps, stopping: CancellationToken) -> Result<Routes, ServeEr
         uploads: Arc::new(uploads),
         naming: Arc::default(),
         tasks: deps_host.create_task_runner().map(Arc::new),
-        pull_locks: registry::PullLocks::default(),
+        pull_locks: public::registry::PullLocks::default(),
         vault: deps.vault,
         gatekeeper: deps.gatekeeper,
         heartbeats: deps.heartbeats,
-        projections: projection::Projections::default(),
+        projections: peer::projection::Projections::default(),
         node: deps.node,
         dialer: deps.dialer,
-        strangers: members::strangers(),
+        strangers: public::cluster::members::strangers(),
         stopping,
     };
     api.spawn_task_recovery();
@@ -249,9 +212,9 @@ pub fn routes(deps: Deps, stopping: CancellationToken) -> Result<Routes, ServeEr
         .add_service(
             reflection().build_v1alpha().expect("the descriptors are our own, checked by the build"),
         );
-    let routes = distribution::with_registry(routes.routes(), api.clone());
-    let routes = git::with_git(routes, api.clone());
-    Ok(metrics::with_page(routes, api))
+    let routes = public::distribution::with_registry(routes.routes(), api.clone());
+    let routes = public::git::with_git(routes, api.clone());
+    Ok(public::cluster::metrics::with_page(routes, api))
 }
 
 /// What a worker offers the servers, and nothing else.
@@ -346,8 +309,8 @@ async fn serve_at(
     match place {
         ApiListener::Unix(listener) => {
             server()
-                .layer(panics::CatchLayer)
-                .layer(access::AccessLayer(Some(Caller::Local)))
+                .layer(middleware::panics::CatchLayer)
+                .layer(middleware::access::AccessLayer(Some(Caller::Local)))
                 .add_routes(routes)
                 .serve_with_incoming_shutdown(listen::connections(listener), stopping.cancelled_owned())
                 .await
@@ -356,8 +319,8 @@ async fn serve_at(
             server()
                 // Registry clients and git speak HTTP/1.1.
                 .accept_http1(true)
-                .layer(panics::CatchLayer)
-                .layer(access::AccessLayer(None))
+                .layer(middleware::panics::CatchLayer)
+                .layer(middleware::access::AccessLayer(None))
                 .add_routes(routes)
                 .serve_with_incoming_shutdown(connections, stopping.cancelled_owned())
                 .await

@@ -1,8 +1,8 @@
-//! Writes cluster settings (`model::settings`), encrypting their secrets before they enter the log.
+//! Writes cluster settings (`model::cluster::settings`), encrypting their secrets before they enter the log.
 
 use super::{Api, Fault, Store, StoreError};
+use crate::model::cluster::settings::{SettingOp, SettingWrite};
 use crate::model::command::{Action, Rejection};
-use crate::model::settings::{SettingOp, SettingWrite};
 use crate::vault::Vault;
 
 /// Bounds the retries after losing a race with another writer.

@@ -1,83 +1,30 @@
 //! The command-line client: one file per command, using only gRPC. Commands that run a node, such
 //! as `dev`, are parsed here and returned to `main` for dispatch.
 //!
-//! Start reading at `args.rs` (what can be typed), then `run` below. `output.rs` says how things
-//! look to people, `views.rs` how they look as JSON, `failure.rs` how they go wrong.
+//! Start reading at `args/mod.rs` (what can be typed), then `run` below. `output/mod.rs` says how things
+//! look to people, `views/mod.rs` how they look as JSON, `failure.rs` how they go wrong.
 
-mod access_log;
-mod address;
-mod addresses;
-mod app;
 mod args;
-mod backup;
-mod build;
-mod cert;
 mod client;
-mod cluster;
-mod completions;
-mod compose;
-mod config;
-mod deploy;
-mod deploy_end;
-mod deploy_plan;
-mod deploy_screen;
-mod deploy_watch;
-mod dev;
-mod doctor;
-mod enrol;
-mod events;
-mod exec;
+mod commands;
 mod failure;
-mod follow;
-mod git;
 mod help;
-mod image;
-mod image_transfer;
-mod ingress;
-mod lifecycle;
-mod login;
-mod logs;
-mod node;
 mod output;
-mod plan;
-mod rebalance;
-mod registry;
-mod releases;
-mod resolve;
-mod roll;
-mod route;
-mod scale;
-mod secret;
-mod service;
 mod signals;
-mod site;
-mod stage;
-mod status;
 mod target;
-mod task;
 mod terminal;
-mod token;
-mod traffic;
-mod upgrade;
-mod upload;
-mod version;
 mod views;
-mod volume;
-mod volume_data;
-mod when;
-mod why;
-mod words;
 
 use crate::model::edge::HttpsListen;
-pub use addresses::{AddressOptions, AddressesHeld, held as addresses_held};
 use args::{AppVerb, Arguments, ClusterVerb, ImageVerb, NodeVerb, ServiceVerb, TokenVerb, Verb, VolumeVerb};
-pub use backup::{RecoverOptions, RecoveryReport, held};
 use clap::FromArgMatches;
-pub use dev::{announce_https as dev_announce_https, is_up as dev_is_up};
-pub use doctor::{DoctorCheck, DoctorOptions};
-pub use enrol::{How, MemberOptions, MemberUp, Role, is_up as member_is_up};
-pub use service::enable::start as start_service;
-pub use stage::{StageOptions, StageUp, is_up as stage_is_up};
+pub use commands::nodes::addresses::{AddressOptions, AddressesHeld, held as addresses_held};
+pub use commands::nodes::backup::{RecoverOptions, RecoveryReport, held};
+pub use commands::nodes::dev::{announce_https as dev_announce_https, is_up as dev_is_up};
+pub use commands::nodes::devcluster::{StageOptions, StageUp, is_up as stage_is_up};
+pub use commands::nodes::doctor::{DoctorCheck, DoctorOptions};
+pub use commands::nodes::enrol::{How, MemberOptions, MemberUp, Role, is_up as member_is_up};
+pub use commands::nodes::service::enable::start as start_service;
 
 use std::ffi::OsString;
 use std::net::SocketAddr;
@@ -148,19 +95,19 @@ pub fn parse() -> Parsed {
             };
             parsed.unwrap_or_else(|error| Parsed::Over(failure::report(&error)))
         }
-        Some(Verb::Init(args)) => member(enrol::init(args)),
-        Some(Verb::Join(args)) => member(enrol::join(args)),
-        Some(Verb::Restore(args)) => member(backup::restore(args)),
-        Some(Verb::Recover(args)) => match backup::recover(args) {
+        Some(Verb::Init(args)) => member(commands::nodes::enrol::init(args)),
+        Some(Verb::Join(args)) => member(commands::nodes::enrol::join(args)),
+        Some(Verb::Restore(args)) => member(commands::nodes::backup::restore(args)),
+        Some(Verb::Recover(args)) => match commands::nodes::backup::recover(args) {
             Ok((data_dir, options)) => Parsed::Recover(data_dir, options),
             Err(error) => Parsed::Over(failure::report(&error)),
         },
-        Some(Verb::Node(NodeVerb::Run(args))) => member(enrol::run(args)),
-        Some(Verb::Node(NodeVerb::Address(args))) => match addresses::options(args) {
+        Some(Verb::Node(NodeVerb::Run(args))) => member(commands::nodes::enrol::run(args)),
+        Some(Verb::Node(NodeVerb::Address(args))) => match commands::nodes::addresses::options(args) {
             Ok(options) => Parsed::Addresses(options),
             Err(error) => Parsed::Over(failure::report(&error)),
         },
-        Some(Verb::Doctor(args)) => match doctor::options(args) {
+        Some(Verb::Doctor(args)) => match commands::nodes::doctor::options(args) {
             Ok(options) => Parsed::Doctor(options),
             Err(error) => Parsed::Over(failure::report(&error)),
         },
@@ -190,7 +137,7 @@ fn dev_options(args: args::DevArguments) -> anyhow::Result<DevOptions> {
     check_site(&args)?;
     let data_dir = match args.data_dir {
         Some(data_dir) => data_dir,
-        None => address::default_data_dir()?,
+        None => client::address::default_data_dir()?,
     };
     Ok(DevOptions {
         site: args.dir.map(std::path::absolute).transpose()?,
@@ -203,12 +150,12 @@ fn dev_options(args: args::DevArguments) -> anyhow::Result<DevOptions> {
 
 fn stage_options(args: args::DevArguments, nodes: u8) -> anyhow::Result<StageOptions> {
     check_site(&args)?;
-    stage::options(args, nodes)
+    commands::nodes::devcluster::options(args, nodes)
 }
 
 fn check_site(args: &args::DevArguments) -> anyhow::Result<()> {
     let Some(site) = &args.dir else { return Ok(()) };
-    deploy::check_folder(
+    commands::deployments::deploy::check_folder(
         site,
         "specify another directory, or run `nodectl dev` without one to start an empty node",
     )
@@ -245,71 +192,75 @@ async fn run(verb: Verb, client: client::Client) -> anyhow::Result<ExitCode> {
         | Verb::Node(NodeVerb::Run(_) | NodeVerb::Address(_)) => {
             unreachable!("parse hands nodes and the runtime to main")
         }
-        Verb::Backup(args) => backup::run(args, client).await?,
-        Verb::Upgrade(args) => upgrade::run(args, client).await?,
-        Verb::Chaos(verb) => stage::chaos(verb, client).await?,
-        Verb::Leave(args) => return node::leave(args, client).await,
-        Verb::Login(args) => login::login(args).await?,
-        Verb::Token(TokenVerb::Create(args)) => token::create(args, client).await?,
-        Verb::Token(TokenVerb::Ls(args)) => token::list(args, client).await?,
-        Verb::Token(TokenVerb::Revoke(args)) => token::revoke(args, client).await?,
-        Verb::Token(TokenVerb::Rotate(args)) => token::rotate(args, client).await?,
-        Verb::Node(NodeVerb::Label(args)) => node::label(args, client).await?,
-        Verb::Node(NodeVerb::Rm(args)) => node::remove(args, client).await?,
-        Verb::Deploy(args) => return deploy::run(args, client, true).await,
-        Verb::Plan(args) => plan::run(args, client).await?,
-        Verb::Releases(args) => releases::list(args, client).await?,
-        Verb::Rollback(args) => return releases::rollback(args, client).await,
-        Verb::Config(verb) => return config::run(verb, client).await,
-        Verb::Secret(verb) => return secret::run(verb, client).await,
-        Verb::Key(verb) => git::key(verb, client).await?,
-        Verb::Git(verb) => git::run(verb, client).await?,
-        Verb::Cert(verb) => cert::run(verb, client).await?,
-        Verb::Ingress(verb) => ingress::run(verb, client).await?,
-        Verb::Exec(args) => return exec::run(args, client).await,
-        Verb::Run(args) => return task::run(args, client).await,
-        Verb::Task(verb) => task::manage(verb, "", client).await?,
-        Verb::Build(args) => build::run(args, client).await?,
-        Verb::Abort(args) => lifecycle::abort(args, client).await?,
-        Verb::Promote(args) => lifecycle::promote(args, client).await?,
-        Verb::Pause(args) => lifecycle::pause(args, client).await?,
-        Verb::Resume(args) => lifecycle::resume(args, client).await?,
-        Verb::Traffic(args) => traffic::run(args, client).await?,
-        Verb::Restart(args) => lifecycle::restart(args, client).await?,
-        Verb::Stop(args) => lifecycle::stop(args, client).await?,
-        Verb::Start(args) => lifecycle::start(args, client).await?,
-        Verb::Status(args) => status::run(args, client).await?,
-        Verb::Logs(args) => logs::run(args, client).await?,
-        Verb::Scale(args) => scale::run(args, client).await?,
-        Verb::App(AppVerb::Ls(args)) => app::list(args, client).await?,
-        Verb::App(AppVerb::Rm(args)) => return app::remove(args, client).await,
-        Verb::Volume(VolumeVerb::Ls(args)) => volume::list(args, client).await?,
-        Verb::Volume(VolumeVerb::Inspect(args)) => volume::inspect(args, client).await?,
-        Verb::Volume(VolumeVerb::Data(verb)) => volume_data::run(verb, client).await?,
-        Verb::Volume(VolumeVerb::Rm(args)) => volume::remove(args, client).await?,
-        Verb::Route(verb) => route::run(verb, client).await?,
-        Verb::Events(args) => events::run(args, client).await?,
-        Verb::Node(NodeVerb::Ls(args)) => node::list(args, client).await?,
-        Verb::Node(NodeVerb::Cordon(args)) => node::set(args, node::Mode::Cordon, client).await?,
-        Verb::Node(NodeVerb::Uncordon(args)) => node::set(args, node::Mode::Uncordon, client).await?,
-        Verb::Node(NodeVerb::Drain(args)) => node::drain(args, client).await?,
-        Verb::Metrics(args) => cluster::metrics(args, client).await?,
-        Verb::Rebalance(args) => rebalance::run(args, client).await?,
-        Verb::Simulate(args) => cluster::simulate(args, client).await?,
-        Verb::Cluster(ClusterVerb::Status(args)) => cluster::status(args, client).await?,
-        Verb::Image(ImageVerb::Load(args)) => image::load(args, client).await?,
-        Verb::Image(ImageVerb::Pull(args)) => image_transfer::pull(args, client).await?,
-        Verb::Image(ImageVerb::Save(args)) => image_transfer::save(args, client).await?,
-        Verb::Image(ImageVerb::Ls(args)) => image::list(args, client).await?,
-        Verb::Image(ImageVerb::Rm(args)) => image::remove(args, client).await?,
-        Verb::Image(ImageVerb::Gc(args)) => image::gc(args, client).await?,
-        Verb::Image(ImageVerb::Inspect(args)) => image::inspect(args, client).await?,
-        Verb::Registry(verb) => registry::run(verb, client).await?,
-        Verb::Import(verb) => compose::run(verb)?,
-        Verb::Why(args) => why::run(args, client).await?,
-        Verb::Service(ServiceVerb::Install(args)) => service::install(args)?,
-        Verb::Completions(args) => completions::run(args)?,
-        Verb::Version(args) => version::run(args, client).await?,
+        Verb::Backup(args) => commands::nodes::backup::run(args, client).await?,
+        Verb::Upgrade(args) => commands::nodes::upgrade::run(args, client).await?,
+        Verb::Chaos(verb) => commands::nodes::devcluster::chaos(verb, client).await?,
+        Verb::Leave(args) => return commands::nodes::node::leave(args, client).await,
+        Verb::Login(args) => commands::nodes::login::login(args).await?,
+        Verb::Token(TokenVerb::Create(args)) => commands::nodes::token::create(args, client).await?,
+        Verb::Token(TokenVerb::Ls(args)) => commands::nodes::token::list(args, client).await?,
+        Verb::Token(TokenVerb::Revoke(args)) => commands::nodes::token::revoke(args, client).await?,
+        Verb::Token(TokenVerb::Rotate(args)) => commands::nodes::token::rotate(args, client).await?,
+        Verb::Node(NodeVerb::Label(args)) => commands::nodes::node::label(args, client).await?,
+        Verb::Node(NodeVerb::Rm(args)) => commands::nodes::node::remove(args, client).await?,
+        Verb::Deploy(args) => return commands::deployments::deploy::run(args, client, true).await,
+        Verb::Plan(args) => commands::deployments::plan::run(args, client).await?,
+        Verb::Releases(args) => commands::deployments::releases::list(args, client).await?,
+        Verb::Rollback(args) => return commands::deployments::releases::rollback(args, client).await,
+        Verb::Config(verb) => return commands::apps::config::run(verb, client).await,
+        Verb::Secret(verb) => return commands::apps::secret::run(verb, client).await,
+        Verb::Key(verb) => commands::images::git::key(verb, client).await?,
+        Verb::Git(verb) => commands::images::git::run(verb, client).await?,
+        Verb::Cert(verb) => commands::routing::cert::run(verb, client).await?,
+        Verb::Ingress(verb) => commands::routing::ingress::run(verb, client).await?,
+        Verb::Exec(args) => return commands::apps::exec::run(args, client).await,
+        Verb::Run(args) => return commands::apps::task::run(args, client).await,
+        Verb::Task(verb) => commands::apps::task::manage(verb, "", client).await?,
+        Verb::Build(args) => commands::images::build::run(args, client).await?,
+        Verb::Abort(args) => commands::apps::lifecycle::abort(args, client).await?,
+        Verb::Promote(args) => commands::apps::lifecycle::promote(args, client).await?,
+        Verb::Pause(args) => commands::apps::lifecycle::pause(args, client).await?,
+        Verb::Resume(args) => commands::apps::lifecycle::resume(args, client).await?,
+        Verb::Traffic(args) => commands::deployments::traffic::run(args, client).await?,
+        Verb::Restart(args) => commands::apps::lifecycle::restart(args, client).await?,
+        Verb::Stop(args) => commands::apps::lifecycle::stop(args, client).await?,
+        Verb::Start(args) => commands::apps::lifecycle::start(args, client).await?,
+        Verb::Status(args) => commands::apps::status::run(args, client).await?,
+        Verb::Logs(args) => commands::apps::logs::run(args, client).await?,
+        Verb::Scale(args) => commands::apps::scale::run(args, client).await?,
+        Verb::App(AppVerb::Ls(args)) => commands::apps::app::list(args, client).await?,
+        Verb::App(AppVerb::Rm(args)) => return commands::apps::app::remove(args, client).await,
+        Verb::Volume(VolumeVerb::Ls(args)) => commands::apps::volume::list(args, client).await?,
+        Verb::Volume(VolumeVerb::Inspect(args)) => commands::apps::volume::inspect(args, client).await?,
+        Verb::Volume(VolumeVerb::Data(verb)) => commands::apps::volume_data::run(verb, client).await?,
+        Verb::Volume(VolumeVerb::Rm(args)) => commands::apps::volume::remove(args, client).await?,
+        Verb::Route(verb) => commands::routing::route::run(verb, client).await?,
+        Verb::Events(args) => commands::apps::events::run(args, client).await?,
+        Verb::Node(NodeVerb::Ls(args)) => commands::nodes::node::list(args, client).await?,
+        Verb::Node(NodeVerb::Cordon(args)) => {
+            commands::nodes::node::set(args, commands::nodes::node::Mode::Cordon, client).await?
+        }
+        Verb::Node(NodeVerb::Uncordon(args)) => {
+            commands::nodes::node::set(args, commands::nodes::node::Mode::Uncordon, client).await?
+        }
+        Verb::Node(NodeVerb::Drain(args)) => commands::nodes::node::drain(args, client).await?,
+        Verb::Metrics(args) => commands::nodes::cluster::metrics(args, client).await?,
+        Verb::Rebalance(args) => commands::nodes::rebalance::run(args, client).await?,
+        Verb::Simulate(args) => commands::nodes::cluster::simulate(args, client).await?,
+        Verb::Cluster(ClusterVerb::Status(args)) => commands::nodes::cluster::status(args, client).await?,
+        Verb::Image(ImageVerb::Load(args)) => commands::images::image::load(args, client).await?,
+        Verb::Image(ImageVerb::Pull(args)) => commands::images::image_transfer::pull(args, client).await?,
+        Verb::Image(ImageVerb::Save(args)) => commands::images::image_transfer::save(args, client).await?,
+        Verb::Image(ImageVerb::Ls(args)) => commands::images::image::list(args, client).await?,
+        Verb::Image(ImageVerb::Rm(args)) => commands::images::image::remove(args, client).await?,
+        Verb::Image(ImageVerb::Gc(args)) => commands::images::image::gc(args, client).await?,
+        Verb::Image(ImageVerb::Inspect(args)) => commands::images::image::inspect(args, client).await?,
+        Verb::Registry(verb) => commands::images::registry::run(verb, client).await?,
+        Verb::Import(verb) => commands::deployments::compose::run(verb)?,
+        Verb::Why(args) => commands::apps::why::run(args, client).await?,
+        Verb::Service(ServiceVerb::Install(args)) => commands::nodes::service::install(args)?,
+        Verb::Completions(args) => commands::completions::run(args)?,
+        Verb::Version(args) => commands::version::run(args, client).await?,
     }
     Ok(ExitCode::SUCCESS)
 }

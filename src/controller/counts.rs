@@ -2,7 +2,7 @@
 //! counters with their heartbeats, and this module sums them over time. The sums are kept in
 //! memory, so a new leader starts with less data. Time is an argument.
 
-use super::judge::Counts;
+use super::canary_analysis::Counts;
 use crate::model::ids::{AppKey, NodeId, ReleaseNumber};
 use crate::model::routes::counted::{Counted, Sums};
 use crate::model::time::Timestamp;

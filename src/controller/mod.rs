@@ -11,9 +11,9 @@
 //! Start with [`run`]; what it decides is in `step.rs`, which is public for the simulator: it
 //! drives the same steps under virtual time.
 
+pub mod canary_analysis;
 pub mod counts;
 pub mod detector;
-pub mod judge;
 pub mod membership;
 pub(crate) mod rebalance;
 pub mod replicas;
@@ -26,7 +26,7 @@ use crate::model::ClusterState;
 use crate::model::command::{Change, Touched};
 use crate::model::time::Timestamp;
 use crate::telemetry::figures;
-use judge::Counts;
+use canary_analysis::Counts;
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
@@ -158,3 +158,7 @@ async fn sleep(wait: Option<Duration>) {
         None => std::future::pending().await,
     }
 }
+
+// Paths of version 0.1.
+#[doc(hidden)]
+pub use canary_analysis as judge;

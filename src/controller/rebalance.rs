@@ -1,7 +1,7 @@
 //! On the leader: rebalances once the set of available nodes has grown and then settled.
 //! The moves are chosen by `scheduler::rebalance`.
 
-use crate::model::features::LEVEL_2;
+use crate::model::cluster::features::LEVEL_2;
 use crate::model::ids::NodeId;
 use crate::raft::Handle;
 use crate::scheduler::rebalance::{self, Policy};

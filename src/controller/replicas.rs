@@ -2,9 +2,9 @@
 //! Pure; returns the copies to make and the records to drop.
 
 use crate::model::ClusterState;
+use crate::model::cluster::node::{Node, NodeStatus};
 use crate::model::command::HolderChange;
 use crate::model::ids::{Digest, NodeId, Zone};
-use crate::model::node::{Node, NodeStatus};
 use crate::model::time::Timestamp;
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,6 +1,6 @@
 //! The controller's synchronous step: decides the next action from the state, leadership and time.
 
-use super::judge::{self, Counts, Uncounted};
+use super::canary_analysis::{self, Counts, Uncounted};
 use super::waits::Waits;
 use super::{Applied, Leadership};
 use crate::model::ClusterState;
@@ -116,7 +116,8 @@ impl Controller {
         agenda.planned(state, &planned);
         let mut changes = planned.changes;
         let counts = &*self.counts;
-        changes.extend(planned.trials.iter().filter_map(|app| judge::look(state, app, counts, now)));
+        changes
+            .extend(planned.trials.iter().filter_map(|app| canary_analysis::look(state, app, counts, now)));
         changes.retain(|change| {
             let Some(until) = self.waits.holds(state, change, steady) else { return true };
             self.held.extend(app_of(state, change).map(|app| (app, until)));

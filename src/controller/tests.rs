@@ -1,19 +1,19 @@
 //! The controller against a store in memory that applies at once, refuses or fails.
 
-use super::judge::{Counts, Uncounted};
+use super::canary_analysis::{Counts, Uncounted};
 use super::step::{Controller, Next};
 use super::{Applied, Closed, Leadership, ProposeError, Store, Wake, run};
 use crate::model::ClusterState;
+use crate::model::app::placement::Placement;
 use crate::model::app::{AppSpec, DeployPolicy, DeploymentStatus, ProcessSpec, Strategy};
+use crate::model::cluster::node::NodeStatus;
 use crate::model::command::{Action, Change, ChangeKind, Touched};
 use crate::model::ids::{AppKey, DeploymentId, ProcessName, ReleaseNumber};
 use crate::model::instance::{Desired, Exit};
-use crate::model::node::NodeStatus;
-use crate::model::placement::Placement;
 use crate::model::resources::Resources;
 use crate::model::routes::counted::Counted;
 use crate::model::time::Timestamp;
-use crate::scheduler::world::{World, key};
+use crate::scheduler::tests::world::{World, key};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

@@ -3,11 +3,11 @@
 //! restarts the timers. Pure.
 
 use crate::model::ClusterState;
+use crate::model::app::placement::EXCLUSIVE_DEADLINE;
+use crate::model::cluster::node::NodeStatus;
 use crate::model::command::{Change, ChangeKind};
 use crate::model::ids::{AppKey, NodeId, ProcessKey, ProcessName};
 use crate::model::instance::Phase;
-use crate::model::node::NodeStatus;
-use crate::model::placement::EXCLUSIVE_DEADLINE;
 use crate::model::time::Timestamp;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

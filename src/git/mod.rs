@@ -1,7 +1,7 @@
 //! Deploys by `git push`, using the host's `git`.
 //!
 //! ```text
-//! ssh.rs, api/git.rs ─► receive.rs ─► git receive-pack ─► hook.rs ─► nodectl deploy
+//! ssh.rs, api/public/git.rs ─► receive.rs ─► git receive-pack ─► hook.rs ─► nodectl deploy
 //!   authenticate        one per app                       its exit status accepts or rejects the push
 //! ```
 

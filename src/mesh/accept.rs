@@ -1,8 +1,8 @@
 //! Accepts mesh connections: performs a bounded TLS handshake and attaches the peer's identity.
 
 use super::caller::Caller;
-use super::crowd::{Guest, HandshakeLimiter};
-use super::lifelines::{ConnectionRegistry, Lifeline};
+use super::connection_registry::{ConnectionRegistry, Lifeline};
+use super::handshake_limiter::{Guest, HandshakeLimiter};
 use super::tunnel;
 use crate::pki::{Credentials, Rotating, WebIssuer, peer_of, server_config};
 use rustls::ServerConfig;

@@ -9,9 +9,9 @@
 
 mod accept;
 mod caller;
-mod crowd;
+mod connection_registry;
 mod dial;
-mod lifelines;
+mod handshake_limiter;
 pub(crate) mod probe;
 mod tunnel;
 
@@ -19,9 +19,9 @@ pub use accept::Servers;
 pub(crate) use accept::accept_with_web;
 pub use accept::{Accepted, Entry, accept};
 pub use caller::Caller;
-pub(crate) use crowd::HandshakeLimiter;
+pub use connection_registry::{ConnectionRegistry, Lifeline};
 pub use dial::{Dialer, Timing, channel_to_any, dial_pinned};
-pub use lifelines::{ConnectionRegistry, Lifeline};
+pub(crate) use handshake_limiter::HandshakeLimiter;
 pub(crate) use tunnel::pass_on;
 
 #[doc(hidden)]

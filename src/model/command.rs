@@ -1,21 +1,21 @@
 //! The commands that change the state. A command is a value: whoever makes it has read the clock,
 //! checked the caller and resolved the names; `apply` only decides.
 
+use super::app::canary::{Judgement, Weights};
+use super::app::config::ConfigKey;
+use super::app::secret::{DataKey, Sealed, SecretId};
 use super::app::{AppSpec, DeploymentStatus, Stage};
-use super::calls::Call;
-use super::config::ConfigKey;
+use super::cluster::members::{RequestedRole, Timing, Token};
+use super::cluster::node::NodeStatus;
+use super::cluster::settings::SettingChange;
+use super::idempotency::Call;
 use super::ids::{
     AppKey, ConfigSetName, DeploymentId, Digest, InstanceId, NodeId, NodeName, ProcessName, RaftId,
     ReleaseNumber, TenantName, Zone,
 };
 use super::instance::Observed;
-use super::members::{RequestedRole, Timing, Token};
-use super::node::NodeStatus;
 use super::resources::Resources;
-use super::secret::{DataKey, Sealed, SecretId};
-use super::settings::SettingChange;
 use super::time::Timestamp;
-use super::trial::{Judgement, Weights};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 

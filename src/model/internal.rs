@@ -109,7 +109,7 @@ mod tests {
     use super::*;
     use crate::model::app::{ProcessSpec, TcpSpec};
     use crate::model::command::Action;
-    use crate::scheduler::world::{World, key};
+    use crate::scheduler::tests::world::{World, key};
 
     fn spec(ports: &[(&str, u16)], tcp: &[(&str, Option<u16>)]) -> AppSpec {
         let name = |text: &str| ProcessName::new(text).unwrap();

@@ -1,50 +1,57 @@
 //! Values and pure rules. No clock, no randomness, no IO, no generated types.
 //! Start with `state.rs` (what the cluster knows), then `command.rs` (what may change it)
-//! and `apply.rs` (how).
+//! and `apply/mod.rs` (how).
 
 pub mod app;
 mod apply;
-pub mod calls;
-mod changes;
 pub mod cluster;
 pub mod command;
-pub mod common;
-pub mod config;
-mod configs;
-mod deploy;
-pub mod describe;
 pub mod edge;
 pub mod event;
-pub(crate) mod features;
-mod holders;
+pub mod idempotency;
 pub mod ids;
 pub(crate) mod ingress;
 pub mod instance;
 pub mod internal;
 pub mod manifest;
-pub mod members;
-pub mod near;
-pub mod node;
-pub mod placement;
 pub mod planted;
 pub mod project;
-pub mod quantity;
 pub mod resources;
 pub mod routes;
-mod routing; // routes to ordered rules
-pub mod secret;
-mod secrets;
-pub mod settings;
-pub mod shared;
-mod stages;
 pub mod state;
-pub mod target;
+pub mod syntax;
 pub(crate) mod task; // one-off commands and builds
 pub mod time;
-mod traffic;
-pub mod trial;
-pub mod volume;
-mod volumes;
 
-pub use configs::{Configured, Missing};
+pub use apply::configs::{Configured, Missing};
 pub use state::ClusterState;
+
+// Paths of version 0.1.
+#[doc(hidden)]
+pub use app::canary as trial;
+#[doc(hidden)]
+pub use app::config;
+#[doc(hidden)]
+pub use app::describe;
+#[doc(hidden)]
+pub use app::placement;
+#[doc(hidden)]
+pub use app::secret;
+#[doc(hidden)]
+pub use app::volume;
+#[doc(hidden)]
+pub use cluster::members;
+#[doc(hidden)]
+pub use cluster::node;
+#[doc(hidden)]
+pub use idempotency as calls;
+#[doc(hidden)]
+pub use project::common;
+#[doc(hidden)]
+pub use project::shared;
+#[doc(hidden)]
+pub use syntax::quantity;
+#[doc(hidden)]
+pub use syntax::suggest as near;
+#[doc(hidden)]
+pub use syntax::target;

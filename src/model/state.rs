@@ -6,20 +6,20 @@
 //! derived from `instances` and are kept by the few functions at the end of this file;
 //! `check_indexes` says whether they still agree, and the tests ask it.
 
+use super::app::config::{ConfigKey, ConfigRecord};
+use super::app::secret::{DataKey, Secret, SecretId};
+use super::app::volume::{VolumeKey, VolumeRecord};
 use super::app::{App, Deployment, Release};
-use super::calls::Caller;
+use super::cluster::members::{Operator, Timing, Token};
+use super::cluster::node::{Node, NodeStatus};
+use super::cluster::settings::Setting;
 use super::command::ImageRecord;
-use super::config::{ConfigKey, ConfigRecord};
+use super::idempotency::Caller;
 use super::ids::{AppKey, DeploymentId, Digest, InstanceId, NodeId, ProcessKey, ReleaseNumber, TenantName};
 use super::instance::{Instance, Phase};
-use super::members::{Operator, Timing, Token};
-use super::node::{Node, NodeStatus};
 use super::planted::{Bug, is_planted};
 use super::resources::Resources;
-use super::secret::{DataKey, Secret, SecretId};
-use super::settings::Setting;
 use super::time::Timestamp;
-use super::volume::{VolumeKey, VolumeRecord};
 use imbl::{OrdMap, OrdSet};
 use std::sync::Arc;
 
@@ -64,16 +64,16 @@ pub struct ClusterState {
     pub data_key: u64,
     /// The highest version of those that were removed: later ones go on from there.
     pub secret_floor: u64,
-    /// Cluster-wide records by key; see `settings.rs`.
+    /// Cluster-wide records by key; see `cluster/settings.rs`.
     pub settings: OrdMap<String, Arc<Setting>>,
     pub images: OrdMap<(TenantName, String), Arc<ImageRecord>>,
-    /// Nodes that hold an image durably; see `holders.rs`. No entry is empty.
+    /// Nodes that hold an image durably; see `apply/holders.rs`. No entry is empty.
     pub holders: OrdMap<Digest, OrdSet<NodeId>>,
     /// Where the data of each slot lies.
     pub volumes: OrdMap<VolumeKey, Arc<VolumeRecord>>,
     /// Until when a copy of an exclusive process may still run that the cluster no longer sees.
     pub fences: OrdMap<ProcessKey, Timestamp>,
-    /// Whose commands were carried out of late: see `calls.rs`.
+    /// Whose commands were carried out of late: see `idempotency.rs`.
     pub callers: OrdMap<u64, Caller>,
 
     // Written through `put_instance` and `remove_instance` only.
@@ -130,7 +130,7 @@ impl ClusterState {
         &'a self,
         newer: &'a ClusterState,
     ) -> impl Iterator<Item = &'a Arc<Instance>> {
-        super::common::differing(&self.instances, &newer.instances).map(|(_, instance)| instance)
+        super::project::common::differing(&self.instances, &newer.instances).map(|(_, instance)| instance)
     }
 
     /// In the order of their ids.

@@ -4,9 +4,9 @@
 //! leader holds any state for it, so elections do not affect it. Records are settings under `task/`.
 
 use super::ClusterState;
+use super::cluster::node::NodeStatus;
+use super::cluster::settings::SettingChange;
 use super::ids::NodeId;
-use super::node::NodeStatus;
-use super::settings::SettingChange;
 use serde::{Deserialize, Serialize};
 
 const KEY_PREFIX: &str = "task/";

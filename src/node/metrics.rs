@@ -1,12 +1,12 @@
 //! Collects the node's metrics on request and renders them as OpenMetrics text. Naming follows
 //! <https://prometheus.io/docs/practices/naming/>.
 
-use super::ground::StateSource;
+use super::state_source::StateSource;
 use crate::agent::containers;
 use crate::model::cluster::condition::Condition;
+use crate::model::cluster::node::NodeStatus;
 use crate::model::ids::{InstanceId, NodeId, ProcessKey, RaftId};
 use crate::model::instance::{Instance, Phase};
-use crate::model::node::NodeStatus;
 use crate::proxy::{self, Supervisor};
 use crate::raft;
 use crate::runtime;

@@ -1,47 +1,27 @@
 //! The composition root: opens the stores, starts the loops, orders the shutdown. No logic
 //! of its own. Start with `run.rs`.
 
-mod addresses;
-mod backups;
-mod cluster;
-mod counts;
-mod enrol;
-mod folder;
-mod gate;
-mod git;
-mod ground;
+mod adapters;
+mod data_dir;
 mod health;
-mod host;
-mod identity;
-mod images;
-mod ingress;
-mod leading;
-mod leases;
+pub mod loops;
 mod machine;
+mod membership;
 mod metrics;
-pub mod publish;
-mod recovery;
-mod remote;
-mod renewal;
-mod replicas;
 mod run;
 mod run_dir;
-mod secrets;
 mod serving;
 mod settings;
 mod signals;
-mod store;
+mod state_source;
 mod tasks;
-mod transfer;
 mod upgrading;
-mod wiring;
-mod worker;
 
-pub use addresses::{Addresses, NewAddresses, addresses};
-pub use enrol::{Choice, Enrolment};
 pub use health::doctor;
-pub use ingress::DevHttps;
-pub use recovery::{Holdings, Voter, holdings, recover};
+pub use loops::ingress::DevHttps;
+pub use membership::addresses::{Addresses, NewAddresses, addresses};
+pub use membership::enrol::{Choice, Enrolment};
+pub use membership::recovery::{Holdings, Voter, holdings, recover};
 pub use run::{Options, Part, Standing, Up};
 
 use futures_util::future::LocalBoxFuture;
@@ -67,7 +47,7 @@ pub fn is_enrolled(data_dir: &Path) -> bool {
 /// # Errors
 /// Its keys can't be read.
 pub fn is_of_cluster(data_dir: &Path, token: &crate::pki::Token) -> anyhow::Result<bool> {
-    let credentials = crate::pki::Keyring::open(&enrol::keyring_dir(data_dir))?.credentials()?;
+    let credentials = crate::pki::Keyring::open(&membership::enrol::keyring_dir(data_dir))?.credentials()?;
     Ok(credentials.roots().iter().any(|root| token.is_for(root)))
 }
 
@@ -95,9 +75,9 @@ fn run_in_foreground(
     foreground(async {
         if let Some((choice, enrolment)) = member {
             if enrolment.is_some() {
-                enrol::check_host(choice)?;
+                membership::enrol::check_host(choice)?;
             }
-            enrol::enrol(choice, enrolment).await?;
+            membership::enrol::enrol(choice, enrolment).await?;
         }
         run::run(options, on_up).await
     })
@@ -106,8 +86,8 @@ fn run_in_foreground(
 /// Enrols a node for a service to run.
 pub fn enrol_for_service(choice: &Choice, enrolment: Option<Enrolment>) -> ExitCode {
     foreground(async {
-        enrol::check_host(choice)?;
-        enrol::enrol(choice, enrolment).await
+        membership::enrol::check_host(choice)?;
+        membership::enrol::enrol(choice, enrolment).await
     })
 }
 
@@ -115,9 +95,9 @@ pub fn enrol_for_service(choice: &Choice, enrolment: Option<Enrolment>) -> ExitC
 pub fn enrol_only(choice: &Choice, enrolment: Option<Enrolment>, run_with: &str) -> ExitCode {
     foreground(async {
         if enrolment.is_some() {
-            enrol::check_host(choice)?;
+            membership::enrol::check_host(choice)?;
         }
-        enrol::enrol(choice, enrolment).await?;
+        membership::enrol::enrol(choice, enrolment).await?;
         println!("enrolled; run it with: {run_with} --data-dir {}", choice.data_dir.display());
         Ok(())
     })
@@ -170,3 +150,7 @@ fn hint(text: &str) -> Option<&'static str> {
     ];
     of_disk.into_iter().find(|(sign, _)| text.contains(sign)).map(|(_, hint)| hint)
 }
+
+// Paths of version 0.1.
+#[doc(hidden)]
+pub use loops::publish;

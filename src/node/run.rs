@@ -1,31 +1,31 @@
 //! Startup and shutdown of a foreground node, standalone (`nodectl dev`) or in a cluster.
 
-use super::cluster::Cluster;
-use super::counts;
-use super::enrol::keyring_dir;
-use super::folder::DataDir;
-use super::gate::ProxyGate;
-use super::ground::{Reports, StateSource};
-use super::host::ThisHost;
-use super::images::Images;
-use super::ingress::{DevHttps, Ingress};
+use super::adapters::gate::ProxyGate;
+use super::adapters::host::ThisHost;
+use super::adapters::images::Images;
+use super::adapters::secrets::Opener;
+use super::adapters::wiring::Bridge;
+use super::data_dir::DataDir;
+use super::loops::counts;
+use super::loops::ingress::{DevHttps, Ingress};
+use super::membership::cluster::Cluster;
+use super::membership::enrol::keyring_dir;
+use super::membership::worker::Link;
 use super::run_dir;
-use super::secrets::Opener;
 use super::serving::{
     open_network, register, spawn_api, spawn_controller, spawn_firewall, spawn_proxy_weight, spawn_replicas,
     spawn_served, spawn_volumes, spawn_worker_api, start_proxy,
 };
 use super::settings::Settings;
 use super::signals::{Stop, StopSignal};
+use super::state_source::{Reports, StateSource};
 use super::tasks::{Policy, Tasks, waited_for};
 use super::upgrading;
-use super::wiring::Bridge;
-use super::worker::Link;
 use crate::agent::leases::Leases;
 use crate::agent::{self, containers};
 use crate::controller::counts::Ledger;
+use crate::model::cluster::members::Timing;
 use crate::model::ids::ViewVersion;
-use crate::model::members::Timing;
 use crate::model::project;
 use crate::pki::Keyring;
 use crate::proxy::Supervisor;
@@ -177,7 +177,7 @@ where
         ended = Err(anyhow::anyhow!(
             "another machine is running with this node's identity, so this one has \
              stopped: one data directory is a copy of the other. {}",
-            super::identity::CLONE_ADVICE
+            super::membership::identity::CLONE_ADVICE
         ));
     } else if options.leave_running && !is_removed && stop.came() == Some(Stop::Terminate) {
         parts.leave().await;
@@ -400,7 +400,7 @@ impl Node {
         ingress.spawn(&mut tasks, &ground, vault.clone(), node);
         let assignments = ground.assignments(node, agent::acted(&data.join("acted")), &mut tasks);
         spawn_volumes(&mut tasks, containers.clone(), assignments.clone());
-        super::leases::spawn(
+        super::loops::leases::spawn(
             &mut tasks,
             ground.clone(),
             node,
@@ -444,7 +444,7 @@ impl Node {
             program: program.path().to_path_buf(),
         };
         let (cluster, listener) = mesh.unzip();
-        super::git::spawn(&mut tasks, &host, vault.as_ref(), cluster.as_ref());
+        super::loops::git::spawn(&mut tasks, &host, vault.as_ref(), cluster.as_ref());
         super::health::spawn(&mut tasks, &host, &runtime, cluster.as_ref());
         let mesh = cluster.as_ref().zip(listener);
         let ledger = Ledger::default();

@@ -1,12 +1,12 @@
 //! Starts a node's network, proxy and API, and the loops that maintain them.
 
-use super::cluster::Cluster;
-use super::ground::Served;
-use super::host::ThisHost;
-use super::images::Images;
+use super::adapters::host::ThisHost;
+use super::adapters::images::Images;
+use super::adapters::remote::EveryHost;
+use super::adapters::store::Controlled;
 use super::machine;
-use super::remote::EveryHost;
-use super::store::Controlled;
+use super::membership::cluster::Cluster;
+use super::state_source::Served;
 use super::tasks::{Policy, Tasks};
 use crate::agent;
 use crate::agent::containers;
@@ -174,7 +174,7 @@ pub(super) fn spawn_replicas(tasks: &mut Tasks, images: Images, raft: raft::Hand
     tasks.spawn("replicas", Policy::Essential, async move {
         tokio::select! {
             () = shutdown.cancelled() => Ok(()),
-            ended = super::replicas::run(images, raft) => ended,
+            ended = super::loops::replicas::run(images, raft) => ended,
         }
     });
 }

@@ -1,11 +1,11 @@
 //! `node.toml` in the data directory: enrollment options and last known server addresses. Operators
 //! may edit it while the node is stopped.
 
+use crate::model::app::placement::Attribute;
+use crate::model::cluster::members::Timing;
+use crate::model::cluster::node::Node;
 use crate::model::edge::HttpsListen;
 use crate::model::ids::{NodeId, NodeName, RaftId, Zone};
-use crate::model::members::Timing;
-use crate::model::node::Node;
-use crate::model::placement::Attribute;
 use crate::runtime::network::Addressing;
 use anyhow::bail;
 use serde::{Deserialize, Serialize};

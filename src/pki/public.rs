@@ -2,8 +2,8 @@
 
 use super::Error;
 use super::keyring::armour;
+use crate::model::app::secret::SecretValue;
 use crate::model::ingress::certificates::Certificate;
-use crate::model::secret::SecretValue;
 use crate::model::time::Timestamp;
 use rustls::crypto::ring::sign::any_supported_type;
 use rustls::pki_types::pem::PemObject;

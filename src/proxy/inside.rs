@@ -2,9 +2,10 @@
 //! kernel supplies the original destination. Port 80 is proxied as HTTP and other ports as TCP
 //! (`stream.rs`). Connections that were not redirected are closed.
 
-use super::headers::Peer;
+use super::http::connection;
+use super::http::headers::Peer;
+use super::stream;
 use super::worker::Worker;
-use super::{connection, stream};
 use crate::model::routes::internal::{HTTP_PORT, number_of};
 use socket2::SockRef;
 use std::cell::{Cell, RefCell};

@@ -7,66 +7,41 @@
 //!  Supervisor ── control socket, frames ─────► control ──► worker per core: accept, route,
 //!     │  keeps every listening socket,            │          balance, forward
 //!     │  so none is lost when a side dies         └──────── gates, statistics
-//!     └─ spawn.rs: start or adopt                 │  ▲
+//!     └─ control/spawn.rs: start or adopt                 │  ▲
 //!                                                 ▼  │ hops: HTTP/2 over mTLS
 //!                                          the proxies of other nodes
 //! ```
-//! Read `supervisor.rs` for the node's side, `process.rs` for the proxy's, then `worker.rs`,
-//! `forward.rs` and `exchange.rs` for a request's way, `hop/` for the way to another node. What a
+//! Read `control/supervisor.rs` for the node's side, `process.rs` for the proxy's, then `worker.rs`,
+//! `http/forward.rs` and `upstream/exchange.rs` for a request's way, `hop/` for the way to another node. What a
 //! rule matches is in `model::routes`; where tables come from is not known here. `edge/` and `tls/`
 //! handle a public connection before its first request.
 
-mod backend;
-mod balance;
-mod body;
 mod by_release;
 mod confine;
-mod connection;
 mod control;
-mod convert;
-mod descriptors;
 mod edge;
-mod exchange;
-mod forward;
-#[doc(hidden)] // public for the fuzz target
-pub mod framing;
-mod guard;
-mod handover;
-mod headers;
-mod heads;
-mod health;
 mod hop;
-mod host;
+pub mod http;
 mod inside;
-mod link;
-mod listen;
-mod pages;
-mod parking;
 mod process;
 mod routing;
-mod sockets;
-mod spawn;
 mod stats;
-mod sticky;
 mod stream;
-mod supervisor;
 mod table;
 mod tick;
 mod tls;
-mod tunnel;
 mod upstream;
-mod wire;
 mod worker;
 
 pub use by_release::ReleaseStats;
+pub use control::sockets::{INSIDE_PORT, Inside, NAMES_PORT};
+pub use control::supervisor::{Event, GateClosed, Supervisor};
 pub(crate) use edge::listeners::Protocol as ListenerProtocol;
 #[doc(hidden)]
 pub use edge::proxy_protocol::ProxyHeader;
 pub use process::main;
 pub use routing::access_log::{AccessEntry, AccessPage, AccessQuery};
-pub use sockets::{INSIDE_PORT, Inside, NAMES_PORT};
 pub use stats::{InstanceStats, LATENCY_BOUNDS_US, ServiceStats, Stats};
-pub use supervisor::{Event, GateClosed, Supervisor};
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;

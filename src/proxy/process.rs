@@ -1,10 +1,11 @@
 //! The proxy process's entry point: receives sockets from the node, drops privileges, starts the
-//! worker threads and serves the control socket (`control.rs`) until shutdown.
+//! worker threads and serves the control socket (`control/server.rs`) until shutdown.
 
-use super::control::{self, Control};
-use super::parking::PendingQueue;
-use super::sockets::{Counts, Sockets};
-use super::{Limits, confine, convert, descriptors, wire, worker};
+use super::control::server::{self, Control};
+use super::control::sockets::{Counts, Sockets};
+use super::control::{convert, descriptors, wire};
+use super::upstream::pending::PendingQueue;
+use super::{Limits, confine, worker};
 use crate::discovery;
 use crate::model::routes::RoutingTable;
 use std::io::{self, Write};
@@ -98,13 +99,13 @@ fn run() -> Result<(), Error> {
         program: boot.program,
     };
     let first =
-        control::First { table, closed_gates: boot.closed_gates, identity: boot.identity, edge: boot.edge };
+        server::First { table, closed_gates: boot.closed_gates, identity: boot.identity, edge: boot.edge };
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .map_err(|e| Error::Io("start the runtime", e))?;
     runtime
-        .block_on(control::run(state, first, troubles, move || {
+        .block_on(server::run(state, first, troubles, move || {
             // The node waits for this; if it is gone it no longer does.
             let _ = descriptors::send_frame(&node, wire::Body::Pong(wire::Number { value: 0 }), &[]);
             drop(node);

@@ -2,7 +2,8 @@
 //! each proxy process.
 
 use super::by_release::{ByRelease, ReleaseStats};
-use super::{convert, tick, wire};
+use super::control::{convert, wire};
+use super::tick;
 use crate::model::ids::{InstanceId, NodeId, ProcessKey, ReleaseNumber};
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};

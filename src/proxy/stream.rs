@@ -10,11 +10,11 @@
 //! direction is passed on as that, all else as a reset; and should this process vanish, the kernel
 //! resets what it had, since that is what its sockets say until both directions have ended well.
 
-use super::backend::{Backend, StreamLease, Way};
-use super::guard::Watched;
 use super::hop;
+use super::http::guard::Watched;
 use super::stats::{ServiceCounters, count};
 use super::table::Service;
+use super::upstream::backend::{Backend, StreamLease, Way};
 use super::worker::{ConnectionRegistration, Worker};
 use socket2::{SockRef, TcpKeepalive};
 use std::rc::Rc;

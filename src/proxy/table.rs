@@ -1,14 +1,14 @@
 //! The routing table as one worker uses it: an index by host, and the worker's own backends
 //! behind each service. Built anew from each table; backends that stay keep their pools.
 
-use super::backend::Backend;
-use super::balance::Balance;
-use super::pages::Problem;
-use super::parking::Queue;
+use super::http::pages::Problem;
 use super::routing::access_log::AccessLog;
 use super::routing::{Index, InternalRoutes, Route};
 use super::stats::ServiceCounters;
-use super::sticky;
+use super::upstream::backend::Backend;
+use super::upstream::balance::Balance;
+use super::upstream::pending::Queue;
+use super::upstream::sticky;
 use crate::model::ids::{AppKey, ProcessKey, ProcessName, ViewVersion};
 use crate::model::routes::internal::is_internal;
 use crate::model::routes::matcher::RequestFacts;

@@ -1,16 +1,17 @@
 //! One worker: a thread with its own runtime, listeners, connections, table and pools. It
 //! shares nothing with the others; the control thread tells it what changes.
 
-use super::backend::{Backend, Key, Way};
+use super::control::wire;
 use super::edge::Edge;
 use super::edge::accept::{AcceptLoops, dispatch};
 use super::edge::listeners::{ListenerSet, Protocol};
-use super::guard::{Phase, Watched};
 use super::hop::{self, Hops, Tls};
-use super::parking::{PendingQueue, Queue};
+use super::http::guard::{Phase, Watched};
 use super::stats::{InstanceStats, ServiceCounters, Stats};
 use super::table::{Lasting, Table};
-use super::{AccessEntry, AccessQuery, Limits, inside, tick, wire};
+use super::upstream::backend::{Backend, Key, Way};
+use super::upstream::pending::{PendingQueue, Queue};
+use super::{AccessEntry, AccessQuery, Limits, inside, tick};
 use crate::model::ids::{InstanceId, NodeId, ProcessKey};
 use crate::model::routes::{BackendLocation as Listed, RoutingTable};
 use http::HeaderValue;

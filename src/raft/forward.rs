@@ -1,5 +1,5 @@
 //! Forwards writes and reads to the leader. Failed or uncertain writes are retried on the next
-//! leader; idempotency keys (`model/calls.rs`) ensure they are applied once.
+//! leader; idempotency keys (`model/idempotency.rs`) ensure they are applied once.
 
 use super::error::{ProposeError, ReadError};
 use super::handle::{Handle, Leader};

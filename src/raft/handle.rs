@@ -10,7 +10,7 @@ use super::propose::{Calls, propose_error};
 use super::reads::Rounds;
 use super::types::{Member, TypeConfig};
 use super::writer::Queue;
-use super::{network, vigil};
+use super::{leader_monitor, network};
 use crate::clock;
 use crate::mesh::Dialer;
 use crate::model::ids::NodeId;
@@ -168,7 +168,7 @@ impl Handle {
             disk,
             open,
         });
-        tokio::spawn(vigil::keep(Arc::downgrade(&inner), broken_too));
+        tokio::spawn(leader_monitor::keep(Arc::downgrade(&inner), broken_too));
         Handle { inner }
     }
 

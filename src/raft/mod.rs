@@ -2,7 +2,7 @@
 //! whether there is one server or five.
 //!
 //! ```text
-//! propose ─► openraft ─► log.rs ─► writer.rs ─► parts.rs (wal/, names.rs), mark.rs
+//! propose ─► openraft ─► log.rs ─► writer.rs ─► parts.rs (wal/, metadata_store.rs), watermark.rs
 //!                │ committed         one sync for all who wait
 //!                ▼
 //!           machine.rs ─► ClusterState::apply ─► hub.rs ─► view, subscribe
@@ -20,10 +20,10 @@ mod error;
 mod forward;
 mod handle;
 mod hub;
+mod leader_monitor;
 mod log;
 mod machine;
-mod mark;
-mod names;
+mod metadata_store;
 mod network;
 mod offline;
 mod open;
@@ -36,8 +36,8 @@ mod snapshot;
 #[cfg(test)]
 mod tests;
 mod types;
-mod vigil;
 mod wal;
+mod watermark;
 mod writer;
 
 pub use error::{Error, ProposeError, ReadError, is_full};

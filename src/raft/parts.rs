@@ -1,4 +1,4 @@
-//! Combines the write-ahead log (`wal/`: entries, vote and log metadata) with sled (`names.rs`:
+//! Combines the write-ahead log (`wal/`: entries, vote and log metadata) with sled (`metadata_store.rs`:
 //! store identity and snapshot list).
 //!
 //! Nothing depends on sled alone. Each of the log's files says whose it is, and a snapshot can
@@ -6,7 +6,7 @@
 
 use super::disk::{Disk, Name, Op};
 use super::envelope::{Fault, Kind, open, seal};
-use super::names::MetadataStore;
+use super::metadata_store::MetadataStore;
 use super::snapshot;
 use super::wal::Wal;
 use crate::clock;

@@ -1,5 +1,5 @@
 //! Proposes commands locally or through the leader, retrying on the next leader if the outcome is
-//! unknown. Idempotency keys (`model/calls.rs`) ensure they are applied once.
+//! unknown. Idempotency keys (`model/idempotency.rs`) ensure they are applied once.
 
 use super::batch::{self, Answer};
 use super::error::ProposeError;
@@ -7,9 +7,9 @@ use super::forward::{self, Forwarded};
 use super::handle::{Handle, Leader, fatal};
 use super::types::{Encoded, Response, TypeConfig};
 use crate::clock;
-use crate::model::calls::Call;
+use crate::model::cluster::features;
 use crate::model::command::{Action, Command, Outcome, Reply};
-use crate::model::features;
+use crate::model::idempotency::Call;
 use crate::proto::{levels, v1};
 use crate::telemetry::figures;
 use bytes::Bytes;

@@ -2,7 +2,7 @@
 //!
 //! - a record that is not what was written (its checksum), or lies in another place;
 //! - a hole in the log, a log that does not reach from the snapshot, ids out of order;
-//! - a log whose end is gone, or a vote that went back: by the mark (`mark.rs`), which knows
+//! - a log whose end is gone, or a vote that went back: by the mark (`watermark.rs`), which knows
 //!   of every sync before the last crash except after a power cut, where it may be some
 //!   seconds older, and by the committed record;
 //! - a store that vanished while its mark stayed, or the other way round.
@@ -12,9 +12,9 @@
 use super::disk::{Disk, Name};
 use super::envelope::{Fault, Kind, open};
 use super::log::Index;
-use super::mark::Known;
 use super::snapshot::{self, Applied, SnapshotFile};
 use super::types::{LogId, SnapshotMeta, Vote, open_entry, optional_log_id, vote_from_wire};
+use super::watermark::Known;
 use crate::proto::v1;
 use openraft::EntryPayload;
 use prost::Message;

@@ -302,7 +302,7 @@ fn state_from_header(header: v1::StateHeader) -> Result<ClusterState, Fault> {
     state.index = header.index;
     state.cluster_id = convert::hex_u128(&header.cluster_id, "cluster_id").map_err(sense)?;
     state.incarnation = header.incarnation;
-    if header.feature_level > crate::model::features::NEWEST {
+    if header.feature_level > crate::model::cluster::features::NEWEST {
         return Err(Fault::Newer(format!("is at feature level {}", header.feature_level)));
     }
     state.feature_level = header.feature_level;
@@ -329,15 +329,15 @@ fn restore(
     events: &mut EventRing,
     record: v1::snapshot_record::Record,
 ) -> Result<(), Fault> {
+    use crate::model::app::config::ConfigRecord;
+    use crate::model::app::secret::DataKey;
+    use crate::model::app::volume::VolumeRecord;
     use crate::model::app::{App, Deployment, Release};
+    use crate::model::cluster::members::{Operator, Token};
+    use crate::model::cluster::node::Node;
     use crate::model::command::{ImageRecord, Outcome};
-    use crate::model::config::ConfigRecord;
     use crate::model::ids::{AppKey, ProcessKey, ProcessName};
     use crate::model::instance::Instance;
-    use crate::model::members::{Operator, Token};
-    use crate::model::node::Node;
-    use crate::model::secret::DataKey;
-    use crate::model::volume::VolumeRecord;
     use v1::snapshot_record::Record;
     match record {
         Record::Node(node) => {

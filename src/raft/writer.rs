@@ -3,8 +3,8 @@
 //! buffered until the next write.
 
 use super::disk::{Disk, Name, Op};
-use super::mark::{Known, Watermark};
 use super::types::{LogId, TypeConfig, Vote};
+use super::watermark::{Known, Watermark};
 use crate::telemetry::figures;
 use bytes::Bytes;
 use openraft::storage::IOFlushed;

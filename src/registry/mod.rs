@@ -2,7 +2,7 @@
 //!
 //! `route.rs` parses URLs and `manifest.rs` pushed manifests. `catalog.rs` defines the replicated
 //! records of a repository, `retention.rs` when they expire and which servers store a blob.
-//! `api::distribution` serves the protocol.
+//! `api::public::distribution` serves the protocol.
 
 pub mod catalog;
 mod digest;

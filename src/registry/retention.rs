@@ -7,9 +7,9 @@
 use super::OciDigest;
 use super::catalog::{Kind, Repository};
 use crate::model::ClusterState;
+use crate::model::cluster::node::{Node, NodeStatus};
+use crate::model::cluster::settings::{Setting, SettingWrite};
 use crate::model::ids::Digest;
-use crate::model::node::{Node, NodeStatus};
-use crate::model::settings::{Setting, SettingWrite};
 use crate::model::time::Timestamp;
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,14 +1,14 @@
 //! The node's handle to one container: its current state and operations.
 
 use crate::model::ids::InstanceId;
-use crate::runtime::boottime::BootTime;
 use crate::runtime::exec::{ExecSession, ExecSpec, OpenError};
 use crate::runtime::exit::Exit;
+use crate::runtime::host::boottime::BootTime;
 use crate::runtime::launch::ContainerConfig;
 use crate::runtime::manager::{Error, Inner};
-use crate::runtime::protocol::{self, Answer, Reply, Request, Snapshot, Verb};
 use crate::runtime::reclaim::Remains;
 use crate::runtime::shim;
+use crate::runtime::shim::protocol::{self, Answer, Reply, Request, Snapshot, Verb};
 use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;

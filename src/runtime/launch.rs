@@ -5,8 +5,8 @@
 //! added, with a default.
 
 use crate::model::ids::InstanceId;
-use crate::runtime::boottime::BootTime;
-use crate::runtime::hidden::{Content, Variables};
+use crate::runtime::host::boottime::BootTime;
+use crate::runtime::redact::{Content, Variables};
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 use std::time::Duration;

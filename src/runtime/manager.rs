@@ -4,24 +4,26 @@
 //! before a container's first resource to after its last, so a sweep that goes by run folders
 //! misses nothing. What belongs to another node on this host has another tag, and is not touched.
 
-use crate::model::placement::EXCLUSIVE_LIFE;
+use crate::model::app::placement::EXCLUSIVE_LIFE;
+use crate::runtime::cgroup::cpu_weights::{self, PROXY_GROUP};
 use crate::runtime::cgroup::{self, CgroupPath};
 use crate::runtime::container::{Container, Link, exit_record};
-use crate::runtime::cpu_weights::{self, PROXY_GROUP};
-use crate::runtime::exe::SealedExe;
+use crate::runtime::create::spec;
 use crate::runtime::exit;
-use crate::runtime::ids::{self, Pool};
+use crate::runtime::host::exe::SealedExe;
+use crate::runtime::host::ids::{self, Pool};
+use crate::runtime::host::nameservers;
 use crate::runtime::launch::{
     self, ContainerConfig, Launch, LogLimits, MountSource, ORDER_FORMAT, ProcessError, UserNamespace,
 };
 use crate::runtime::logs;
-use crate::runtime::nameservers;
-use crate::runtime::protocol::{self, Snapshot, Verb};
 use crate::runtime::reclaim::Remains;
-use crate::runtime::remove::remove_all;
+use crate::runtime::rootfs::host_paths;
+use crate::runtime::rootfs::remove::remove_all;
 use crate::runtime::seccomp::{self, Program};
+use crate::runtime::shim::protocol::{self, Snapshot, Verb};
+use crate::runtime::shim::{self, spawn};
 use crate::runtime::wiring::{Attachment, Wiring};
-use crate::runtime::{host_paths, shim, spawn, spec};
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;

@@ -15,61 +15,50 @@
 //! [`spec`], [`users`], [`seccomp`] and [`ids`] are pure.
 #![allow(unsafe_code)]
 
-pub mod boottime;
-mod bundle;
 pub mod cgroup;
-mod cgroup_v1;
-mod confine;
 pub mod container;
-mod cpu_weights;
-mod device_filter;
-pub mod exe;
+pub mod create;
 pub mod exec;
 pub mod exit;
-mod forked;
-pub mod hidden;
-mod hooks;
-mod host_paths;
-pub mod ids;
-mod init;
-mod inner_mounts;
-mod inside;
+pub mod host;
 pub mod launch;
 pub mod logs;
 pub mod manager;
-mod masks;
-mod mounts;
-mod nameservers;
 pub mod network;
 pub mod oci;
-mod placed;
-pub(crate) mod preflight;
-pub mod protocol;
 mod reclaim;
-mod remove;
-mod rootdir;
+pub mod redact;
+pub mod rootfs;
 pub mod seccomp;
-mod seccomp_profile;
-mod seccomp_table;
 pub mod shim;
-mod spawn;
-pub mod spec;
-mod stage;
-mod sys;
-pub mod users;
-mod volume_content;
 pub mod volumes;
 pub mod wiring;
 
-pub use boottime::BootTime;
 pub use container::{Container, State, Stats};
-pub(crate) use exe::installed_binary;
-pub use exe::{SealedExe, run_from_sealed_copy};
 pub use exec::{ExecSession, ExecSpec};
 pub use exit::Exit;
+pub use host::boottime::BootTime;
+pub(crate) use host::exe::installed_binary;
+pub use host::exe::{SealedExe, run_from_sealed_copy};
+pub use host::sys::end_at_once;
 pub use launch::{
     Launch, LogLimits, Mount, MountSource, MountedFile, Options, Resources, Stop, UserNamespace,
 };
 pub use manager::{Config, Error, Runtime};
-pub(crate) use remove::remove_all;
-pub use sys::end_at_once;
+pub(crate) use rootfs::remove::remove_all;
+
+// Paths of version 0.1.
+#[doc(hidden)]
+pub use create::spec;
+#[doc(hidden)]
+pub use host::boottime;
+#[doc(hidden)]
+pub use host::exe;
+#[doc(hidden)]
+pub use host::ids;
+#[doc(hidden)]
+pub use redact as hidden;
+#[doc(hidden)]
+pub use rootfs::users;
+#[doc(hidden)]
+pub use shim::protocol;

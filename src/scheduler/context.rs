@@ -3,10 +3,10 @@
 
 use crate::model::ClusterState;
 use crate::model::app::ProcessSpec;
+use crate::model::app::placement::{EXCLUSIVE_DEADLINE, Extent};
+use crate::model::cluster::node::{DRAIN_PARALLEL, Node, NodeStatus};
 use crate::model::ids::NodeId;
 use crate::model::instance::{Desired, Instance, Phase};
-use crate::model::node::{DRAIN_PARALLEL, Node, NodeStatus};
-use crate::model::placement::{EXCLUSIVE_DEADLINE, Extent};
 use crate::model::time::Timestamp;
 use std::cell::{OnceCell, RefCell};
 use std::collections::BTreeMap;

@@ -1,11 +1,11 @@
 //! Computes a process's desired instance count: fixed, per node or per zone.
 
 use crate::model::ClusterState;
+use crate::model::app::placement::{Extent, Placement};
 use crate::model::app::{App, ProcessSpec};
+use crate::model::cluster::node::{Node, NodeStatus};
 use crate::model::ids::{NodeId, ProcessName, Zone};
 use crate::model::instance::{Desired, Phase};
-use crate::model::node::{Node, NodeStatus};
-use crate::model::placement::{Extent, Placement};
 use std::collections::BTreeSet;
 
 /// How many there should be now, for the nodes that there are now.

@@ -2,9 +2,9 @@
 //! their replacements start, and replacements that cannot start because their image is gone.
 
 use crate::model::ClusterState;
+use crate::model::cluster::node::NodeStatus;
 use crate::model::ids::{NodeId, ProcessKey};
 use crate::model::instance::{Desired, Instance};
-use crate::model::node::NodeStatus;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 

@@ -4,61 +4,37 @@
 //! time.
 //!
 //! ```text
-//!            goal.rs       what the app wants now, and how each instance stands to that
+//!            rollout/goal.rs       what the app wants now, and how each instance stands to that
 //!               |
-//! plan.rs --> rollout.rs   per process: which to stop, how many to start, in which slots
+//! plan/mod.rs --> rollout/mod.rs   per process: which to stop, how many to start, in which slots
 //!    |          |
-//!    |       pool.rs       which node: free room, zones in balance (filter.rs says why not)
+//!    |       placement/pool.rs       which node: free room, zones in balance (placement/filter.rs says why not)
 //!    |
-//!    +-----> stage.rs      whether a deployment's next stage is due, or its end (verdict.rs says how)
+//!    +-----> rollout/stage.rs      whether a deployment's next stage is due, or its end (rollout/verdict.rs says how)
 //! ```
 //!
-//! `agenda.rs` keeps what has to be planned again; `explain.rs` answers `why`.
+//! `work_queue.rs` keeps what has to be planned again; `explain/mod.rs` answers `why`.
 //! Start with [`plan`].
 
-mod agenda;
-mod ask;
 mod context;
 pub mod explain;
 mod extent;
-mod filter;
-mod goal;
 pub mod impact;
-mod placer;
+mod placement;
 mod plan;
-mod pool;
-mod process;
 pub(crate) mod rebalance;
-mod refusal;
 mod rollout;
 pub mod simulate;
-mod spread;
-mod stage;
-mod starts;
 pub(crate) mod task;
-mod unplaced;
-mod verdict;
+#[cfg(test)]
+pub(crate) mod tests;
+mod work_queue;
 
-#[cfg(test)]
-mod properties;
-#[cfg(test)]
-mod properties_placement;
-#[cfg(test)]
-mod properties_shared;
-#[cfg(test)]
-mod scenarios;
-#[cfg(test)]
-mod script;
-#[cfg(test)]
-mod script_stages;
-#[cfg(test)]
-pub(crate) mod world;
-
-pub use agenda::WorkQueue;
 pub use extent::wanted;
+pub use placement::refusal::{Kind, Reason, Refusal, Remedy, Shortage};
+pub use placement::unplaced::Unplaced;
 pub use plan::{MAX_CHANGES, Plan, plan};
-pub use refusal::{Kind, Reason, Refusal, Remedy, Shortage};
-pub use unplaced::Unplaced;
+pub use work_queue::WorkQueue;
 
 #[doc(hidden)]
 pub use self::WorkQueue as Agenda;

@@ -4,18 +4,18 @@
 //! the nodes' instance counts relative to their memory. Each is a sum of squares that a move
 //! strictly lowers, so rebalancing ends and a second run moves nothing.
 
-use super::ask::PlacementRequirements;
 use super::context::Context;
-use super::filter::{self, Offer};
-use super::spread::{Count, Spread};
+use super::placement::filter::{self, Offer};
+use super::placement::requirements::PlacementRequirements;
+use super::placement::spread::{Count, Spread};
 use crate::model::ClusterState;
+use crate::model::app::placement::{Extent, Packing};
 use crate::model::app::{App, ProcessSpec, Strategy};
 use crate::model::cluster::Maintenance;
+use crate::model::cluster::node::{Node, NodeStatus};
 use crate::model::command::Action;
 use crate::model::ids::{AppName, InstanceId, NodeId, ProcessName};
 use crate::model::instance::Instance;
-use crate::model::node::{Node, NodeStatus};
-use crate::model::placement::{Extent, Packing};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -146,8 +146,10 @@ fn movable_processes(state: &ClusterState) -> Vec<Process<'_>> {
 }
 
 fn is_stateless(spec: &ProcessSpec) -> bool {
-    let uses_disk =
-        spec.mounts.iter().any(|mount| !matches!(mount.source, crate::model::volume::Source::Tmpfs { .. }));
+    let uses_disk = spec
+        .mounts
+        .iter()
+        .any(|mount| !matches!(mount.source, crate::model::app::volume::Source::Tmpfs { .. }));
     !(uses_disk || spec.once || spec.stops_first())
         && spec.placement.extent != Extent::Everywhere
         && spec.placement.packing == Packing::Spread

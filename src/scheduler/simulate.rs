@@ -1,16 +1,16 @@
 //! Simulates node loss or addition: runs [`plan`] on a modified copy of the state, with instant
 //! agents, until it converges. The result is exact for that state.
 
-use super::agenda::WorkQueue;
 use super::impact::Impact;
+use super::placement::unplaced::Unplaced;
 use super::plan::{Plan, plan};
-use super::unplaced::Unplaced;
+use super::work_queue::WorkQueue;
 use crate::model::ClusterState;
 use crate::model::app::Deployment;
+use crate::model::cluster::node::{Node, NodeStatus};
 use crate::model::command::{Action, ChangeKind, Command, NodeFacts, Rejection, Report, Touched};
 use crate::model::ids::{AppKey, InstanceId, NodeId, NodeName, Zone};
 use crate::model::instance::{Desired, Exit, Instance, Phase};
-use crate::model::node::{Node, NodeStatus};
 use crate::model::resources::Resources;
 use crate::model::time::Timestamp;
 use std::collections::{BTreeMap, BTreeSet};

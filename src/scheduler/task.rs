@@ -1,9 +1,9 @@
 //! Chooses the server for a task. Workers run none, because a task writes its own record.
 
 use crate::model::ClusterState;
+use crate::model::app::placement::Placement;
+use crate::model::cluster::node::{Node, NodeStatus};
 use crate::model::ids::NodeId;
-use crate::model::node::{Node, NodeStatus};
-use crate::model::placement::Placement;
 use crate::model::resources::Bytes;
 use crate::model::task::State;
 

@@ -9,7 +9,7 @@ use crate::build::{buildpack, layer};
 use crate::images::{Imported, Pin};
 use crate::model::ids::{Digest, InstanceId};
 use crate::model::manifest::built::REVISION_LABEL;
-use crate::model::quantity::parse_bytes;
+use crate::model::syntax::quantity::parse_bytes;
 use crate::proto::v1::exec_input::Input as Message;
 use crate::runtime::{self, Launch};
 use bytes::{Buf, Bytes};

@@ -1,7 +1,7 @@
 //! The live side of a task: its limits, its cancellation, and the destinations of its output.
 
 use crate::build::executor::{Failure, Result};
-use crate::model::quantity::Span;
+use crate::model::syntax::quantity::Span;
 use crate::model::task::{Limits, State};
 use crate::proto::v1::exec_input;
 use crate::proto::v1::task_event::Event;

@@ -1,6 +1,6 @@
 //! Checks an uploaded binary and installs it.
 
-use crate::model::features;
+use crate::model::cluster::features;
 use crate::runtime::{self, SealedExe};
 use sha2::{Digest, Sha256};
 use std::fs::{self, File};

@@ -16,7 +16,7 @@ pub use node::{BoxTo, NodeKey, Opened};
 
 use crate::clock;
 use crate::model::ClusterState;
-use crate::model::secret::{Ciphertext, DataKey, Sealed, SecretId, SecretValue};
+use crate::model::app::secret::{Ciphertext, DataKey, Sealed, SecretId, SecretValue};
 use crate::model::time::Timestamp;
 use crate::pki::ClusterKey;
 use chacha20poly1305::aead::{Aead, Payload};

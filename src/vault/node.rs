@@ -2,9 +2,9 @@
 //! ChaCha20-Poly1305).
 
 use super::Error;
+use crate::model::app::secret::{SecretId, SecretValue};
 use crate::model::edge::EdgeConfig;
 use crate::model::ids::{NodeId, SecretName, TenantName};
-use crate::model::secret::{SecretId, SecretValue};
 use crate::proto::v1;
 use hpke::aead::ChaCha20Poly1305;
 use hpke::kdf::HkdfSha256;

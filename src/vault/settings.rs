@@ -2,8 +2,8 @@
 
 use super::{Error, Vault, decrypt, encrypt};
 use crate::model::ClusterState;
-use crate::model::secret::{Sealed, SecretValue};
-use crate::model::settings::{SettingChange, SettingOp, SettingWrite};
+use crate::model::app::secret::{Sealed, SecretValue};
+use crate::model::cluster::settings::{SettingChange, SettingOp, SettingWrite};
 
 impl Vault {
     /// Returns the secret of the setting `key`.

@@ -2,7 +2,7 @@
 
 use super::node_killed::OtherNode;
 use super::support::{Host, cannot_run, kill_9, shim_of, until, within};
-use nodectl::model::placement::EXCLUSIVE_LIFE;
+use nodectl::model::app::placement::EXCLUSIVE_LIFE;
 use nodectl::runtime::{BootTime, Exit, Launch};
 use std::time::Duration;
 

@@ -1,9 +1,9 @@
 //! Volumes and memory file systems in real containers.
 
 use super::support::{Host, cannot_run, kill_9, until, within};
+use nodectl::model::app::volume::{VolumeKey, VolumeRecord};
 use nodectl::model::ids::{AppKey, AppName, NodeId, ProcessName, TenantName};
 use nodectl::model::time::Timestamp;
-use nodectl::model::volume::{VolumeKey, VolumeRecord};
 use nodectl::runtime::volumes::Volumes;
 use nodectl::runtime::{Exit, Launch, Mount, MountSource, UserNamespace};
 use std::fs;

@@ -86,7 +86,8 @@ impl World {
 
     fn unmet_plan(&self) -> Option<String> {
         let truth = &self.log.truth;
-        if let Some(node) = truth.nodes.values().find(|n| n.status == nodectl::model::node::NodeStatus::Down)
+        if let Some(node) =
+            truth.nodes.values().find(|n| n.status == nodectl::model::cluster::node::NodeStatus::Down)
         {
             return Some(format!("{} is still thought down", node.name));
         }

@@ -2,9 +2,9 @@
 //! the deadlines to which the shims hold their containers.
 
 use crate::world::{Event, Key, MachineEvent, ProcessEvent, World};
+use nodectl::model::app::placement::{EXCLUSIVE_FRESH, EXCLUSIVE_LIFE};
 use nodectl::model::ids::InstanceId;
 use nodectl::model::instance::{Desired, Exit};
-use nodectl::model::placement::{EXCLUSIVE_FRESH, EXCLUSIVE_LIFE};
 use nodectl::model::planted::{Bug, is_planted};
 use nodectl::model::project::{self, Assignment};
 use std::collections::BTreeSet;

@@ -4,11 +4,11 @@
 use crate::container::Behaviour;
 use crate::log::ReplyTo;
 use crate::world::{World, WorldEvent};
+use nodectl::model::app::canary::Canary;
+use nodectl::model::app::placement::Placement;
 use nodectl::model::app::{AppSpec, DeployPolicy, Health, ProcessSpec, Share, StopPolicy, Strategy};
 use nodectl::model::command::Action;
 use nodectl::model::ids::{AppKey, AppName, Digest, ProcessName, ReleaseNumber, TenantName};
-use nodectl::model::placement::Placement;
-use nodectl::model::trial::Canary;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;

@@ -3,13 +3,13 @@
 
 use crate::log::ReplyTo;
 use crate::world::{Fact, ProcessEvent, World};
-use nodectl::controller::judge::Counts;
+use nodectl::controller::canary_analysis::Counts;
 use nodectl::controller::step::{Controller, Next};
 use nodectl::controller::{Applied, Leadership};
 use nodectl::model::ClusterState;
+use nodectl::model::cluster::node::NodeStatus;
 use nodectl::model::command::{Action, NodeFacts, Touched};
 use nodectl::model::ids::{AppKey, ReleaseNumber};
-use nodectl::model::node::NodeStatus;
 use nodectl::model::routes::counted::Counted;
 use nodectl::model::time::Timestamp;
 use std::collections::BTreeMap;

@@ -5,9 +5,9 @@ use super::*;
 use crate::api::{ApiListener, CallerKind, Gatekeeper, allowed, is_member, routes, serve};
 use crate::clock;
 use crate::mesh::{self, Caller, ConnectionRegistry, Dialer, Timing};
+use crate::model::cluster::members::{Operator, Token, TokenKind};
 use crate::model::command::Action;
 use crate::model::ids::NodeId;
-use crate::model::members::{Operator, Token, TokenKind};
 use crate::pki::{
     Authority, ClusterKey, Credentials, Expect, Identity, Role, Rotating, SHORT_LIVED, client_config,
 };

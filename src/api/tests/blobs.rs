@@ -1,7 +1,7 @@
 //! Blobs between nodes over TLS, with real stores: what a server may fetch, what a worker may,
 //! and keeping an image when told to.
 
-use crate::api::access::AccessLayer;
+use crate::api::middleware::access::AccessLayer;
 use crate::api::{Blobs, Freed, HostError, ImageKeeper, Keeping, RemoteBlobs};
 use crate::clock;
 use crate::images::{Limits, Peer, Store};

@@ -4,8 +4,8 @@
 //! makes the import fail, `hang` makes it wait forever.
 
 use crate::api::*;
+use crate::model::app::volume::VolumeRecord;
 use crate::model::ids::{AppName, Digest, InstanceId};
-use crate::model::volume::VolumeRecord;
 use bytes::Bytes;
 use futures_util::StreamExt;
 use sha2::{Digest as _, Sha256};

@@ -130,7 +130,7 @@ async fn what_a_killed_node_left_is_removed_at_the_next_start() {
     let dir = tempfile::tempdir().expect("a folder");
     std::fs::write(dir.path().join("upload-7"), "half").expect("writes");
     std::fs::write(dir.path().join("other"), "not ours").expect("writes");
-    super::super::upload::Uploads::open(dir.path().to_owned()).expect("opens");
+    crate::api::public::upload::Uploads::open(dir.path().to_owned()).expect("opens");
     let left: Vec<_> =
         std::fs::read_dir(dir.path()).expect("lists").map(|e| e.expect("reads").file_name()).collect();
     assert_eq!(left, ["other"]);

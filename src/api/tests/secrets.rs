@@ -1,12 +1,12 @@
 //! Secrets: set and never shown, pinned by releases, sealed anew; refused where they would not do.
 
 use super::World;
+use crate::model::app::secret::SecretId;
 use crate::model::ids::{ReleaseNumber, SecretName, TenantName};
-use crate::model::secret::SecretId;
 use crate::proto::v1;
 use crate::proto::v1::rolled_app::What;
 use crate::proto::v1::secrets_client::SecretsClient;
-use crate::scheduler::world::key;
+use crate::scheduler::tests::world::key;
 use std::sync::Arc;
 use tonic::Code;
 use tonic::transport::Channel;

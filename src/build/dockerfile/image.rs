@@ -6,7 +6,7 @@ use crate::build::executor::{Failure, Result};
 use crate::build::layer::{self, Owner, Tree};
 use crate::images::{self, Imported, NewLayer, Pin, Platform, Store};
 use crate::model::ids::Digest;
-use crate::runtime::users;
+use crate::runtime::rootfs::users;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

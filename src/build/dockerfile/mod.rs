@@ -23,7 +23,7 @@ use super::cache::{Cache, Entry};
 use super::executor::{Executor, Result, fail};
 use super::layer::{Tree, Writer};
 use crate::images::{Platform, Store};
-use crate::model::secret::SecretValue;
+use crate::model::app::secret::SecretValue;
 use expand::Scope;
 use parse::{Dockerfile, Instruction, Stage, Step};
 use serde_json::{Value, json};

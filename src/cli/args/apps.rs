@@ -33,7 +33,7 @@ pub struct WhatArguments {
     #[arg(long)]
     pub reset_scale: bool,
     #[command(flatten)]
-    pub build: crate::cli::build::BuildOptions,
+    pub build: crate::cli::commands::images::build::BuildOptions,
 }
 
 #[derive(Args, Debug, Default)]
@@ -89,8 +89,8 @@ pub struct LogsArguments {
     #[arg(short = 'n', long, value_name = "N")]
     pub tail: Option<u32>,
     /// Show only lines newer than a duration (90s, 5m, 2h, 1d) or a time (2026-11-21T13:00:00Z)
-    #[arg(long, value_name = "TIME", value_parser = crate::cli::when::parse_since)]
-    pub since: Option<crate::cli::when::Since>,
+    #[arg(long, value_name = "TIME", value_parser = crate::cli::output::units::parse_since)]
+    pub since: Option<crate::cli::output::units::Since>,
     /// Show the HTTP requests that the app received instead of its output
     #[arg(long, conflicts_with = "previous")]
     pub access: bool,
@@ -134,8 +134,8 @@ pub struct ExecArguments {
 #[derive(Args, Debug)]
 pub struct ScaleArguments {
     /// One or more PROCESS=COUNT pairs
-    #[arg(required = true, value_name = "PROCESS=COUNT", value_parser = crate::cli::scale::parse_count)]
-    pub counts: Vec<crate::cli::scale::Count>,
+    #[arg(required = true, value_name = "PROCESS=COUNT", value_parser = crate::cli::commands::apps::scale::parse_count)]
+    pub counts: Vec<crate::cli::commands::apps::scale::Count>,
     /// App name [default: the app in ./nodectl.toml]
     #[arg(short, long, value_parser = parse_app)]
     pub app: Option<String>,
@@ -188,7 +188,7 @@ pub enum VolumeVerb {
     )]
     Rm(VolumeArguments),
     #[command(flatten)]
-    Data(crate::cli::volume_data::VolumeDataVerb),
+    Data(crate::cli::commands::apps::volume_data::VolumeDataVerb),
 }
 
 #[derive(Args, Debug)]
@@ -239,8 +239,8 @@ pub struct EventsArguments {
     #[arg(short, long)]
     pub follow: bool,
     /// Show only events after this position (N or N.SUB)
-    #[arg(long, value_name = "N", value_parser = crate::cli::events::parse_position)]
-    pub after: Option<crate::cli::events::Position>,
+    #[arg(long, value_name = "N", value_parser = crate::cli::commands::apps::events::parse_position)]
+    pub after: Option<crate::cli::commands::apps::events::Position>,
     /// Read the node's local state, which may be stale, without contacting the leader
     #[arg(long)]
     pub stale: bool,
@@ -259,12 +259,12 @@ pub enum ImageVerb {
     #[command(
         after_help = "Examples:\n  nodectl image pull postgres:17\n  nodectl image pull ghcr.io/acme/shop:1.4"
     )]
-    Pull(crate::cli::image_transfer::PullArguments),
+    Pull(crate::cli::commands::images::image_transfer::PullArguments),
     /// Write images to an archive that `image load`, docker, podman and skopeo read
     #[command(
         after_help = "Examples:\n  nodectl image save shop:1.4 -o shop.tar\n  nodectl image save shop:1.4 | docker load"
     )]
-    Save(crate::cli::image_transfer::SaveArguments),
+    Save(crate::cli::commands::images::image_transfer::SaveArguments),
     /// List images and the apps that use them
     #[command(after_help = "Example:\n  nodectl image ls")]
     Ls(OutputOnly),

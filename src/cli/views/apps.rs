@@ -1,6 +1,6 @@
 //! JSON output for apps, deployments and instances.
 
-use crate::cli::{when, words};
+use crate::cli::output::{states, units};
 use crate::proto::v1;
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -144,15 +144,15 @@ impl App {
         let app = status.app.clone().unwrap_or_default();
         let release = status.release.as_ref();
         Self {
-            app: words::app_name(app.key.as_ref()).to_owned(),
-            state: words::app_state(status).0,
+            app: states::app_name(app.key.as_ref()).to_owned(),
+            state: states::app_state(status).0,
             release: release.map(|release| release.number),
             serving: app.serving,
             target: app.target,
             image: release.map(|release| release.image_name.clone()),
             image_digest: release.map(|release| release.image_digest.clone()),
             stopped: app.stopped,
-            created_at: when::rfc3339(app.created_at_ms),
+            created_at: units::rfc3339(app.created_at_ms),
             urls: status.urls.clone(),
             internal: status.internal.as_ref().map(Internal::new),
             processes: status.processes.iter().map(Process::new).collect(),
@@ -196,12 +196,12 @@ impl Deployment {
             id: deployment.id,
             release: deployment.release,
             previous: deployment.previous,
-            status: words::deployment_status(deployment.status),
+            status: states::deployment_status(deployment.status),
             message: deployment.message.clone(),
             by: deployment.by.clone(),
-            started_at: when::rfc3339(deployment.started_at_ms),
-            finished_at: deployment.finished_at_ms.map(when::rfc3339),
-            deadline_at: when::rfc3339(deployment.deadline_at_ms),
+            started_at: units::rfc3339(deployment.started_at_ms),
+            finished_at: deployment.finished_at_ms.map(units::rfc3339),
+            deadline_at: units::rfc3339(deployment.deadline_at_ms),
             judgement: deployment.judgement.as_ref().map(Judgement::new),
         }
     }
@@ -212,24 +212,24 @@ impl Instance {
         let observed = instance.observed.clone().unwrap_or_default();
         let exit = observed.last_exit.as_ref().and_then(|exit| exit.exit.as_ref());
         Self {
-            target: words::instance_target(instance),
+            target: states::instance_target(instance),
             id: instance.id,
             process: instance.process.clone(),
             slot: instance.slot,
             release: instance.release,
             node: nodes.get(&instance.node_id).cloned().unwrap_or_default(),
             node_id: instance.node_id.clone(),
-            desired: words::desired(instance.desired),
-            phase: words::phase(observed.phase),
+            desired: states::desired(instance.desired),
+            phase: states::phase(observed.phase),
             ready: observed.ready,
             attempt: observed.attempt,
             failures: observed.failures,
             message: observed.message.clone(),
             reason: instance.cause.as_ref().map(|cause| cause.reason.clone()).unwrap_or_default(),
-            last_exit: exit.map(words::exit_text),
-            created_at: when::rfc3339(instance.created_at_ms),
-            started_at: observed.started_at_ms.map(when::rfc3339),
-            retry_at: observed.retry_at_ms.map(when::rfc3339),
+            last_exit: exit.map(states::exit_text),
+            created_at: units::rfc3339(instance.created_at_ms),
+            started_at: observed.started_at_ms.map(units::rfc3339),
+            retry_at: observed.retry_at_ms.map(units::rfc3339),
             log_tail: observed.log_tail,
             address: observed.address,
         }
@@ -331,7 +331,7 @@ impl Event {
         Self {
             index: event.index,
             sub: event.sub,
-            at: when::rfc3339(event.at_ms),
+            at: units::rfc3339(event.at_ms),
             kind: event.kind.clone(),
             app: event.app.as_ref().map(|key| key.app.clone()),
             target: event.target.clone(),

@@ -1,6 +1,6 @@
 //! JSON output for nodes, tokens and cluster status.
 
-use crate::cli::{when, words};
+use crate::cli::output::{states, units};
 use crate::proto::v1;
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -59,7 +59,7 @@ impl Node {
             zone: node.zone,
             pool: node.pool,
             labels: node.labels,
-            status: words::node_status(node.status),
+            status: states::node_status(node.status),
             role: view.role.clone(),
             heartbeat_age_ms: view.heartbeat_age_ms,
             cordoned: node.cordoned,
@@ -70,7 +70,7 @@ impl Node {
             capacity: Resources::new(node.capacity.as_ref()),
             used: Resources::new(view.used.as_ref()),
             instances: view.instances,
-            joined_at: when::rfc3339(node.joined_at_ms),
+            joined_at: units::rfc3339(node.joined_at_ms),
         }
     }
 }
@@ -123,11 +123,11 @@ impl Token {
     pub fn new(view: &v1::TokenView) -> Self {
         let token = view.token.clone().unwrap_or_default();
         Self {
-            kind: crate::cli::token::kind(token.kind),
+            kind: crate::cli::commands::nodes::token::kind(token.kind),
             id: token.id,
-            created_at: when::rfc3339(token.created_at_ms),
+            created_at: units::rfc3339(token.created_at_ms),
             created_by: token.created_by,
-            expires_at: token.expires_at_ms.map(when::rfc3339),
+            expires_at: token.expires_at_ms.map(units::rfc3339),
             uses_left: token.uses_left,
             used: token.used,
             operators: view.operators.iter().map(|operator| operator.name.clone()).collect(),

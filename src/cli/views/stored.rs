@@ -1,6 +1,6 @@
 //! JSON output for images and volumes.
 
-use crate::cli::when;
+use crate::cli::output::units;
 use crate::proto::v1;
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -55,7 +55,7 @@ impl Volume {
             used_bytes: view.usage.as_ref().map(|usage| usage.bytes),
             files: view.usage.as_ref().map(|usage| usage.files),
             usage_unknown: some(&view.usage_unknown),
-            created_at: when::rfc3339(record.created_at_ms),
+            created_at: units::rfc3339(record.created_at_ms),
         }
     }
 }
@@ -119,7 +119,7 @@ impl Image {
             digest: record.digest,
             size_bytes: is_named.then_some(record.size_bytes),
             platform: is_named.then_some(record.platform),
-            loaded_at: is_named.then(|| when::rfc3339(record.loaded_at_ms)),
+            loaded_at: is_named.then(|| units::rfc3339(record.loaded_at_ms)),
             used_by: image.used_by.clone(),
             holders: image.holders.clone(),
         }
@@ -169,7 +169,7 @@ impl ImageDetails {
             digest: record.digest,
             size_bytes: record.size_bytes,
             platform: record.platform,
-            loaded_at: when::rfc3339(record.loaded_at_ms),
+            loaded_at: units::rfc3339(record.loaded_at_ms),
             holders: reply.holders.clone(),
             entrypoint: reply.entrypoint.clone(),
             command: reply.command.clone(),

@@ -20,7 +20,7 @@ pub(crate) use tls::parse_certificates;
 
 use super::name::ImageName;
 use super::{Imported, Progress, Store};
-use crate::model::secret::SecretValue;
+use crate::model::app::secret::SecretValue;
 use client::Client;
 use repository::Repository;
 use std::sync::Arc;

@@ -6,10 +6,10 @@
 
 use super::node_event;
 use crate::model::apply::Effects;
+use crate::model::cluster::node::{Node, NodeStatus};
 use crate::model::command::{Rejection, Reply};
 use crate::model::ids::{AppKey, Digest, NodeId, NodeName, RaftId};
 use crate::model::instance::Phase;
-use crate::model::node::{Node, NodeStatus};
 use crate::model::state::ClusterState;
 use crate::model::time::Timestamp;
 use std::collections::{BTreeMap, BTreeSet};

@@ -6,11 +6,11 @@
 
 use super::condition::Condition;
 use super::node_event;
+use crate::model::app::placement::EXCLUSIVE_DEADLINE;
 use crate::model::apply::Effects;
+use crate::model::cluster::node::{Node, NodeStatus};
 use crate::model::command::{Rejection, Reply};
 use crate::model::ids::NodeId;
-use crate::model::node::{Node, NodeStatus};
-use crate::model::placement::EXCLUSIVE_DEADLINE;
 use crate::model::state::ClusterState;
 use crate::model::time::Timestamp;
 use std::time::Duration;

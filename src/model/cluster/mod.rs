@@ -2,20 +2,24 @@
 //! that change them. Start with [`Maintenance`].
 
 pub mod condition;
+pub(crate) mod features;
 mod identity;
+pub mod members;
+pub mod node;
 mod relocate;
+pub mod settings;
 
 pub use identity::{Holder, Session};
 
+use super::app::volume::VolumeRecord;
 use super::apply::Effects;
 use super::command::{Rejection, Reply};
 use super::event::EventKind;
 use super::ids::{InstanceId, NodeId};
-use super::node::Node;
 use super::state::ClusterState;
 use super::time::Timestamp;
-use super::volume::VolumeRecord;
 use condition::{Findings, Observer};
+use node::Node;
 use std::sync::Arc;
 
 /// The replicated health record of a node.

@@ -1,7 +1,7 @@
 //! The options of `nodectl ingress set`: their names, defaults and validation.
 
 use crate::model::ClusterState;
-use crate::model::near::nearest;
+use crate::model::syntax::suggest::nearest;
 use ipnet::IpNet;
 use std::net::IpAddr;
 

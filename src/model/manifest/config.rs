@@ -3,7 +3,7 @@
 use super::Manifest;
 use super::reader::{Field, ManifestError};
 use crate::model::ids::ConfigSetName;
-use crate::model::near::nearest;
+use crate::model::syntax::suggest::nearest;
 
 /// More layers than anybody can keep apart.
 const SETS_MAX: usize = 20;

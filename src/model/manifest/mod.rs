@@ -40,8 +40,8 @@ pub use resolve::{ImageFacts, Resolved, from_image};
 pub(crate) use resolve::{volume_warnings, with_new_image};
 pub(crate) use shell::shell_words;
 
+use super::app::config::Config;
 use super::app::{AppSpec, DeployPolicy};
-use super::config::Config;
 use super::ids::{AppName, ProcessName, SecretName};
 use process::Process;
 use reader::{Env, Keys, Reader, Section};
@@ -387,7 +387,7 @@ fn target(
         )),
         None => {
             let names = || processes.keys().map(ProcessName::as_str);
-            let hint = match super::near::nearest(name.as_str(), names()) {
+            let hint = match super::syntax::suggest::nearest(name.as_str(), names()) {
                 Some(near) => format!("did you mean {near:?}?"),
                 None => format!("there is {}", names().collect::<Vec<_>>().join(", ")),
             };

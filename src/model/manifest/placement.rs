@@ -2,11 +2,11 @@
 
 use super::process::duration;
 use super::reader::{Field, Keys, Section};
-use crate::model::ids::{AppName, ProcessName};
-use crate::model::placement::{
+use crate::model::app::placement::{
     Affinity, Attribute, Constraint, DEFAULT_WEIGHT, Extent, Packing, Pattern, Placement, Pools, Preference,
     Test,
 };
+use crate::model::ids::{AppName, ProcessName};
 use std::collections::BTreeMap;
 use std::time::Duration;
 

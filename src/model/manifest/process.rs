@@ -1,11 +1,11 @@
 //! Parses `[process.NAME]`.
 
 use super::reader::{Field, Keys, Section};
+use crate::model::app::secret::SECRETS_DIR;
 use crate::model::app::{ProcessSpec, StopPolicy, UserNamespace};
 use crate::model::ids::ProcessName;
-use crate::model::quantity::{Span, parse_bytes, parse_cpu_milli, parse_duration};
 use crate::model::resources::{Bytes, Cpu};
-use crate::model::secret::SECRETS_DIR;
+use crate::model::syntax::quantity::{Span, parse_bytes, parse_cpu_milli, parse_duration};
 use std::path::Path;
 use std::time::Duration;
 
@@ -178,7 +178,7 @@ pub(super) fn read(name: &ProcessName, section: &Section<'_>) -> Process {
     }
     if let Some(field) = section.get("volumes").filter(|_| spec.volumes().next().is_some()) {
         // Which slot is in which zone is not fixed: a zone's data could not be told apart.
-        if matches!(spec.placement.extent, crate::model::placement::Extent::PerZone(_)) {
+        if matches!(spec.placement.extent, crate::model::app::placement::Extent::PerZone(_)) {
             field.fail("cannot be combined with \"per_zone\": a volume stays with its slot; use count");
         }
     }

@@ -2,9 +2,9 @@
 //!
 //! Faults are gathered, never returned early: an author sees all of them at once.
 
-use crate::model::config::{check_name, check_value};
+use crate::model::app::config::{check_name, check_value};
+use crate::model::app::secret::SecretRef;
 use crate::model::ids::SecretName;
-use crate::model::secret::SecretRef;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -202,7 +202,7 @@ fn hint(name: &str, keys: &Keys) -> String {
     let candidates = || keys.known.iter().chain(keys.later).copied();
     let called = ELSEWHERE_CALLED.iter().find(|(other, _)| *other == name).map(|(_, ours)| *ours);
     let called = called.filter(|ours| keys.known.contains(ours));
-    match called.or_else(|| crate::model::near::nearest(name, candidates())) {
+    match called.or_else(|| crate::model::syntax::suggest::nearest(name, candidates())) {
         Some(near) => format!("did you mean {near:?}?"),
         None => format!("known keys are {}", keys.known.join(", ")),
     }

@@ -4,9 +4,9 @@
 use super::process::Process;
 use super::reader::{Field, Keys, Section};
 use super::{PROCESS_OF_RELEASE, main_process};
+use crate::model::app::placement::Placement;
 use crate::model::app::{ContainerOptions, Health, ProcessSpec};
 use crate::model::ids::ProcessName;
-use crate::model::placement::Placement;
 use std::collections::BTreeMap;
 
 /// Adds the process, if there is a command. Routes and ports are read before: it has neither.

@@ -2,9 +2,9 @@
 
 use super::Manifest;
 use super::reader::{Field, Keys, ManifestError};
+use crate::model::app::secret::{SECRETS_DIR, SecretFile, SecretRef};
 use crate::model::ids::SecretName;
-use crate::model::near::nearest;
-use crate::model::secret::{SECRETS_DIR, SecretFile, SecretRef};
+use crate::model::syntax::suggest::nearest;
 
 const KEYS: Keys = Keys { known: &["name", "path", "mode", "user"], later: &[], elsewhere: &[] };
 /// A process that reads more files than these has a folder of them, and a volume for it.

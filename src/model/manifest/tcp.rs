@@ -3,8 +3,8 @@
 use super::reader::{Field, Keys, Section};
 use crate::model::app::TcpSpec;
 use crate::model::ids::ProcessName;
-use crate::model::near::nearest;
 use crate::model::routes::internal::HTTP_PORT;
+use crate::model::syntax::suggest::nearest;
 use std::collections::BTreeMap;
 
 pub(super) const TCP_KEYS: Keys = Keys {

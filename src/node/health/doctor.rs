@@ -3,12 +3,13 @@
 use super::local::DiskSpace;
 use crate::mesh::probe;
 use crate::model::cluster::condition::Kind;
-use crate::model::members::Timing;
+use crate::model::cluster::members::Timing;
 use crate::model::resources::Bytes;
+use crate::node::adapters::wiring::chain;
 use crate::node::settings::Settings;
-use crate::node::wiring::chain;
 use crate::runtime::cgroup::{self, Layout};
-use crate::runtime::{network, preflight};
+use crate::runtime::host::preflight;
+use crate::runtime::network;
 use std::fs;
 use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};

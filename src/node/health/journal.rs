@@ -4,7 +4,7 @@
 use crate::model::event::EventKind;
 use crate::model::ids::{InstanceId, NodeId};
 use crate::model::instance::Instance;
-use crate::node::ground::StateSource;
+use crate::node::state_source::StateSource;
 use crate::raft;
 use std::collections::BTreeMap;
 use std::sync::Arc;

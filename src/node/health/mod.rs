@@ -6,8 +6,8 @@ mod journal;
 mod local;
 mod reachability;
 
-use super::cluster::{Cluster, until};
-use super::host::ThisHost;
+use super::adapters::host::ThisHost;
+use super::membership::cluster::{Cluster, until};
 use super::tasks::{Policy, Tasks};
 use crate::runtime::Runtime;
 

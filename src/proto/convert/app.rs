@@ -6,14 +6,14 @@ use super::{
     Error, Within, counts_from_wire, counts_to_wire, digest, known, list, millis, ms, name, narrow, required,
     timestamp,
 };
+use crate::model::app::canary::{Canary, Judgement};
+use crate::model::app::config::Config;
+use crate::model::app::placement::Placement;
 use crate::model::app::{
     App, AppSpec, Check, ContainerOptions, DeployPolicy, Deployment, DeploymentStatus, Health, ProbeTarget,
     ProcessSpec, Release, RouteSpec, Share, StopPolicy, Strategy, TcpSpec, UserNamespace,
 };
-use crate::model::config::Config;
 use crate::model::ids::{DeploymentId, InstanceId, ProcessName, ReleaseNumber};
-use crate::model::placement::Placement;
-use crate::model::trial::{Canary, Judgement};
 use crate::proto::v1;
 use std::collections::BTreeMap;
 use std::sync::Arc;

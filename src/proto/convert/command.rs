@@ -184,7 +184,7 @@ fn action_from_wire(action: Wire) -> Result<Action, Error> {
             cluster_id: hex_u128(&a.cluster_id, "init_cluster.cluster_id")?,
             timing: known::<v1::Timing>(a.timing, "init_cluster.timing")?.into(),
         },
-        Wire::RaiseFeatureLevel(level) if level > crate::model::features::NEWEST => {
+        Wire::RaiseFeatureLevel(level) if level > crate::model::cluster::features::NEWEST => {
             return Err(Error::unknown("raise_feature_level", "is higher than this version supports"));
         }
         Wire::RaiseFeatureLevel(level) => Action::RaiseFeatureLevel { level },

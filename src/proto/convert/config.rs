@@ -1,7 +1,7 @@
 //! Protobuf conversions for configs and the sources of a release's environment.
 
 use super::{Error, Within, ms, name, required, timestamp};
-use crate::model::config::{Changed, Config, ConfigChange, ConfigKey, ConfigRecord, Origin, Owner};
+use crate::model::app::config::{Changed, Config, ConfigChange, ConfigKey, ConfigRecord, Origin, Owner};
 use crate::model::ids::{AppName, ConfigSetName, SecretName, TenantName};
 use crate::proto::v1;
 use std::collections::BTreeMap;

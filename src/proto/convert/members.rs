@@ -1,7 +1,7 @@
 //! Protobuf conversions for tokens, operators and requested roles.
 
 use super::{Error, hex_u128, ms, timestamp};
-use crate::model::members::{Operator, RequestedRole, Timing, Token, TokenKind};
+use crate::model::cluster::members::{Operator, RequestedRole, Timing, Token, TokenKind};
 use crate::proto::v1;
 
 impl From<&Token> for v1::Token {

@@ -1,9 +1,9 @@
 //! Protobuf conversions for nodes, node facts and image names.
 
 use super::{Error, digest, known, ms, name, node_id, required, timestamp};
+use crate::model::cluster::node::{Node, NodeStatus};
 use crate::model::command::{ImageRecord, NodeFacts};
 use crate::model::ids::{NodeName, RaftId, Zone};
-use crate::model::node::{Node, NodeStatus};
 use crate::proto::v1;
 
 impl From<&Node> for v1::Node {

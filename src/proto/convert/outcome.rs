@@ -1,8 +1,8 @@
 //! Protobuf conversions for command outcomes.
 
 use super::{Error, node_id};
-use crate::model::calls::Call;
 use crate::model::command::{Outcome, Rejection, Reply};
+use crate::model::idempotency::Call;
 use crate::model::ids::{DeploymentId, RaftId, ReleaseNumber};
 use crate::proto::v1;
 use v1::outcome::Result as Wire;

@@ -1,12 +1,12 @@
 //! Protobuf conversions for placement and volumes.
 
 use super::{Error, Within, list, millis, ms, name, node_id, required, timestamp};
-use crate::model::ids::{AppName, ProcessName};
-use crate::model::placement::{
+use crate::model::app::placement::{
     Affinity, Attribute, Constraint, DEFAULT_POOL, Extent, Packing, Pattern, Placement, Pools, Preference,
     RESCHEDULE_DELAY, Test,
 };
-use crate::model::volume::{Mount, Source, VolumeKey, VolumeRecord};
+use crate::model::app::volume::{Mount, Source, VolumeKey, VolumeRecord};
+use crate::model::ids::{AppName, ProcessName};
 use crate::proto::v1;
 use std::time::Duration;
 

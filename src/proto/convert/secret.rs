@@ -1,10 +1,10 @@
 //! Protobuf conversions for secret references and ciphertexts.
 
 use super::{Error, Within, list, ms, name, required, timestamp};
-use crate::model::ids::{SecretName, TenantName};
-use crate::model::secret::{
+use crate::model::app::secret::{
     Ciphertext, DataKey, Sealed, Secret, SecretFile, SecretId, SecretRef, SecretVersion,
 };
+use crate::model::ids::{SecretName, TenantName};
 use crate::model::state::ClusterState;
 use crate::proto::v1;
 use bytes::Bytes;

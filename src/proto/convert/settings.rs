@@ -2,8 +2,8 @@
 
 use super::{Error, Within, ms, timestamp};
 use crate::model::ClusterState;
-use crate::model::secret::Sealed;
-use crate::model::settings::{Setting, SettingChange, SettingOp};
+use crate::model::app::secret::Sealed;
+use crate::model::cluster::settings::{Setting, SettingChange, SettingOp};
 use crate::proto::v1;
 use crate::proto::v1::setting_change::Op;
 use std::sync::Arc;

@@ -2,32 +2,32 @@
 //! the field's name.
 
 use super::*;
+use crate::model::app::canary::{Canary, Condition, Judgement, Split, Weights};
+use crate::model::app::config::{Changed, Config, ConfigChange, ConfigKey, ConfigRecord, Origin, Owner};
+use crate::model::app::placement::{
+    Affinity, Attribute, Constraint, Extent, Packing, Pattern, Placement, Pools, Preference, Test,
+};
+use crate::model::app::secret::{Ciphertext, DataKey, Sealed, SecretFile, SecretId, SecretRef};
+use crate::model::app::volume::{Mount, Source, VolumeKey, VolumeRecord};
 use crate::model::app::{
     App, AppSpec, Check, ContainerOptions, DeployPolicy, Deployment, DeploymentStatus, Health, ProbeTarget,
     ProcessSpec, Release, RouteSpec, Share, Stage, StopPolicy, Strategy as Rollout, TcpSpec, UserNamespace,
 };
-use crate::model::calls::Call;
+use crate::model::cluster::members::{RequestedRole, Timing, Token, TokenKind};
+use crate::model::cluster::node::{Node, NodeStatus};
 use crate::model::cluster::{Holder, NodeHealth, Session, condition};
 use crate::model::command::{
     Action, Change, ChangeKind, Command, Expect, HolderChange, ImageRecord, NodeFacts, Outcome, Rejection,
     Reply, Report,
 };
-use crate::model::config::{Changed, Config, ConfigChange, ConfigKey, ConfigRecord, Origin, Owner};
 use crate::model::event::{Event, EventKind};
+use crate::model::idempotency::Call;
 use crate::model::ids::{
     AppName, ConfigSetName, DeploymentId, InstanceId, NodeId, NodeName, RaftId, ReleaseNumber, SecretName,
     TenantName, Zone,
 };
 use crate::model::instance::{Cause, Desired, Exit, Instance, Observed, Phase};
-use crate::model::members::{RequestedRole, Timing, Token, TokenKind};
-use crate::model::node::{Node, NodeStatus};
-use crate::model::placement::{
-    Affinity, Attribute, Constraint, Extent, Packing, Pattern, Placement, Pools, Preference, Test,
-};
 use crate::model::routes::counted::Counted;
-use crate::model::secret::{Ciphertext, DataKey, Sealed, SecretFile, SecretId, SecretRef};
-use crate::model::trial::{Canary, Condition, Judgement, Split, Weights};
-use crate::model::volume::{Mount, Source, VolumeKey, VolumeRecord};
 use proptest::collection::{btree_map, vec};
 use proptest::option::of;
 use proptest::prelude::*;

@@ -2,9 +2,9 @@
 
 use super::{Error, list, millis, ms, required, timestamp};
 use crate::model::app::Stage;
+use crate::model::app::canary::{Canary, Condition, Judgement, Split, Weights};
 use crate::model::ids::ReleaseNumber;
 use crate::model::routes::counted::{Counted, LATENCY_BUCKETS, Sums};
-use crate::model::trial::{Canary, Condition, Judgement, Split, Weights};
 use crate::proto::v1;
 use std::collections::BTreeMap;
 use std::time::Duration;

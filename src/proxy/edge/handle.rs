@@ -3,7 +3,8 @@
 
 use super::listeners::{Listener, ListenerSet, Protocol, other_family};
 use crate::model::edge::EdgeConfig;
-use crate::proxy::{Error, wire};
+use crate::proxy::Error;
+use crate::proxy::control::wire;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use tokio::sync::watch;

@@ -6,8 +6,6 @@
 //! Each direction's window holds its own writer back. A reset is passed on as soon as the stream
 //! may carry a byte: to an app that reads nothing it comes when it reads again.
 
-use super::super::backend::Backend;
-use super::super::body::{Active, Outgoing, Reply};
 use super::super::stats::{ServiceCounters, count};
 use super::super::stream::{connect, ends_well};
 use super::super::worker::Worker;
@@ -15,6 +13,8 @@ use super::head::{self, Word};
 use super::peer::{Peer, Stream};
 use super::raw::{Feed, Raw};
 use super::send::{broken, read, unreachable};
+use crate::proxy::http::body::{Active, Outgoing, Reply};
+use crate::proxy::upstream::backend::Backend;
 use ::bytes::BytesMut;
 use http::{Response, StatusCode, Version};
 use http_body::Frame;

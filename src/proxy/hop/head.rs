@@ -14,10 +14,10 @@
 //! ```
 
 use crate::model::ids::{InstanceId, ViewVersion};
-use crate::proxy::backend::Key;
-use crate::proxy::exchange::UpstreamRequest;
+use crate::proxy::http::{headers, host};
 use crate::proxy::upstream::Settings;
-use crate::proxy::{headers, host};
+use crate::proxy::upstream::backend::Key;
+use crate::proxy::upstream::exchange::UpstreamRequest;
 use http::header::{CONNECTION, HOST, TE, UPGRADE};
 use http::request::Parts;
 use http::uri::{Authority, PathAndQuery, Scheme};

@@ -41,7 +41,7 @@ pub use raw::{Feed, Raw, carry};
 pub use send::attempt;
 pub use take::accept;
 
-use super::connection::LocalExecutor;
+use super::http::connection::LocalExecutor;
 use hyper::client::conn::http2 as client;
 use hyper::server::conn::http2 as server;
 use hyper_util::rt::TokioTimer;

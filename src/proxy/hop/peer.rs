@@ -1,7 +1,6 @@
 //! Per-worker state of a peer proxy: addresses, reachability and connections. New streams use the
 //! least loaded connection.
 
-use super::super::body::Outgoing;
 use super::super::tick;
 use super::heard::Heard;
 use super::identity::Tls;
@@ -10,6 +9,7 @@ use crate::clock;
 use crate::model::ids::NodeId;
 use crate::model::routes;
 use crate::model::time::Timestamp;
+use crate::proxy::http::body::Outgoing;
 use hyper::client::conn::http2::SendRequest;
 use hyper_util::rt::TokioIo;
 use std::cell::{Cell, RefCell};

@@ -1,15 +1,15 @@
 //! Sends one request attempt to a remote instance through its node's proxy.
 
-use super::super::backend::{Backend, Lease};
-use super::super::body::{Outgoing, Source};
-use super::super::exchange::{By, Exchanged, Failure, UpstreamRequest, error_chain, in_time};
-use super::super::pages::Problem;
 use super::super::stats::count;
 use super::super::worker::Worker;
 use super::head::{self, Word};
 use super::peer::{Peer, Stream, Unreachable};
 use super::raw::Raw;
 use crate::model::ids::ViewVersion;
+use crate::proxy::http::body::{Outgoing, Source};
+use crate::proxy::http::pages::Problem;
+use crate::proxy::upstream::backend::{Backend, Lease};
+use crate::proxy::upstream::exchange::{By, Exchanged, Failure, UpstreamRequest, error_chain, in_time};
 use bytes::Bytes;
 use http::{Request, Response};
 use http_body_util::BodyExt;

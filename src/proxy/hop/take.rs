@@ -1,19 +1,19 @@
 //! The receiving side of a hop: accepts peer connections and checks each request against the
 //! instance's gate before forwarding it.
 
-use super::super::balance::Balance;
-use super::super::body::{Active, Download, Reply, Upload};
-use super::super::connection;
-use super::super::exchange::{Backends, Exchanged, Failed, UpstreamRequest, exchange};
-use super::super::guard::Watched;
-use super::super::headers;
-use super::super::pages::Problem;
 use super::super::worker::Worker;
 use super::head::{self, Word};
 use super::hops::{self, PeerRegistration};
 use super::identity::Met;
 use super::raw::{Raw, carry};
 use super::{HANDSHAKE_TIMEOUT, bytes, server_builder};
+use crate::proxy::http::body::{Active, Download, Reply, Upload};
+use crate::proxy::http::connection;
+use crate::proxy::http::guard::Watched;
+use crate::proxy::http::headers;
+use crate::proxy::http::pages::Problem;
+use crate::proxy::upstream::balance::Balance;
+use crate::proxy::upstream::exchange::{Backends, Exchanged, Failed, UpstreamRequest, exchange};
 use ::bytes::Bytes;
 use http::header::{CONNECTION, UPGRADE};
 use http::{HeaderValue, Request, Response, StatusCode, Version};

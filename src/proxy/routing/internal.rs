@@ -9,7 +9,7 @@ use crate::model::routes::Rule;
 use crate::model::routes::internal::{is_internal, parse_host};
 use crate::model::routes::matcher::RequestFacts;
 use crate::model::routes::options::RouteOptions;
-use crate::proxy::pages::Problem;
+use crate::proxy::http::pages::Problem;
 use crate::proxy::table::Service;
 use std::rc::Rc;
 use std::sync::Arc;

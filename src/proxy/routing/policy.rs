@@ -3,7 +3,7 @@
 use super::forwarded::Origin;
 use super::{Route, basic_auth, rate_limit, trace};
 use crate::model::routes::matcher::RequestFacts;
-use crate::proxy::pages::Problem;
+use crate::proxy::http::pages::Problem;
 use http::header::{AUTHORIZATION, SET_COOKIE, STRICT_TRANSPORT_SECURITY};
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};

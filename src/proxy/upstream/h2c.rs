@@ -1,13 +1,15 @@
 //! HTTP/2 without TLS to an app on this node, as gRPC servers speak it. Requests share connections.
 
-use crate::proxy::backend::{Backend, Lease};
-use crate::proxy::body::{Outgoing, Source};
-use crate::proxy::connection::LocalExecutor;
-use crate::proxy::exchange::{By, Exchanged, Failure, UpstreamRequest, connect_failed, error_chain, in_time};
 use crate::proxy::hop::STREAM_WINDOW;
-use crate::proxy::pages::Problem;
+use crate::proxy::http::body::{Outgoing, Source};
+use crate::proxy::http::connection::LocalExecutor;
+use crate::proxy::http::pages::Problem;
 use crate::proxy::stats::count;
 use crate::proxy::tick;
+use crate::proxy::upstream::backend::{Backend, Lease};
+use crate::proxy::upstream::exchange::{
+    By, Exchanged, Failure, UpstreamRequest, connect_failed, error_chain, in_time,
+};
 use crate::proxy::worker::Worker;
 use http::header::{CONNECTION, HOST};
 use http::{Request, Uri, Version};

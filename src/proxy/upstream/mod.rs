@@ -1,7 +1,14 @@
 //! Per-request settings for the connection to an app, and the parts that only some routes use.
 
+pub(super) mod backend;
+pub(super) mod balance;
+pub(super) mod exchange;
 pub mod h2c;
+pub(super) mod health;
 pub mod idle_timeout;
+pub(super) mod informational;
+pub(super) mod pending;
+pub(super) mod sticky;
 
 use crate::model::routes::options::{Protocol, RouteOptions};
 use http::Version;

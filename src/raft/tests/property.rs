@@ -7,19 +7,19 @@ use super::super::{Config, Handle, open};
 use super::support::{app_key, deploy, digest};
 use crate::model::ClusterState;
 use crate::model::app::DeploymentStatus;
-use crate::model::calls::Call;
+use crate::model::app::config::ConfigKey;
+use crate::model::app::secret::{Ciphertext, DataKey, Sealed, SecretId, SecretRef};
+use crate::model::cluster::settings::SettingChange;
 use crate::model::command::{
     Action, Change, ChangeKind, Command, HolderChange, ImageRecord, NodeFacts, Report,
 };
-use crate::model::config::ConfigKey;
+use crate::model::idempotency::Call;
 use crate::model::ids::{
     ConfigSetName, DeploymentId, InstanceId, NodeId, NodeName, ProcessName, ReleaseNumber, SecretName,
     TenantName, Zone,
 };
 use crate::model::instance::{Exit, Observed, Phase};
 use crate::model::resources::Resources;
-use crate::model::secret::{Ciphertext, DataKey, Sealed, SecretId, SecretRef};
-use crate::model::settings::SettingChange;
 use crate::model::time::Timestamp;
 use openraft::vote::RaftLeaderId;
 use proptest::collection::{btree_map, vec};

@@ -3,7 +3,6 @@
 use super::super::disk::{Disk, Name, Op};
 use super::super::envelope::{Kind, seal};
 use super::super::hub::View;
-use super::super::mark::{Known, Watermark};
 use super::super::open::open_store;
 use super::super::parts::Parts;
 use super::super::types::{LeaderId, LogId, Vote, log_id_to_wire, open_entry};
@@ -11,6 +10,7 @@ use super::super::{Config, Error, open, snapshot};
 use super::support::deploy;
 use crate::model::command::Action;
 use crate::proto::v1;
+use crate::raft::watermark::{Known, Watermark};
 use bytes::Bytes;
 use openraft::EntryPayload;
 use openraft::vote::{RaftLeaderId, RaftVote};

@@ -2,8 +2,9 @@
 
 use super::pty::Master;
 use super::{ExecConfig, Refused, Say, Word};
-use crate::runtime::exe::SealedExe;
-use crate::runtime::{protocol, sys};
+use crate::runtime::host::exe::SealedExe;
+use crate::runtime::host::sys;
+use crate::runtime::shim::protocol;
 use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags};
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags};
 use std::io::{self, IoSlice, IoSliceMut};

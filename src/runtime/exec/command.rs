@@ -6,9 +6,9 @@
 
 use super::Refused;
 use super::enter::become_user;
-use crate::runtime::confine::Confinement;
+use crate::runtime::create::confine::Confinement;
+use crate::runtime::host::sys;
 use crate::runtime::shim::chain;
-use crate::runtime::sys;
 use nix::sys::resource::{Resource, setrlimit};
 use std::ffi::CString;
 use std::io;

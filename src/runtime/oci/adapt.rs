@@ -14,9 +14,9 @@ use super::host_mounts::{self, HostMounts};
 use super::record::Container;
 use super::{device_rules, devices, propagation};
 use crate::runtime::cgroup::{CgroupPath, Layout};
-use crate::runtime::inside::{Finish, Inside, Writes};
-use crate::runtime::rootdir::Root;
-use crate::runtime::users;
+use crate::runtime::create::inside::{Finish, Inside, Writes};
+use crate::runtime::rootfs::rootdir::Root;
+use crate::runtime::rootfs::users;
 use oci_spec::OciSpecError;
 use oci_spec::runtime::{
     Hook, HookBuilder, Hooks, HooksBuilder, Linux, LinuxDevice, LinuxNamespaceBuilder, LinuxNamespaceType,

@@ -8,7 +8,8 @@ use super::Error;
 use super::device_rules;
 use super::log::Log;
 use crate::runtime::cgroup::Layout;
-use crate::runtime::{seccomp_profile, users};
+use crate::runtime::rootfs::users;
+use crate::runtime::seccomp::profile;
 use oci_spec::runtime::{Capability, Hook, LinuxNamespaceType, Spec, User};
 use serde_json::Value;
 use std::collections::BTreeSet;
@@ -110,7 +111,7 @@ pub fn judge(text: &[u8]) -> Result<(), String> {
         config.judge(layout)?;
     }
     let profile = config.spec.linux().as_ref().and_then(|linux| linux.seccomp().as_ref());
-    let compiled = profile.map(seccomp_profile::compile).transpose();
+    let compiled = profile.map(profile::compile).transpose();
     compiled.map(drop).map_err(|error| error.to_string())
 }
 

@@ -15,13 +15,16 @@ use super::log::{Log, timestamp};
 use super::record::{Container, Record, Status, boot_id, mount_of, refuse_taken};
 use super::signal::HeldBack;
 use super::{Error, adapt, config, propagation};
-use crate::runtime::bundle::{self, Bundle, Creator};
+use crate::runtime::cgroup::device_filter;
 use crate::runtime::cgroup::{self, CgroupPath, Layout};
+use crate::runtime::create::bundle::{self, Bundle, Creator};
+use crate::runtime::create::forked::{self, Maker};
+use crate::runtime::create::hooks;
 use crate::runtime::exec::helper;
-use crate::runtime::forked::{self, Maker};
-use crate::runtime::rootdir::{self, Root};
+use crate::runtime::host::sys;
+use crate::runtime::rootfs::rootdir::{self, Root};
 use crate::runtime::seccomp::Filters;
-use crate::runtime::{device_filter, hooks, seccomp_profile, sys};
+use crate::runtime::seccomp::profile;
 use nix::sys::resource::{getrlimit, setrlimit};
 use oci_spec::runtime::{
     Linux, LinuxDeviceCgroup, LinuxDeviceType, LinuxIdMapping, LinuxNamespaceType, Spec,
@@ -410,7 +413,7 @@ fn plain(why: &str) -> String {
 
 fn compile(spec: &Spec) -> Result<Filters, Error> {
     let profile = spec.linux().as_ref().and_then(|linux| linux.seccomp().as_ref());
-    let compiled = profile.map(seccomp_profile::compile).transpose();
+    let compiled = profile.map(profile::compile).transpose();
     Ok(compiled.map_err(|error| Error::Refused(error.to_string()))?.unwrap_or_default())
 }
 

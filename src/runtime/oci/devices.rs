@@ -9,9 +9,9 @@
 
 use super::host_mounts::HostMounts;
 use crate::runtime::exec::enter::enter_mounts;
-use crate::runtime::rootdir::Root;
-use crate::runtime::stage::mount_over;
-use crate::runtime::sys;
+use crate::runtime::host::sys;
+use crate::runtime::rootfs::rootdir::Root;
+use crate::runtime::rootfs::staging::mount_over;
 use oci_spec::runtime::{Mount, MountBuilder, Spec};
 use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, Statx, StatxFlags};
 use rustix::io::Errno;

@@ -9,11 +9,13 @@ use super::log::Log;
 use super::record::{Container, Record, Status};
 use super::{Error, adapt};
 use crate::runtime::cgroup::{CgroupHandle, CgroupPath, Layout};
-use crate::runtime::confine::{CapabilitySets, Confinement};
+use crate::runtime::create::confine::{CapabilitySets, Confinement};
 use crate::runtime::exec::command::{Command, Stopped, Streams, c_strings};
 use crate::runtime::exec::enter::Target;
 use crate::runtime::exec::{helper, pty};
-use crate::runtime::{protocol, seccomp_profile, sys};
+use crate::runtime::host::sys;
+use crate::runtime::seccomp::profile;
+use crate::runtime::shim::protocol;
 use nix::sys::resource::Resource;
 use nix::sys::socket::{ControlMessage, MsgFlags, UnixAddr, sendmsg};
 use oci_spec::runtime::{
@@ -161,7 +163,7 @@ fn command(args: &Exec, process: &Process, spec: &Spec, container: &Container) -
         held.add(&Capabilities::from([capability]));
     }
     let profile = spec.linux().as_ref().and_then(|linux| linux.seccomp().as_ref());
-    let filters = profile.map(seccomp_profile::compile).transpose();
+    let filters = profile.map(profile::compile).transpose();
     if matches!(&filters, Ok(Some(filters)) if filters.notifies) {
         let why = "exec is not supported in a container whose linux.seccomp has SCMP_ACT_NOTIFY: \
                    its agent has no part in it";

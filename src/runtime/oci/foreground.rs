@@ -6,7 +6,7 @@
 use super::Error;
 use super::terminal::Shown;
 use crate::runtime::exec::helper;
-use crate::runtime::sys;
+use crate::runtime::host::sys;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};

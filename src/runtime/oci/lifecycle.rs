@@ -8,11 +8,11 @@ use super::log::Log;
 use super::record::{Container, Status, boot_id};
 use super::terminal::Arrival;
 use super::{Error, config, signal};
-use crate::runtime::bundle;
 use crate::runtime::cgroup::CgroupPath;
-use crate::runtime::hooks;
+use crate::runtime::create::bundle;
+use crate::runtime::create::hooks;
+use crate::runtime::host::sys;
 use crate::runtime::shim::chain;
-use crate::runtime::sys;
 use libcgroups::common::{
     AnyCgroupManager, CgroupConfig, CgroupManager, ControllerOpt, FreezerState, create_cgroup_manager,
 };

@@ -29,8 +29,9 @@ mod record;
 mod signal;
 mod terminal;
 
+use crate::runtime::create::hooks;
+use crate::runtime::host::{exe, sys};
 use crate::runtime::shim::chain;
-use crate::runtime::{exe, hooks, sys};
 use args::{Arguments, Verb};
 use clap::Parser;
 use log::Log;

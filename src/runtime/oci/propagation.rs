@@ -8,7 +8,8 @@
 //! Source: mount_namespaces(7), "Shared subtrees".
 
 use super::config::is_bind;
-use crate::runtime::{stage, sys};
+use crate::runtime::host::sys;
+use crate::runtime::rootfs::staging;
 use nix::sched::{CloneFlags, setns, unshare};
 use oci_spec::runtime::{Linux, LinuxNamespaceType, Mount, Spec};
 use rustix::fs::{FileType, Mode, OFlags};
@@ -115,7 +116,7 @@ fn copy_sources(mounts: &mut [Mount], rootfs: &Path, folder: &Path) -> io::Resul
             true => fs::create_dir(&place)?,
             false => fs::write(&place, "")?,
         }
-        stage::mount_over(&copy, rustix::fs::open(&place, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?)?;
+        staging::mount_over(&copy, rustix::fs::open(&place, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?)?;
         mount.set_source(Some(place));
     }
     Ok(())

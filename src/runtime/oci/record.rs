@@ -13,7 +13,7 @@
 
 use super::Error;
 use crate::runtime::cgroup::CgroupPath;
-use crate::runtime::sys;
+use crate::runtime::host::sys;
 use oci_spec::runtime::{Hook, Hooks, Spec};
 use rustix::fs::{AtFlags, FlockOperation, RenameFlags, StatxFlags};
 use rustix::mount::UnmountFlags;

@@ -3,7 +3,7 @@
 
 use super::Error;
 use crate::runtime::exec::client::receive;
-use crate::runtime::sys;
+use crate::runtime::host::sys;
 use rustix::termios::{OptionalActions, Termios, isatty, tcgetattr, tcgetwinsize, tcsetattr};
 use std::fs::{self, DirBuilder, File};
 use std::io;

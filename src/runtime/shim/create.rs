@@ -9,10 +9,13 @@
 
 use super::maker;
 use crate::runtime::cgroup::Layout;
+use crate::runtime::cgroup::v1;
+use crate::runtime::create::{bundle, forked};
+use crate::runtime::host::sys;
 use crate::runtime::launch::{ContainerConfig, Resources};
 use crate::runtime::logs;
-use crate::runtime::stage::{ETC_FILES, Stage};
-use crate::runtime::{bundle, cgroup_v1, forked, rootdir, sys, users};
+use crate::runtime::rootfs::staging::{ETC_FILES, Stage};
+use crate::runtime::rootfs::{rootdir, users};
 use libcontainer::notify_socket::NotifySocket;
 use std::fs::{self, File};
 use std::io;
@@ -91,7 +94,7 @@ pub(super) fn create(order: &ContainerConfig) -> Result<Created, Error> {
     let shim = sys::pidfd_open(own_pid).map_err(io_error("open a descriptor of this process"))?;
     let makes_group = order.cgroup.layout == Layout::V1;
     if makes_group {
-        cgroup_v1::make(&order.cgroup).map_err(io_error("make the container's control group"))?;
+        v1::make(&order.cgroup).map_err(io_error("make the container's control group"))?;
     }
     let outputs = Outputs { stdout: stdout_write, stderr: stderr_write, executing };
     let maker = forked::fork(|| {
@@ -106,8 +109,7 @@ pub(super) fn create(order: &ContainerConfig) -> Result<Created, Error> {
     // and the container's process are made so by libcontainer.
     let _ = nix::sys::prctl::set_dumpable(false);
     // Meanwhile, but for the number of processes: an app may be one alone, its makers are three.
-    let limit =
-        |resources| cgroup_v1::limit(&order.cgroup, &resources).map_err(io_error("limit the container"));
+    let limit = |resources| v1::limit(&order.cgroup, &resources).map_err(io_error("limit the container"));
     let limited = match makes_group {
         true => limit(Resources { pids_max: None, ..order.resources }),
         false => Ok(()),

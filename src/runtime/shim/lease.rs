@@ -5,8 +5,8 @@
 //! that moment, and an older one than is known changes nothing. The timer is in CLOCK_BOOTTIME,
 //! so a machine that was suspended past the deadline wakes up to it.
 
-use crate::model::placement::EXCLUSIVE_LIFE;
-use crate::runtime::boottime::BootTime;
+use crate::model::app::placement::EXCLUSIVE_LIFE;
+use crate::runtime::host::boottime::BootTime;
 use nix::sys::time::TimeSpec;
 use nix::sys::timerfd::{ClockId, Expiration, TimerFd, TimerFlags, TimerSetTimeFlags};
 use std::io;

@@ -8,14 +8,16 @@
 //! Its other habits are `bundle`'s to know.
 
 use super::create::{APP, Error, Outputs, STATE, io_error};
-use crate::runtime::bundle::{self, Bundle};
 use crate::runtime::cgroup::Layout;
-use crate::runtime::inside::Inside;
+use crate::runtime::cgroup::v1;
+use crate::runtime::create::bundle::{self, Bundle};
+use crate::runtime::create::inside::Inside;
+use crate::runtime::create::spec::{self, Groups, Scene};
+use crate::runtime::host::sys;
 use crate::runtime::launch::ContainerConfig;
-use crate::runtime::rootdir::{self, Root};
-use crate::runtime::spec::{self, Groups, Scene};
-use crate::runtime::stage::Stage;
-use crate::runtime::{cgroup_v1, inner_mounts, mounts, sys, users};
+use crate::runtime::rootfs::rootdir::{self, Root};
+use crate::runtime::rootfs::staging::Stage;
+use crate::runtime::rootfs::{inner_mounts, mounts, users};
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::OwnedFd;
@@ -99,7 +101,7 @@ pub(super) fn make(
     };
     let pid = bundle::make(spec, bundle)?;
     if order.cgroup.layout == Layout::V1 {
-        cgroup_v1::leave(&order.cgroup);
+        v1::leave(&order.cgroup);
     }
     Ok(pid)
 }
@@ -112,8 +114,8 @@ fn groups<'a>(order: &'a ContainerConfig, stage: &Stage, place: &Path) -> Result
     }
     // Without a v2 tree libcontainer moves what it makes into the group itself, and kills all
     // that is in it when it fails: this process has to stay out to tell why.
-    if cgroup_v1::has_v2_tree() {
-        cgroup_v1::join(group).map_err(io_error("enter the container's control group"))?;
+    if v1::has_v2_tree() {
+        v1::join(group).map_err(io_error("enter the container's control group"))?;
     }
     let wrap = || io_error::<io::Error>("show the container its control group");
     // libcontainer would show every hierarchy, writable. What language runtimes read their
@@ -128,7 +130,7 @@ fn groups<'a>(order: &'a ContainerConfig, stage: &Stage, place: &Path) -> Result
             sys::move_mount(&tree, &view.join(controller)).map_err(wrap())?;
         }
     }
-    let decoy = cgroup_v1::hide_from_libcontainer(group, stage).map_err(wrap())?;
+    let decoy = v1::hide_from_libcontainer(group, stage).map_err(wrap())?;
     Ok(Groups::Made { path: decoy.unwrap_or(&group.path), view })
 }
 

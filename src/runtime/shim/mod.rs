@@ -16,12 +16,14 @@ mod create;
 mod lease;
 mod maker;
 mod probe;
+pub mod protocol;
 mod serve;
+pub(super) mod spawn;
 
 use crate::runtime::exit::Exit;
+use crate::runtime::host::sys;
 use crate::runtime::launch::ContainerConfig;
-use crate::runtime::protocol::{self, Answer, Reply};
-use crate::runtime::sys;
+use crate::runtime::shim::protocol::{Answer, Reply};
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};

@@ -1,7 +1,7 @@
 //! `nodectl shim --probe FOLDER`: whether this host can do what containers need.
 
-use crate::runtime::rootdir;
-use crate::runtime::stage::Stage;
+use crate::runtime::rootfs::rootdir;
+use crate::runtime::rootfs::staging::Stage;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::Path;
 use std::process::ExitCode;
@@ -31,7 +31,7 @@ fn try_probe(folder: &Path) -> Result<(), String> {
     };
     overlay(None, "plain").map_err(|e| format!("no-overlay: {}", text(e)))?;
     let mapped = || {
-        let userns = rootdir::user_namespace(crate::runtime::ids::DEFAULT_BASE)?;
+        let userns = rootdir::user_namespace(crate::runtime::host::ids::DEFAULT_BASE)?;
         overlay(Some(&userns), "mapped").map(|_| userns.as_raw_fd())
     };
     mapped().map_err(|e| format!("no-idmap: {}", text(e)))?;

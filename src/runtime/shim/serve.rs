@@ -3,13 +3,13 @@
 use super::Home;
 use super::create::Created;
 use super::lease::Lease;
-use crate::runtime::boottime::BootTime;
 use crate::runtime::exit::Exit;
+use crate::runtime::host::boottime::BootTime;
+use crate::runtime::host::sys;
 use crate::runtime::launch::ContainerConfig;
 use crate::runtime::logs::format::Stream;
 use crate::runtime::logs::writer::Writer;
-use crate::runtime::protocol::{self, Answer, Done, Reply, Request, Snapshot, Verb};
-use crate::runtime::sys;
+use crate::runtime::shim::protocol::{self, Answer, Done, Reply, Request, Snapshot, Verb};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};

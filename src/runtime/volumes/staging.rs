@@ -5,7 +5,7 @@
 //! it. A crash at any point leaves either the old content or the new.
 
 use super::{CONTENT, Volumes, folders, remove_all};
-use crate::model::volume::{VolumeKey, VolumeRecord};
+use crate::model::app::volume::{VolumeKey, VolumeRecord};
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::DirBuilderExt;

@@ -2,8 +2,8 @@
 
 use super::{Candidates, Explanation, Finding, NodeStanding, Standing};
 use crate::model::app::DeploymentStatus;
+use crate::model::cluster::node::NodeStatus;
 use crate::model::instance::{Desired, Phase};
-use crate::model::node::NodeStatus;
 use crate::model::resources::{Bytes, Cpu};
 use std::fmt;
 use std::time::Duration;

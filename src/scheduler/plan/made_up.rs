@@ -2,15 +2,15 @@
 //! not leave the app short of capacity.
 
 use super::Planner;
+use crate::model::cluster::node::Node;
 use crate::model::ids::ProcessName;
-use crate::model::node::Node;
-use crate::scheduler::goal::Goal;
-use crate::scheduler::placer::Placer;
-use crate::scheduler::pool::Pool;
-use crate::scheduler::process::Process;
-use crate::scheduler::spread::Spread;
-use crate::scheduler::starts::Opening;
-use crate::scheduler::unplaced::Unplaced;
+use crate::scheduler::placement::placer::Placer;
+use crate::scheduler::placement::pool::Pool;
+use crate::scheduler::placement::spread::Spread;
+use crate::scheduler::placement::unplaced::Unplaced;
+use crate::scheduler::rollout::goal::Goal;
+use crate::scheduler::rollout::process::Process;
+use crate::scheduler::rollout::starts::Opening;
 use std::collections::BTreeSet;
 
 impl<'a> Planner<'_, 'a> {

@@ -3,8 +3,8 @@
 
 use super::{Invariant, placed};
 use crate::world::{Fact, World};
+use nodectl::model::cluster::node::NodeStatus;
 use nodectl::model::instance::{Desired, Instance, Phase};
-use nodectl::model::node::NodeStatus;
 
 #[derive(Default)]
 pub struct Doubles;

@@ -6,9 +6,9 @@ use super::Invariant;
 use crate::world::{Fact, World};
 use nodectl::model::ClusterState;
 use nodectl::model::app::{App, DeploymentStatus, Stage, Strategy};
+use nodectl::model::cluster::node::NodeStatus;
 use nodectl::model::ids::ProcessName;
 use nodectl::model::instance::{Desired, Instance};
-use nodectl::model::node::NodeStatus;
 
 #[derive(Default)]
 pub struct Floor;

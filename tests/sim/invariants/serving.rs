@@ -5,9 +5,9 @@ use super::Invariant;
 use crate::world::{Fact, World};
 use nodectl::model::ClusterState;
 use nodectl::model::app::{App, Strategy};
+use nodectl::model::cluster::node::NodeStatus;
 use nodectl::model::ids::ProcessName;
 use nodectl::model::instance::{Desired, Instance};
-use nodectl::model::node::NodeStatus;
 use nodectl::model::project::shares;
 
 #[derive(Default)]

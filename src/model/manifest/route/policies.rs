@@ -2,8 +2,8 @@
 
 use super::{as_boolean, either, flag, non_empty_strings};
 use crate::model::manifest::reader::{Field, Keys, Section};
-use crate::model::quantity::{parse_bytes, parse_duration};
 use crate::model::routes::options::{Maintenance, Protocol, RateLimit, RouteOptions, TlsMode};
+use crate::model::syntax::quantity::{parse_bytes, parse_duration};
 use ipnet::IpNet;
 use std::collections::BTreeMap;
 use std::net::IpAddr;

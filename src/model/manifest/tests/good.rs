@@ -1,16 +1,16 @@
 //! What is accepted, and the spec that it means.
 
 use super::read;
-use crate::model::app::*;
-use crate::model::config::Config;
-use crate::model::ids::{ConfigSetName, ProcessName, SecretName};
-use crate::model::manifest::{ImageFacts, from_image};
-use crate::model::placement::{
+use crate::model::app::canary::{Canary, Condition};
+use crate::model::app::config::Config;
+use crate::model::app::placement::{
     Affinity, Attribute, Constraint, Extent, Packing, Pattern, Placement, Pools, Preference, Test,
 };
-use crate::model::secret::{SecretFile, SecretRef};
-use crate::model::trial::{Canary, Condition};
-use crate::model::volume::{Mount, Source};
+use crate::model::app::secret::{SecretFile, SecretRef};
+use crate::model::app::volume::{Mount, Source};
+use crate::model::app::*;
+use crate::model::ids::{ConfigSetName, ProcessName, SecretName};
+use crate::model::manifest::{ImageFacts, from_image};
 use std::time::Duration;
 
 fn name(text: &str) -> ProcessName {

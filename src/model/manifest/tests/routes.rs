@@ -4,8 +4,8 @@ use super::{faults, read};
 use crate::model::app::AppSpec;
 use crate::model::ids::{AppKey, AppName, TenantName};
 use crate::model::manifest::{ImageFacts, site};
+use crate::model::project::routing;
 use crate::model::routes::Rule;
-use crate::model::routing;
 
 fn spec(rest: &str) -> AppSpec {
     let image = ImageFacts { has_command: true, is_static_site: true, ..ImageFacts::default() };

@@ -1,0 +1,49 @@
+//! Redacts secrets from a container's last log lines before they enter the replicated state and
+//! status output. The usual case is a password in the URL of an unreachable database.
+
+use super::containers::Given;
+use zeroize::Zeroizing;
+
+/// Shorter ones would be found in any text.
+const SHORTEST: usize = 3;
+
+/// With `[secret NAME]` in the place of each line of a value.
+pub(super) fn hide(lines: Vec<String>, given: &Given) -> Vec<String> {
+    let mut hidden: Vec<(Zeroizing<String>, String)> = given
+        .iter()
+        .flat_map(|((name, _), value)| {
+            let lines = value.expose().split(|byte| *byte == b'\n');
+            let text = |line: &[u8]| Zeroizing::new(String::from_utf8_lossy(line).trim().to_owned());
+            lines.map(move |line| (text(line), format!("[secret {name}]")))
+        })
+        .filter(|(part, _)| part.len() >= SHORTEST)
+        .collect();
+    // One may be a part of another.
+    hidden.sort_by_key(|(part, _)| std::cmp::Reverse(part.len()));
+    let hide =
+        |line: String| hidden.iter().fold(line, |line, (part, name)| line.replace(part.as_str(), name));
+    lines.into_iter().map(hide).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::app::secret::SecretValue;
+    use crate::model::ids::SecretName;
+
+    #[test]
+    fn what_lines_quote_of_secrets_is_named_and_not_shown() {
+        let given: Given =
+            [("pw", "hunter2"), ("longer", "hunter2-more"), ("key", "BEGIN\nabcdef\nEND\n"), ("n", "no")]
+                .into_iter()
+                .map(|(name, value)| {
+                    ((SecretName::new(name).expect("a name"), 1), SecretValue::new(value.as_bytes().to_vec()))
+                })
+                .collect();
+        let lines = ["no route to postgres://u:hunter2@db", "hunter2-more", "key abcdef"].map(str::to_owned);
+        assert_eq!(
+            hide(lines.to_vec(), &given),
+            ["no route to postgres://u:[secret pw]@db", "[secret longer]", "key [secret key]"]
+        );
+    }
+}

@@ -1,0 +1,4 @@
+//! Layers that every request passes through.
+
+pub(super) mod access;
+pub(super) mod panics;

@@ -1,0 +1,271 @@
+//! Handles heartbeats, registration and status reports from nodes.
+
+use super::identity::{check_session, may_lease, must_claim, session_of};
+use super::projection;
+use crate::api::stream::Reply;
+use crate::api::{Api, Fault};
+use crate::mesh::Caller;
+use crate::model::cluster::Session;
+use crate::model::cluster::condition::{Kind, Observer};
+use crate::model::command::{Action, NodeFacts, Report};
+use crate::model::ids::NodeId;
+use crate::model::project;
+use crate::model::routes::counted::Sums;
+use crate::model::time::Timestamp;
+use crate::proto::convert::maintenance::findings_from_wire;
+use crate::proto::convert::trial::sums_from_wire;
+use crate::proto::v1;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+use tonic::{Request, Response, Status};
+
+/// When each node was last heard, in memory: only the leader's matters, and it is not in the log.
+#[derive(Clone, Debug, Default)]
+pub struct Heartbeats {
+    beats: Arc<Mutex<BTreeMap<NodeId, Heartbeat>>>,
+    /// What came with them and nobody has taken yet, the last of each node.
+    counted: Arc<Mutex<BTreeMap<NodeId, Sums>>>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Heartbeat {
+    pub at: Instant,
+    /// What its wall clock showed then.
+    pub wall: Timestamp,
+}
+
+impl Heartbeat {
+    /// What its wall clock shows at `now`, by the steady clock of this machine: its wall clock may
+    /// be set at any moment.
+    pub fn clock(&self, now: Instant) -> Timestamp {
+        self.wall.saturating_add(now.saturating_duration_since(self.at))
+    }
+}
+
+impl Heartbeats {
+    pub fn record(&self, node: NodeId, wall_ms: u64) {
+        let beat = Heartbeat { at: Instant::now(), wall: Timestamp::from_unix_ms(wall_ms) };
+        self.beats.lock().expect("no panic while it is locked").insert(node, beat);
+    }
+
+    /// What a node's proxy has counted, since it began.
+    fn counted(&self, node: NodeId, sums: Sums) {
+        self.counted.lock().expect("no panic while it is locked").insert(node, sums);
+    }
+
+    /// What was heard since the last time.
+    pub fn take_counted(&self) -> BTreeMap<NodeId, Sums> {
+        std::mem::take(&mut *self.counted.lock().expect("no panic while it is locked"))
+    }
+
+    pub fn all(&self) -> BTreeMap<NodeId, Heartbeat> {
+        self.beats.lock().expect("no panic while it is locked").clone()
+    }
+
+    pub(crate) fn last(&self, node: NodeId) -> Option<Heartbeat> {
+        self.beats.lock().expect("no panic while it is locked").get(&node).copied()
+    }
+
+    /// Milliseconds since each node was heard.
+    pub fn ages(&self) -> BTreeMap<NodeId, u64> {
+        let age = |beat: &Heartbeat| u64::try_from(beat.at.elapsed().as_millis()).unwrap_or(u64::MAX);
+        self.all().iter().map(|(node, beat)| (*node, age(beat))).collect()
+    }
+
+    pub fn forget(&self, keep: impl Fn(NodeId) -> bool) {
+        self.beats.lock().expect("no panic while it is locked").retain(|node, _| keep(*node));
+    }
+}
+
+/// The node that calls. The access table lets only nodes come here.
+fn node_of<T>(request: &Request<T>) -> Result<NodeId, Fault> {
+    let caller = request.extensions().get::<Caller>().copied();
+    caller
+        .as_ref()
+        .and_then(Caller::identity)
+        .filter(|who| who.role.is_node())
+        .map(|who| NodeId(who.id))
+        .ok_or_else(|| Fault::Denied("only nodes may call this method".into()))
+}
+
+#[tonic::async_trait]
+impl v1::agents_server::Agents for Api {
+    type ProjectStream = Reply<v1::Projection>;
+
+    async fn project(
+        &self,
+        request: Request<v1::ProjectRequest>,
+    ) -> Result<Response<Self::ProjectStream>, Status> {
+        let node = node_of(&request)?;
+        // Not from this server's own view: it may be behind, and a node that was told that it is
+        // gone stops what it runs.
+        let state = self.view(false).await?.state;
+        check_session(&state, node, session_of(&request))?;
+        if !state.nodes.contains_key(&node) {
+            return Err(Fault::Denied("this node is no longer a member of the cluster".into()).into());
+        }
+        // Who asks is known by its certificate: what it runs is for this key to open.
+        let key = <[u8; 32]>::try_from(&request.get_ref().sealing_key[..]).ok();
+        let boxes = self.vault.clone().zip(key).map(|(vault, key)| projection::Boxes { vault, key });
+        let parts = projection::stream(node, self.store.watch(), self.projections.clone(), boxes);
+        Ok(Response::new(self.until_stopped(parts)))
+    }
+
+    async fn heartbeat(
+        &self,
+        request: Request<v1::HeartbeatRequest>,
+    ) -> Result<Response<v1::HeartbeatReply>, Status> {
+        let node = node_of(&request)?;
+        let (state, session) = (self.store.view().state, session_of(&request));
+        let beat = request.into_inner();
+        // A clone's heartbeats must not keep a dead holder up.
+        if check_session(&state, node, session).is_ok() {
+            self.heartbeats.record(node, beat.wall_ms);
+        }
+        match sums_from_wire(beat.counts) {
+            Ok(sums) if sums.is_empty() => {}
+            Ok(sums) => self.heartbeats.counted(node, sums),
+            // It lives, which matters more.
+            Err(error) => tracing::debug!(%error, %node, "invalid request counts from the node's proxy"),
+        }
+        let leader = self.store.leader();
+        let leader_node = leader
+            .raft_id
+            .and_then(|id| state.nodes.values().find(|node| node.raft_id == Some(id)))
+            .map(|node| node.id.to_string());
+        Ok(Response::new(v1::HeartbeatReply {
+            from_leader: leader.is_this,
+            must_claim: must_claim(&state, node, session),
+            leader_node_id: leader_node.unwrap_or_default(),
+            now_ms: leader.is_this.then(|| self.store.now().unix_ms),
+        }))
+    }
+
+    async fn register(
+        &self,
+        request: Request<v1::RegisterRequest>,
+    ) -> Result<Response<v1::RegisterReply>, Status> {
+        let node = node_of(&request)?;
+        let session = session_of(&request);
+        let message = request.into_inner();
+        if message.new_incarnation {
+            let action = Action::NewIncarnation { node };
+            let reply = self.store.propose("node", action).await.map_err(Fault::from)?;
+            let crate::model::command::Reply::Joined { raft_id, .. } = reply else {
+                return Err(Fault::Internal("unexpected reply from the store".into()).into());
+            };
+            return Ok(Response::new(v1::RegisterReply { raft_id: raft_id.map(|id| id.0) }));
+        }
+        let facts = message.facts.ok_or_else(|| Fault::Invalid("node facts are missing".into()))?;
+        let mut facts = NodeFacts::try_from(facts).map_err(|error| Fault::Invalid(error.to_string()))?;
+        // It speaks for itself alone, and what it is was decided when it joined.
+        let view = self.view(false).await?;
+        check_session(&view.state, node, session)?;
+        let known = view.state.nodes.get(&node);
+        let known =
+            known.ok_or_else(|| Fault::Denied("this node is no longer a member of the cluster".into()))?;
+        facts.id = node;
+        facts.raft_id = known.raft_id;
+        facts.witness = known.witness;
+        facts.zone = known.zone.clone();
+        facts.pool = known.pool.clone();
+        self.store.propose("node", Action::RegisterNode(facts)).await.map_err(Fault::from)?;
+        Ok(Response::new(v1::RegisterReply { raft_id: None }))
+    }
+
+    async fn report(&self, request: Request<v1::Observe>) -> Result<Response<v1::Nothing>, Status> {
+        let node = node_of(&request)?;
+        let session = session_of(&request);
+        self.find(|view| check_session(&view.state, node, session)).await?;
+        let reports: Result<Vec<Report>, _> =
+            request.into_inner().reports.into_iter().map(Report::try_from).collect();
+        let reports = reports.map_err(|error| Fault::Invalid(error.to_string()))?;
+        self.store.propose("node", Action::Observe { node, reports }).await.map_err(Fault::from)?;
+        Ok(Response::new(v1::Nothing {}))
+    }
+
+    async fn confirm(
+        &self,
+        request: Request<v1::ConfirmRequest>,
+    ) -> Result<Response<v1::ConfirmReply>, Status> {
+        let node = node_of(&request)?;
+        // Linearizable: a leader that is cut off, and does not know yet, confirms nothing.
+        let view = self.view(false).await?;
+        if !may_lease(&view.state, node, session_of(&request), self.store.now()) {
+            return Ok(Response::new(v1::ConfirmReply::default()));
+        }
+        let instances =
+            project::confirmed(&view.state, node, self.store.now()).into_iter().map(|id| id.0).collect();
+        Ok(Response::new(v1::ConfirmReply { instances }))
+    }
+
+    async fn claim(&self, request: Request<v1::ClaimRequest>) -> Result<Response<v1::ClaimReply>, Status> {
+        let node = node_of(&request)?;
+        let session = session_of(&request).ok_or_else(|| Fault::Invalid("the session is missing".into()))?;
+        let released = request.get_ref().released_session.map(Session);
+        Ok(Response::new(self.claim_identity(node, session, released).await?))
+    }
+
+    async fn report_duplicate(&self, request: Request<v1::Nothing>) -> Result<Response<v1::Nothing>, Status> {
+        self.record_duplicate(node_of(&request)?).await?;
+        Ok(Response::new(v1::Nothing {}))
+    }
+
+    async fn report_findings(
+        &self,
+        request: Request<v1::ReportFindingsRequest>,
+    ) -> Result<Response<v1::ReportFindingsReply>, Status> {
+        let node = node_of(&request)?;
+        check_session(&self.store.view().state, node, session_of(&request))?;
+        let findings = findings_from_wire(request.into_inner().findings)
+            .map_err(|error| Fault::Invalid(error.to_string()))?;
+        let will_collect = findings.contains_key(&Kind::DiskPressure);
+        self.record_findings(node, Observer::Node, findings).await?;
+        let keep = will_collect.then(|| self.store.view().state.images_to_keep_on(node));
+        Ok(Response::new(v1::ReportFindingsReply {
+            keep_images: keep.iter().flatten().map(ToString::to_string).collect(),
+        }))
+    }
+
+    async fn membership(
+        &self,
+        request: Request<v1::Nothing>,
+    ) -> Result<Response<v1::MembershipReply>, Status> {
+        Ok(Response::new(self.membership_of(node_of(&request)?).await?))
+    }
+
+    async fn ages(&self, _request: Request<v1::AgesRequest>) -> Result<Response<v1::AgesReply>, Status> {
+        if !self.store.leader().is_this {
+            return Err(Fault::Unavailable("this server is not the leader".into()).into());
+        }
+        let age_ms = self.heartbeats.ages().into_iter().map(|(node, age)| (node.to_string(), age)).collect();
+        Ok(Response::new(v1::AgesReply { age_ms }))
+    }
+}
+
+/// The leader answers this from memory.
+const AGES_WITHIN: Duration = Duration::from_secs(1);
+
+impl Api {
+    /// When the leader last heard each node, milliseconds ago; `None` where it can't be asked.
+    pub(in crate::api) async fn ages(&self) -> Option<BTreeMap<NodeId, u64>> {
+        let leader = self.store.leader();
+        if leader.is_this {
+            return Some(self.heartbeats.ages());
+        }
+        let state = self.store.view().state;
+        let node =
+            state.nodes.values().find(|node| node.raft_id.is_some() && node.raft_id == leader.raft_id)?;
+        let mut client = v1::agents_client::AgentsClient::new(self.dialer.as_ref()?.channel(node.id));
+        let asked = tokio::time::timeout(AGES_WITHIN, client.ages(v1::AgesRequest {})).await;
+        let reply = asked.ok()?.ok()?.into_inner();
+        Some(reply.age_ms.into_iter().filter_map(|(id, age)| Some((id.parse().ok()?, age))).collect())
+    }
+
+    /// This node's name.
+    pub(in crate::api) fn own_name(&self, state: &crate::model::ClusterState) -> String {
+        let node = self.node.and_then(|node| state.nodes.get(&node));
+        node.map(|node| node.name.to_string()).unwrap_or_default()
+    }
+}

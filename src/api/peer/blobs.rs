@@ -1,0 +1,247 @@
+//! The Blobs service: serves blobs to other nodes, stores replicas and collects garbage. The client
+//! is in `blobs_remote.rs`.
+//!
+//! A server may fetch anything; a worker what its own instances are made of and nothing else.
+
+use crate::api::Fault;
+use crate::api::host::{Freed, HostError};
+use crate::api::stream::Reply;
+use crate::images;
+use crate::mesh::Caller;
+use crate::model::ids::{Digest, NodeId};
+use crate::pki::Role;
+use crate::proto::v1;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio_util::task::AbortOnDropHandle;
+use tonic::{Request, Response, Status};
+use v1::blobs_server::BlobsServer;
+
+/// Of one message: a trip to the disk's thread is nothing beside it, and memory stays small.
+const CHUNK_BYTES: usize = 256 * 1024;
+/// Chunks read ahead of one reader.
+const AHEAD: usize = 2;
+/// Blobs read at a time; each takes a thread and the disk's head.
+const READERS_MAX: usize = 16;
+/// Who waits longer for a place asks another node.
+const PLACE_WITHIN: Duration = Duration::from_secs(10);
+/// A reader that takes nothing for so long loses its place.
+const TAKEN_WITHIN: Duration = Duration::from_secs(30);
+/// How long a worker waits here for an image that this server fetches for it.
+const FETCHED_WITHIN: Duration = Duration::from_secs(15);
+/// Between words of how far a `Keep` is; who hears none for several of these gives it up.
+const TELL_EVERY: Duration = Duration::from_secs(1);
+
+/// How many bytes came so far.
+pub type Keeping = Arc<AtomicU64>;
+
+/// What the service asks of its node.
+#[tonic::async_trait]
+pub trait ImageKeeper: Send + Sync + 'static {
+    /// The images of what the worker is to run, as the state says.
+    fn assigned(&self, worker: NodeId) -> BTreeSet<Digest>;
+
+    /// Returns when the image is here, durably, and safe from collection until the state has
+    /// recorded it. `from`: nodes that hold it.
+    async fn keep(&self, image: &Digest, from: &[NodeId], progress: Keeping) -> Result<(), HostError>;
+
+    /// Frees what neither `keep` nor this node's own needs reach; with `dry_run` only counts it.
+    async fn collect(&self, keep: BTreeSet<Digest>, dry_run: bool) -> Result<Freed, HostError>;
+}
+
+/// The service of one node.
+#[derive(Clone)]
+pub struct Blobs {
+    images: images::Store,
+    keeper: Arc<dyn ImageKeeper>,
+    places: Arc<Semaphore>,
+}
+
+impl Blobs {
+    pub fn server(images: images::Store, keeper: Arc<dyn ImageKeeper>) -> BlobsServer<Blobs> {
+        BlobsServer::new(Blobs { images, keeper, places: Arc::new(Semaphore::new(READERS_MAX)) })
+    }
+
+    /// Those of `digests` that the caller may have.
+    async fn permitted(&self, caller: &Caller, digests: Vec<Digest>) -> Result<Vec<Digest>, Status> {
+        let worker = match caller.identity() {
+            Some(who) if who.role == Role::Server => return Ok(digests),
+            Some(who) if who.role == Role::Worker => NodeId(who.id),
+            _ => return Err(Fault::Denied("only nodes may ask for blobs".into()).into()),
+        };
+        let assigned = self.keeper.assigned(worker);
+        let images = self.images.clone();
+        blocking(move || {
+            let mut permitted = assigned.clone();
+            for image in assigned.iter().filter_map(|image| images.image(image).ok()) {
+                permitted.extend(image.layers.into_iter().map(|layer| layer.blob));
+                permitted.insert(image.config_digest);
+            }
+            Ok(digests.into_iter().filter(|digest| permitted.contains(digest)).collect())
+        })
+        .await
+    }
+
+    /// A worker knows servers alone: what it is to run and this one lacks is fetched on its way.
+    async fn bring_for_worker(&self, image: &Digest) -> Result<(), Status> {
+        if self.images.contains(image) {
+            return Ok(());
+        }
+        let bring = self.keeper.keep(image, &[], Keeping::default());
+        match tokio::time::timeout(FETCHED_WITHIN, bring).await {
+            Ok(brought) => Ok(brought.map_err(Fault::from)?),
+            Err(_) => Err(Status::unavailable("it is still fetching the image: try again")),
+        }
+    }
+}
+
+fn caller_of<T>(request: &Request<T>) -> Caller {
+    request.extensions().get::<Caller>().copied().unwrap_or(Caller::Stranger)
+}
+
+fn digest_of(text: &str) -> Result<Digest, Fault> {
+    Digest::new(text).map_err(|error| Fault::Invalid(error.to_string()))
+}
+
+#[tonic::async_trait]
+impl v1::blobs_server::Blobs for Blobs {
+    type FetchStream = Reply<v1::BlobChunk>;
+    type KeepStream = Reply<v1::KeepProgress>;
+
+    async fn has(&self, request: Request<v1::HasRequest>) -> Result<Response<v1::HasReply>, Status> {
+        let caller = caller_of(&request);
+        let asked: Result<Vec<Digest>, Fault> =
+            request.get_ref().digests.iter().map(|digest| digest_of(digest)).collect();
+        let asked = self.permitted(&caller, asked?).await?;
+        let images = self.images.clone();
+        let reply = blocking(move || {
+            let all =
+                |has: &dyn Fn(&&Digest) -> bool| asked.iter().filter(has).map(Digest::to_string).collect();
+            Ok(v1::HasReply {
+                images: all(&|digest| images.contains(digest)),
+                blobs: all(&|digest| images.has_blob(digest)),
+            })
+        });
+        Ok(Response::new(reply.await?))
+    }
+
+    async fn fetch(&self, request: Request<v1::FetchRequest>) -> Result<Response<Self::FetchStream>, Status> {
+        let caller = caller_of(&request);
+        let v1::FetchRequest { digest, offset } = request.into_inner();
+        let digest = digest_of(&digest)?;
+        if self.permitted(&caller, vec![digest.clone()]).await?.is_empty() {
+            let text = format!("{caller} may not fetch {digest}: none of its instances uses it");
+            return Err(Fault::Denied(text).into());
+        }
+        let is_worker = caller.identity().is_some_and(|who| who.role == Role::Worker);
+        if is_worker
+            && let Some(worker) = caller.identity()
+            && self.keeper.assigned(NodeId(worker.id)).contains(&digest)
+        {
+            self.bring_for_worker(&digest).await?;
+        }
+        let place = tokio::time::timeout(PLACE_WITHIN, self.places.clone().acquire_owned()).await;
+        let Ok(Ok(place)) = place else {
+            return Err(Status::unavailable(
+                "it is busy with other transfers: try again or use another node",
+            ));
+        };
+        let images = self.images.clone();
+        let reader = blocking(move || images.read_blob_from(&digest, offset)).await?;
+        let (tell, told) = mpsc::channel(AHEAD);
+        tokio::spawn(send(reader, tell, place));
+        Ok(Response::new(Box::pin(futures_util::stream::unfold(Some(told), |told| async {
+            let mut told = told?;
+            match told.recv().await {
+                Some(Ok(Some(data))) => Some((Ok(v1::BlobChunk { data }), Some(told))),
+                Some(Ok(None)) => None,
+                Some(Err(status)) => Some((Err(status), None)),
+                None => Some((Err(Status::aborted("timed out waiting for the receiver")), None)),
+            }
+        }))))
+    }
+
+    async fn keep(&self, request: Request<v1::KeepRequest>) -> Result<Response<Self::KeepStream>, Status> {
+        let v1::KeepRequest { image, from_node_ids } = request.into_inner();
+        let image = digest_of(&image)?;
+        let from: Vec<NodeId> = from_node_ids.iter().filter_map(|id| id.parse().ok()).collect();
+        let (keeper, progress) = (self.keeper.clone(), Keeping::default());
+        let bytes = progress.clone();
+        let task =
+            AbortOnDropHandle::new(tokio::spawn(async move { keeper.keep(&image, &from, progress).await }));
+        Ok(Response::new(Box::pin(futures_util::stream::unfold(Some(task), move |task| {
+            let bytes = bytes.clone();
+            async move {
+                let mut task = task?;
+                let so_far = |bytes: &AtomicU64| v1::KeepProgress { bytes: bytes.load(Ordering::Relaxed) };
+                match tokio::time::timeout(TELL_EVERY, &mut task).await {
+                    Err(_) => Some((Ok(so_far(&bytes)), Some(task))),
+                    Ok(Ok(Ok(()))) => None,
+                    Ok(Ok(Err(error))) => Some((Err(Fault::from(error).into()), None)),
+                    Ok(Err(error)) => {
+                        Some((Err(Status::internal(format!("the transfer failed: {error}"))), None))
+                    }
+                }
+            }
+        }))))
+    }
+
+    async fn collect(
+        &self,
+        request: Request<v1::CollectRequest>,
+    ) -> Result<Response<v1::CollectReply>, Status> {
+        let v1::CollectRequest { keep, dry_run } = request.into_inner();
+        // One that can't be read must not be taken for one that is not to be kept.
+        let keep: Result<BTreeSet<Digest>, Fault> = keep.iter().map(|digest| digest_of(digest)).collect();
+        let freed = self.keeper.collect(keep?, dry_run).await.map_err(Fault::from)?;
+        Ok(Response::new(v1::CollectReply { blobs: freed.blobs, layers: freed.layers, bytes: freed.bytes }))
+    }
+}
+
+type Piece = Result<Option<bytes::Bytes>, Status>;
+
+/// Reads ahead of the caller, no further than it takes; `None` is a good end.
+async fn send(mut reader: images::BlobReader, tell: mpsc::Sender<Piece>, place: OwnedSemaphorePermit) {
+    let _place = place;
+    loop {
+        let next = blocking(move || Ok((reader.next(CHUNK_BYTES), reader))).await;
+        let piece = match next {
+            Ok((Ok(bytes), read)) => {
+                reader = read;
+                Ok(Some(bytes).filter(|bytes| !bytes.is_empty()).map(bytes::Bytes::from))
+            }
+            Ok((Err(error), _)) => {
+                tracing::warn!(%error, "could not send a blob to another node");
+                let _ = tokio::time::timeout(TAKEN_WITHIN, tell.send(Err(status(&error)))).await;
+                return;
+            }
+            Err(_) => return,
+        };
+        let is_last = matches!(piece, Ok(None));
+        let sent = tokio::time::timeout(TAKEN_WITHIN, tell.send(piece)).await;
+        if is_last || !matches!(sent, Ok(Ok(()))) {
+            return;
+        }
+    }
+}
+
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, images::Error> + Send + 'static,
+) -> Result<T, Status> {
+    match tokio::task::spawn_blocking(work).await {
+        Ok(done) => done.map_err(|error| status(&error)),
+        Err(error) => Err(Status::internal(format!("the image store failed: {error}"))),
+    }
+}
+
+fn status(error: &images::Error) -> Status {
+    match error {
+        images::Error::NotFound(_) => Status::not_found("blob not found"),
+        images::Error::Refused { reason, .. } => Status::out_of_range(reason.clone()),
+        images::Error::Damaged { reason, .. } => Status::data_loss(format!("its copy is damaged: {reason}")),
+        other => Status::internal(other.to_string()),
+    }
+}

@@ -1,0 +1,188 @@
+//! Client for another node's Blobs service.
+
+use crate::api::MESSAGE_BYTES_MAX;
+use crate::api::host::{Freed, HostError};
+use crate::images::Peer;
+use crate::model::ids::{Digest, NodeId};
+use crate::proto::v1;
+use bytes::{Buf, Bytes};
+use std::collections::BTreeSet;
+use std::io::{self, Read};
+use std::time::Duration;
+use tokio::runtime::Handle;
+use tokio::sync::mpsc;
+use tonic::transport::Channel;
+use tonic::{Code, Status};
+use v1::blobs_client::BlobsClient;
+
+/// A node from which nothing comes for so long is left for another. Longer than it lets wait for
+/// a place, and than it fetches for a worker.
+const SILENCE: Duration = Duration::from_secs(20);
+/// Looking into a folder.
+const ANSWER_WITHIN: Duration = Duration::from_secs(5);
+/// Removing gigabytes of small files.
+const COLLECT_WITHIN: Duration = Duration::from_secs(600);
+/// Chunks ahead of the writer.
+const AHEAD: usize = 4;
+
+/// The blobs of another node.
+#[derive(Clone)]
+pub struct RemoteBlobs {
+    client: BlobsClient<Channel>,
+    /// For people: `node-2 (zone b)`.
+    name: String,
+    runtime: Handle,
+}
+
+impl RemoteBlobs {
+    /// Must be called within the runtime that is to do the work.
+    pub fn new(channel: Channel, name: String) -> Self {
+        let client = BlobsClient::new(channel)
+            .max_decoding_message_size(MESSAGE_BYTES_MAX)
+            .max_encoding_message_size(MESSAGE_BYTES_MAX);
+        Self { client, name, runtime: Handle::current() }
+    }
+
+    /// Those of `images` that are there as a whole.
+    ///
+    /// # Errors
+    /// It can't be reached.
+    pub async fn holds(&self, images: Vec<Digest>) -> Result<BTreeSet<Digest>, HostError> {
+        let mut client = self.client.clone();
+        let digests = images.iter().map(Digest::to_string).collect();
+        let asked = client.has(v1::HasRequest { digests });
+        match tokio::time::timeout(ANSWER_WITHIN, asked).await {
+            Ok(Ok(reply)) => {
+                Ok(reply.into_inner().images.iter().filter_map(|text| Digest::new(text).ok()).collect())
+            }
+            Ok(Err(status)) => Err(self.told(&status)),
+            Err(_) => Err(self.silent()),
+        }
+    }
+
+    /// Returns when the node holds the image, durably. `progress` is told how many bytes came.
+    ///
+    /// # Errors
+    /// It does not, or can't be reached.
+    pub async fn keep(
+        &self,
+        image: &Digest,
+        from: &[NodeId],
+        mut progress: impl FnMut(u64),
+    ) -> Result<(), HostError> {
+        let mut client = self.client.clone();
+        let from_node_ids = from.iter().map(NodeId::to_string).collect();
+        let request = v1::KeepRequest { image: image.to_string(), from_node_ids };
+        let within = tokio::time::timeout(SILENCE, client.keep(request)).await;
+        let mut steps = within.map_err(|_| self.silent())?.map_err(|status| self.told(&status))?.into_inner();
+        loop {
+            let step = tokio::time::timeout(SILENCE, steps.message()).await.map_err(|_| self.silent())?;
+            match step.map_err(|status| self.told(&status))? {
+                Some(step) => progress(step.bytes),
+                None => return Ok(()),
+            }
+        }
+    }
+
+    /// Frees there what is neither in `keep` nor known there to be needed.
+    ///
+    /// # Errors
+    /// It can't be reached, or could not.
+    pub async fn collect(&self, keep: &BTreeSet<Digest>, dry_run: bool) -> Result<Freed, HostError> {
+        let mut client = self.client.clone();
+        let keep = keep.iter().map(Digest::to_string).collect();
+        let asked = client.collect(v1::CollectRequest { keep, dry_run });
+        match tokio::time::timeout(COLLECT_WITHIN, asked).await {
+            Ok(Ok(reply)) => {
+                let v1::CollectReply { blobs, layers, bytes } = reply.into_inner();
+                Ok(Freed { blobs, layers, bytes, missed: Vec::new() })
+            }
+            Ok(Err(status)) => Err(self.told(&status)),
+            Err(_) => Err(self.silent()),
+        }
+    }
+
+    fn silent(&self) -> HostError {
+        HostError::Unable(format!("node {} does not answer", self.name))
+    }
+
+    fn told(&self, status: &Status) -> HostError {
+        let text = format!("node {}: {}", self.name, said(status));
+        match status.code() {
+            Code::NotFound => HostError::NotFound(text),
+            Code::ResourceExhausted => HostError::Exhausted(text),
+            Code::InvalidArgument => HostError::Invalid(text),
+            Code::Internal => HostError::Failed(text),
+            _ => HostError::Unable(text),
+        }
+    }
+}
+
+/// What a node said, or that nothing did.
+fn said(status: &Status) -> String {
+    // Of a connection that failed, tonic says only "transport error"; the cause is in its sources.
+    let is_transport = std::error::Error::source(status).is_some();
+    if is_transport { "it can't be reached".to_owned() } else { status.message().to_owned() }
+}
+
+impl Peer for RemoteBlobs {
+    fn name(&self) -> String {
+        self.name.clone()
+    }
+
+    fn open(&self, digest: &Digest, offset: u64) -> io::Result<Box<dyn Read + Send>> {
+        let (tell, told) = mpsc::channel(AHEAD);
+        let request = v1::FetchRequest { digest: digest.to_string(), offset };
+        self.runtime.spawn(receive(self.client.clone(), request, tell));
+        Ok(Box::new(Incoming { told, chunk: Bytes::new(), is_over: false }))
+    }
+}
+
+type Piece = Result<Option<Bytes>, String>;
+
+/// Passes chunks on until the end, which is `None`, or until nobody wants them.
+async fn receive(mut client: BlobsClient<Channel>, request: v1::FetchRequest, tell: mpsc::Sender<Piece>) {
+    let silent = || Err(format!("no data received for {} seconds", SILENCE.as_secs()));
+    let mut chunks = match tokio::time::timeout(SILENCE, client.fetch(request)).await {
+        Ok(Ok(chunks)) => chunks.into_inner(),
+        Ok(Err(status)) => return drop(tell.send(Err(said(&status))).await),
+        Err(_) => return drop(tell.send(silent()).await),
+    };
+    loop {
+        let piece = tokio::select! {
+            () = tell.closed() => return,
+            next = tokio::time::timeout(SILENCE, chunks.message()) => match next {
+                Ok(Ok(chunk)) => Ok(chunk.map(|chunk| chunk.data)),
+                Ok(Err(status)) => Err(said(&status)),
+                Err(_) => silent(),
+            },
+        };
+        let is_last = !matches!(piece, Ok(Some(_)));
+        if tell.send(piece).await.is_err() || is_last {
+            return;
+        }
+    }
+}
+
+/// The chunks as one stream, for a thread that may block.
+struct Incoming {
+    told: mpsc::Receiver<Piece>,
+    chunk: Bytes,
+    is_over: bool,
+}
+
+impl Read for Incoming {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        while self.chunk.is_empty() && !self.is_over {
+            match self.told.blocking_recv() {
+                Some(Ok(Some(chunk))) => self.chunk = chunk,
+                Some(Ok(None)) => self.is_over = true,
+                Some(Err(why)) => return Err(io::Error::other(why)),
+                None => return Err(io::Error::other("this node is stopping")),
+            }
+        }
+        let most = self.chunk.len().min(buffer.len());
+        self.chunk.copy_to_slice(&mut buffer[..most]);
+        Ok(most)
+    }
+}

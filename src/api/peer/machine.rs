@@ -1,0 +1,400 @@
+//! The Machine service, which gives servers logs and exec for a node's instances, and its client.
+
+use crate::api::host::{
+    ExecInput, ExecOutput, ExecRequest, ExecSession, Host, HostError, LogItem, LogLine, LogQuery, LogSource,
+    LogStream, TerminalSize, VolumeUsage,
+};
+use crate::api::public::workloads::volume_data::{to_chunks, to_reply};
+use crate::api::stream::Reply;
+use crate::api::{Fault, MESSAGE_BYTES_MAX};
+use crate::backup::pipe::{self, Chunks};
+use crate::model::app::volume::VolumeRecord;
+use crate::model::ids::{AppName, InstanceId, ProcessName};
+use crate::proto::{EXIT_STATUS_KEY, v1};
+use futures_util::StreamExt;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::mpsc;
+use tokio_util::task::AbortOnDropHandle;
+use tonic::transport::Channel;
+use tonic::{Code, Request, Response, Status, Streaming};
+use v1::machine_client::MachineClient;
+
+/// The service of one node.
+#[derive(Clone)]
+pub struct Machine {
+    pub host: Arc<dyn Host>,
+}
+
+#[tonic::async_trait]
+impl v1::machine_server::Machine for Machine {
+    type LogStream = Reply<v1::LogPiece>;
+    type ExecStream = Reply<v1::ExecOutput>;
+    type ExportVolumeStream = Reply<v1::ArchiveChunk>;
+
+    async fn export_volume(
+        &self,
+        request: Request<v1::VolumeRecord>,
+    ) -> Result<Response<Self::ExportVolumeStream>, Status> {
+        let volume = VolumeRecord::try_from(request.into_inner())
+            .map_err(|error| Fault::Invalid(error.to_string()))?;
+        Ok(Response::new(to_reply(self.host.export_volume(&volume).await.map_err(Fault::from)?)))
+    }
+
+    async fn stage_volume(
+        &self,
+        request: Request<Streaming<v1::StageVolumeRequest>>,
+    ) -> Result<Response<v1::Nothing>, Status> {
+        let mut messages = request.into_inner();
+        let volume = messages.message().await?.and_then(|first| first.volume).unwrap_or_default();
+        let volume = VolumeRecord::try_from(volume).map_err(|error| Fault::Invalid(error.to_string()))?;
+        self.host
+            .stage_volume(&volume, to_chunks(messages, |message| message.data))
+            .await
+            .map_err(Fault::from)?;
+        Ok(Response::new(v1::Nothing {}))
+    }
+
+    async fn probe_port(
+        &self,
+        request: Request<v1::ProbePortRequest>,
+    ) -> Result<Response<v1::ProbePortReply>, Status> {
+        let v1::ProbePortRequest { addresses, timeout_ms } = request.into_inner();
+        let timeout = std::time::Duration::from_millis(timeout_ms.into());
+        Ok(Response::new(v1::ProbePortReply {
+            is_open: crate::mesh::probe::is_open(&addresses, timeout).await,
+        }))
+    }
+
+    async fn kept_logs(
+        &self,
+        request: Request<v1::KeptLogsRequest>,
+    ) -> Result<Response<v1::KeptLogsReply>, Status> {
+        let app = AppName::new(&request.get_ref().app).map_err(|e| Fault::Invalid(e.to_string()))?;
+        let kept = self.host.kept_logs(&app).await.map_err(Fault::from)?;
+        let logs = kept.into_iter().map(|log| v1::KeptLog {
+            instance: log.instance.0,
+            process: log.process.to_string(),
+            slot: log.slot,
+        });
+        Ok(Response::new(v1::KeptLogsReply { logs: logs.collect() }))
+    }
+
+    async fn volume_usage(
+        &self,
+        request: Request<v1::VolumeUsageRequest>,
+    ) -> Result<Response<v1::VolumeUsageReply>, Status> {
+        let record = request.into_inner().volume.unwrap_or_default();
+        let record = VolumeRecord::try_from(record).map_err(|e| Fault::Invalid(e.to_string()))?;
+        let usage = self.host.volume_usage(&record).await.map_err(Fault::from)?;
+        let usage = usage.map(|usage| v1::VolumeUsage { bytes: usage.bytes, files: usage.files });
+        Ok(Response::new(v1::VolumeUsageReply { usage }))
+    }
+
+    async fn access_log(
+        &self,
+        request: Request<v1::NodeAccessLogRequest>,
+    ) -> Result<Response<v1::NodeAccessLogReply>, Status> {
+        Ok(Response::new(self.host.access_log(None, request.into_inner()).await.map_err(Fault::from)?))
+    }
+
+    async fn metrics(
+        &self,
+        _: Request<v1::MachineMetricsRequest>,
+    ) -> Result<Response<v1::MachineMetricsReply>, Status> {
+        let text = self.host.metrics(None).await.map_err(Fault::from)?;
+        Ok(Response::new(v1::MachineMetricsReply { text }))
+    }
+
+    async fn log(&self, request: Request<v1::LogRequest>) -> Result<Response<Self::LogStream>, Status> {
+        let asked = request.into_inner();
+        let query = LogQuery {
+            tail: asked.tail,
+            since_unix_nanos: asked.since_unix_nanos,
+            follow: asked.follow,
+            earlier_attempts: asked.earlier_attempts,
+        };
+        let log = self.host.log(InstanceId(asked.instance), query).await.map_err(Fault::from)?;
+        let pieces = log.map(|item| item.map(piece).map_err(|error| Status::from(Fault::from(error))));
+        Ok(Response::new(Box::pin(pieces)))
+    }
+
+    async fn exec(
+        &self,
+        request: Request<Streaming<v1::MachineExecInput>>,
+    ) -> Result<Response<Self::ExecStream>, Status> {
+        use v1::machine_exec_input::Input;
+        let mut inputs = request.into_inner();
+        let Some(v1::MachineExecInput { input: Some(Input::Start(start)) }) = inputs.message().await? else {
+            return Err(Fault::Invalid("the first exec message must be a start request".into()).into());
+        };
+        let what = start.what.unwrap_or_default();
+        let request = ExecRequest {
+            instance: InstanceId(start.instance),
+            command: what.command,
+            terminal: what.terminal,
+            size: what.size.map(size_from_wire),
+            env: what.env,
+            user: what.user,
+            working_dir: what.working_dir,
+        };
+        let ExecSession { input, output } = self.host.exec(request).await.map_err(Fault::from)?;
+        let pump = AbortOnDropHandle::new(tokio::spawn(async move {
+            // A caller that breaks off lets go of the input: that hangs the command up.
+            while let Ok(Some(message)) = inputs.message().await {
+                let said = match message.input {
+                    Some(Input::Stdin(data)) => ExecInput::Stdin(data),
+                    Some(Input::Eof(_)) => ExecInput::Eof,
+                    Some(Input::Resize(size)) => ExecInput::Resize(size_from_wire(size)),
+                    Some(Input::Signal(number)) => ExecInput::Signal(number),
+                    Some(Input::Start(_)) | None => continue,
+                };
+                if input.send(said).await.is_err() {
+                    return;
+                }
+            }
+        }));
+        let outputs = futures_util::stream::unfold(Some((output, pump)), |session| async {
+            use v1::exec_output::Output;
+            let (mut output, pump) = session?;
+            let (said, next) = match output.recv().await {
+                Some(ExecOutput::Stdout(data)) => (Output::Stdout(data), Some((output, pump))),
+                Some(ExecOutput::Stderr(data)) => (Output::Stderr(data), Some((output, pump))),
+                Some(ExecOutput::Exit(status)) => (Output::ExitStatus(status), None),
+                Some(ExecOutput::Failed(why)) => return Some((Err(Fault::Internal(why).into()), None)),
+                None => return None,
+            };
+            Some((Ok(v1::ExecOutput { output: Some(said) }), next))
+        });
+        Ok(Response::new(Box::pin(outputs)))
+    }
+}
+
+fn size_from_wire(size: v1::TerminalSize) -> TerminalSize {
+    let bounded = |n: u32| u16::try_from(n).unwrap_or(u16::MAX);
+    TerminalSize { rows: bounded(size.rows), columns: bounded(size.columns) }
+}
+
+fn piece(item: LogItem) -> v1::LogPiece {
+    use v1::log_piece::Piece;
+    let piece = match item {
+        LogItem::CaughtUp => Piece::CaughtUp(v1::Nothing {}),
+        LogItem::Line(line) => Piece::Line(v1::MachineLogLine {
+            at_unix_nanos: line.at_unix_nanos,
+            stream: line.stream,
+            line: line.line,
+            is_partial: line.is_partial,
+            attempt: line.attempt,
+        }),
+    };
+    v1::LogPiece { piece: Some(piece) }
+}
+
+/// The instances of another node.
+#[derive(Clone)]
+pub struct Remote {
+    client: MachineClient<Channel>,
+    /// The node's name, for people.
+    name: String,
+}
+
+/// A node that does not answer holds nobody up for longer.
+const ANSWER_WITHIN: Duration = Duration::from_secs(5);
+
+impl Remote {
+    pub fn new(channel: Channel, name: String) -> Self {
+        let client = MachineClient::new(channel)
+            .max_decoding_message_size(MESSAGE_BYTES_MAX)
+            .max_encoding_message_size(MESSAGE_BYTES_MAX);
+        Self { client, name }
+    }
+
+    /// # Errors
+    /// The node's own, or it can't be reached.
+    pub async fn kept_logs(&self, app: &AppName) -> Result<Vec<LogSource>, HostError> {
+        let mut client = self.client.clone();
+        let asked = client.kept_logs(v1::KeptLogsRequest { app: app.to_string() });
+        let reply = self.within(asked).await?;
+        let source = |log: v1::KeptLog| {
+            let process = ProcessName::new(&log.process).ok()?;
+            Some(LogSource { instance: InstanceId(log.instance), process, slot: log.slot })
+        };
+        Ok(reply.logs.into_iter().filter_map(source).collect())
+    }
+
+    /// # Errors
+    /// The node's own, or it can't be reached.
+    pub async fn volume_usage(&self, volume: &VolumeRecord) -> Result<Option<VolumeUsage>, HostError> {
+        let mut client = self.client.clone();
+        let asked = client.volume_usage(v1::VolumeUsageRequest { volume: Some(volume.into()) });
+        let reply = self.within(asked).await?;
+        Ok(reply.usage.map(|usage| VolumeUsage { bytes: usage.bytes, files: usage.files }))
+    }
+
+    pub(crate) async fn export_volume(&self, volume: &VolumeRecord) -> Result<Chunks, HostError> {
+        let mut client = self.client.clone();
+        let chunks = self.within(client.export_volume(v1::VolumeRecord::from(volume))).await?;
+        Ok(to_chunks(chunks, |chunk| chunk.data))
+    }
+
+    /// Takes as long as the volume is large; the connection's pings detect a dead node.
+    pub(crate) async fn stage_volume(&self, volume: &VolumeRecord, tar: Chunks) -> Result<(), HostError> {
+        let first = v1::StageVolumeRequest { volume: Some(volume.into()), ..Default::default() };
+        let (data, failure) = pipe::split_error(tar);
+        let messages = futures_util::stream::iter([first])
+            .chain(data.map(|data| v1::StageVolumeRequest { volume: None, data }));
+        let mut client = self.client.clone();
+        tokio::select! {
+            error = failure => Err(HostError::Unable(format!("could not read volume {}: {error}", volume.key))),
+            reply = client.stage_volume(messages) => reply.map(drop).map_err(|status| self.told(&status)),
+        }
+    }
+
+    /// # Errors
+    /// The node's own, or it can't be reached.
+    pub async fn access_log(
+        &self,
+        query: v1::NodeAccessLogRequest,
+    ) -> Result<v1::NodeAccessLogReply, HostError> {
+        self.within(self.client.clone().access_log(query)).await
+    }
+
+    /// # Errors
+    /// The node's own, or it can't be reached.
+    pub async fn metrics(&self) -> Result<String, HostError> {
+        let mut client = self.client.clone();
+        Ok(self.within(client.metrics(v1::MachineMetricsRequest {})).await?.text)
+    }
+
+    /// # Errors
+    /// The node's own, or it can't be reached.
+    pub async fn log(&self, instance: InstanceId, query: LogQuery) -> Result<LogStream, HostError> {
+        let mut client = self.client.clone();
+        let request = v1::LogRequest {
+            instance: instance.0,
+            tail: query.tail,
+            since_unix_nanos: query.since_unix_nanos,
+            follow: query.follow,
+            earlier_attempts: query.earlier_attempts,
+        };
+        let pieces = self.within(client.log(request)).await?;
+        let this = self.clone();
+        Ok(Box::pin(pieces.filter_map(move |piece| {
+            let item = match piece {
+                Err(status) => Some(Err(this.told(&status))),
+                Ok(piece) => piece.piece.map(|piece| Ok(item(piece))),
+            };
+            std::future::ready(item)
+        })))
+    }
+
+    /// # Errors
+    /// The node's own, or it can't be reached.
+    pub async fn exec(&self, request: ExecRequest) -> Result<ExecSession, HostError> {
+        use v1::machine_exec_input::Input;
+        let start = v1::MachineExecStart {
+            instance: request.instance.0,
+            what: Some(v1::ExecStart {
+                command: request.command,
+                terminal: request.terminal,
+                size: request
+                    .size
+                    .map(|size| v1::TerminalSize { rows: size.rows.into(), columns: size.columns.into() }),
+                env: request.env,
+                user: request.user,
+                working_dir: request.working_dir,
+                ..Default::default()
+            }),
+        };
+        let message = |input| v1::MachineExecInput { input: Some(input) };
+        let (say, said) = mpsc::channel(16);
+        let _ = say.send(message(Input::Start(start))).await;
+        let mut client = self.client.clone();
+        let stream = tokio_stream::wrappers::ReceiverStream::new(said);
+        let mut outputs = self.within(client.exec(stream)).await?;
+        let (input, mut inputs) = mpsc::channel(16);
+        let (tell, output) = mpsc::channel(16);
+        let name = self.clone();
+        tokio::spawn(async move {
+            let mut say = Some(say);
+            loop {
+                tokio::select! {
+                    input = inputs.recv(), if say.is_some() => {
+                        let wire = match input {
+                            // The caller is gone: so is the call.
+                            None => return,
+                            Some(ExecInput::Stdin(data)) => Input::Stdin(data),
+                            Some(ExecInput::Eof) => Input::Eof(v1::Nothing {}),
+                            Some(ExecInput::Resize(size)) => Input::Resize(v1::TerminalSize {
+                                rows: size.rows.into(), columns: size.columns.into(),
+                            }),
+                            Some(ExecInput::Signal(number)) => Input::Signal(number),
+                        };
+                        if let Some(open) = &say && open.send(message(wire)).await.is_err() {
+                            say = None;
+                        }
+                    }
+                    output = outputs.message() => {
+                        use v1::exec_output::Output;
+                        let said = match output {
+                            Ok(Some(v1::ExecOutput { output: Some(Output::Stdout(data)) })) => ExecOutput::Stdout(data),
+                            Ok(Some(v1::ExecOutput { output: Some(Output::Stderr(data)) })) => ExecOutput::Stderr(data),
+                            Ok(Some(v1::ExecOutput { output: Some(Output::ExitStatus(status)) })) => ExecOutput::Exit(status),
+                            Ok(Some(_)) => continue,
+                            Ok(None) => return,
+                            Err(status) => ExecOutput::Failed(name.told(&status).to_string()),
+                        };
+                        let over = matches!(said, ExecOutput::Exit(_) | ExecOutput::Failed(_));
+                        if tell.send(said).await.is_err() || over {
+                            return;
+                        }
+                    }
+                }
+            }
+        });
+        Ok(ExecSession { input, output })
+    }
+
+    async fn within<T>(
+        &self,
+        call: impl Future<Output = Result<Response<T>, Status>>,
+    ) -> Result<T, HostError> {
+        match tokio::time::timeout(ANSWER_WITHIN, call).await {
+            Ok(Ok(reply)) => Ok(reply.into_inner()),
+            Ok(Err(status)) => Err(self.told(&status)),
+            Err(_) => Err(HostError::Unable(format!("node {} does not answer", self.name))),
+        }
+    }
+
+    /// What the node said, as if it had been said here.
+    fn told(&self, status: &Status) -> HostError {
+        let text = status.message().to_owned();
+        if let Some(exit) = status.metadata().get(EXIT_STATUS_KEY)
+            && let Some(exit_status) = exit.to_str().ok().and_then(|text| text.parse().ok())
+        {
+            return HostError::Command { text, exit_status };
+        }
+        match status.code() {
+            Code::NotFound => HostError::NotFound(text),
+            Code::InvalidArgument => HostError::Invalid(text),
+            Code::FailedPrecondition => HostError::Unable(text),
+            Code::ResourceExhausted => HostError::Exhausted(text),
+            Code::Internal => HostError::Failed(text),
+            _ => HostError::Unable(format!("node {} can't be reached", self.name)),
+        }
+    }
+}
+
+fn item(piece: v1::log_piece::Piece) -> LogItem {
+    use v1::log_piece::Piece;
+    match piece {
+        Piece::CaughtUp(_) => LogItem::CaughtUp,
+        Piece::Line(line) => LogItem::Line(LogLine {
+            at_unix_nanos: line.at_unix_nanos,
+            stream: line.stream,
+            line: line.line,
+            is_partial: line.is_partial,
+            attempt: line.attempt,
+        }),
+    }
+}

@@ -1,0 +1,8 @@
+//! The services that nodes call on each other.
+
+pub(super) mod agents;
+pub(super) mod blobs;
+pub(super) mod blobs_remote;
+pub(super) mod identity;
+pub(super) mod machine;
+pub(super) mod projection;

@@ -1,0 +1,350 @@
+//! Streams a worker's assignments, routing table and server addresses: a full copy, then deltas.
+//!
+//! ```text
+//!   view ─► Projections::at ─► Arc<Common>            once a view, by the stream that comes first
+//!                                 │ what was told ─ Told::part ─► Projection    for each stream
+//! ```
+//! A stream asks for the newest view each time that it can send: a slow one skips what lay between.
+
+use crate::api::{Fault, Watch};
+use crate::model::ClusterState;
+use crate::model::app::secret::SecretId;
+use crate::model::ids::{NodeId, ViewVersion};
+use crate::model::project::shared::Shared;
+use crate::model::project::{Assignments, view_version};
+use crate::proto::v1;
+use crate::vault::{BoxTo, Opened, Vault};
+use futures_util::Stream;
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+/// What all streams of this server send their differences from.
+#[derive(Clone, Default)]
+pub(in crate::api) struct Projections(Arc<Mutex<Arc<Common>>>);
+
+#[derive(Clone, Default)]
+struct Common {
+    shared: Shared,
+    servers: Arc<Vec<v1::ServerHint>>,
+}
+
+impl Projections {
+    /// As of `state`, or of a newer one that another stream has seen. Nobody comes, nothing is
+    /// worked out.
+    fn at(&self, state: &ClusterState) -> Arc<Common> {
+        let mut newest = self.0.lock().expect("no panic while it is locked");
+        if view_version(state) > newest.shared.version() {
+            let is_same_nodes = newest.shared.state().nodes.ptr_eq(&state.nodes);
+            let mut next = Common::clone(&newest);
+            next.shared.follow(state);
+            if !is_same_nodes {
+                let servers = crate::api::public::cluster::members::servers(state);
+                if servers != *next.servers {
+                    next.servers = Arc::new(servers);
+                }
+            }
+            *newest = Arc::new(next);
+        }
+        newest.clone()
+    }
+}
+
+/// Changes come in bursts; what a worker acts upon may be so old.
+const GATHER: Duration = Duration::from_millis(20);
+
+/// All that `node` is to know, until it is not of the cluster any more or the store is closed.
+pub(in crate::api) fn stream(
+    node: NodeId,
+    watch: Box<dyn Watch>,
+    projections: Projections,
+    boxes: Option<Boxes>,
+) -> impl Stream<Item = Result<v1::Projection, Fault>> {
+    let told = LastSent { node, last: None, boxes, boxed: None };
+    futures_util::stream::unfold(Some((told, watch, projections)), next)
+}
+
+type Following = (LastSent, Box<dyn Watch>, Projections);
+
+/// What of the next view concerns the node; waits until something does.
+async fn next(following: Option<Following>) -> Option<(Result<v1::Projection, Fault>, Option<Following>)> {
+    let (mut told, mut watch, projections) = following?;
+    loop {
+        if told.last.is_some() {
+            tokio::time::sleep(GATHER).await;
+        }
+        let state = watch.changed().await?.state;
+        let common = projections.at(&state);
+        drop(state);
+        if !common.shared.table().has_node(told.node) {
+            if told.last.is_none() {
+                continue;
+            }
+            let gone = Fault::Denied("this node is no longer a member of the cluster".into());
+            return Some((Err(gone), None));
+        }
+        if let Some(part) = told.part(common) {
+            return Some((Ok(part), Some((told, watch, projections))));
+        }
+    }
+}
+
+/// How a worker is given secrets.
+pub(in crate::api) struct Boxes {
+    pub vault: Vault,
+    /// What it sent with its question.
+    pub key: [u8; 32],
+}
+
+/// The projection that a worker was sent last.
+struct LastSent {
+    node: NodeId,
+    boxes: Option<Boxes>,
+    /// Which secrets it was given.
+    boxed: Option<BTreeSet<(SecretId, u64)>>,
+    last: Option<(Arc<Common>, ViewVersion)>,
+}
+
+impl LastSent {
+    /// Pure but for what it remembers: what is different from what was said.
+    fn part(&mut self, now: Arc<Common>) -> Option<v1::Projection> {
+        use v1::projection::Routes;
+        let version = now.shared.version();
+        let mut part = v1::Projection { version: Some(version.into()), ..Default::default() };
+        part.edge = self.edge(now.shared.state());
+        let has_moved =
+            |(before, _): &(Arc<Common>, _)| before.shared.version().incarnation != version.incarnation;
+        // A delta is against the table that was last sent, not the last that was looked at.
+        let mut table_sent = version;
+        match self.last.take_if(|last| !has_moved(last)) {
+            None => {
+                part.assignments = Some(self.assigned(&now));
+                part.routes = Some(Routes::Table((&now.shared.table().table(self.node, version)).into()));
+                part.servers = Some(hints(&now));
+            }
+            Some((before, base)) => {
+                let assigned = |common: &Common| common.shared.assigned(self.node).cloned();
+                if !is_same(assigned(&before).as_deref(), assigned(&now).as_deref()) {
+                    part.assignments = Some(self.assigned(&now));
+                }
+                if !Arc::ptr_eq(&before.servers, &now.servers) {
+                    part.servers = Some(hints(&now));
+                }
+                let table = before.shared.table();
+                match table.difference(now.shared.table(), self.node, base, version) {
+                    Some(delta) => part.routes = Some(Routes::Delta((&delta).into())),
+                    None => table_sent = base,
+                }
+            }
+        }
+        self.last = Some((now, table_sent));
+        let state = self.last.as_ref().map(|(now, _)| now.clone()).expect("just set");
+        part.secrets = self.secrets(&state);
+        let is_news = part.assignments.is_some()
+            || part.routes.is_some()
+            || part.servers.is_some()
+            || part.edge.is_some()
+            || part.secrets.is_some();
+        is_news.then_some(part)
+    }
+
+    /// The node's sealed edge configuration, if it changed since the last view.
+    fn edge(&self, state: &ClusterState) -> Option<v1::SealedSecrets> {
+        let boxes = self.boxes.as_ref()?;
+        let previous = self.last.as_ref().map(|(before, _)| before.shared.state());
+        let config = boxes.vault.edge_update(previous, state, self.node)?;
+        let to = BoxTo { key: boxes.key, cluster: state.cluster_id, node: self.node };
+        to.seal_edge(&config)
+            .inspect_err(|error| tracing::warn!(%error, "could not seal certificates for a worker"))
+            .ok()
+    }
+
+    /// The box for what the node runs now, if that is another than it has: what a secret is in a version
+    /// never changes.
+    fn secrets(&mut self, now: &Common) -> Option<v1::SealedSecrets> {
+        let boxes = self.boxes.as_ref()?;
+        let wanted = now.shared.assigned(self.node).map(|assigned| assigned.secrets()).unwrap_or_default();
+        if self.boxed.as_ref() == Some(&wanted) {
+            return None;
+        }
+        let state = now.shared.state();
+        let mut values = Opened::new();
+        for (id, version) in &wanted {
+            match boxes.vault.open(state, id, *version) {
+                Ok(value) => drop(values.insert((id.clone(), *version), value)),
+                // What needs it is not started, and says so.
+                Err(error) => tracing::warn!(%error, "could not send a secret to a worker"),
+            }
+        }
+        let to = BoxTo { key: boxes.key, cluster: state.cluster_id, node: self.node };
+        self.boxed = Some(wanted);
+        to.seal(&values).map_err(|error| tracing::warn!(%error, "a worker has no key for secrets")).ok()
+    }
+
+    fn assigned(&self, common: &Common) -> v1::AssignmentList {
+        common.shared.assigned(self.node).map(|assigned| (&**assigned).into()).unwrap_or_default()
+    }
+}
+
+fn hints(common: &Common) -> v1::ServerHints {
+    v1::ServerHints { servers: Vec::clone(&common.servers) }
+}
+
+/// The version aside, which says when it came to be so.
+fn is_same(one: Option<&Assignments>, other: Option<&Assignments>) -> bool {
+    match (one, other) {
+        (Some(one), Some(other)) => {
+            std::ptr::eq(one, other) || (one.instances == other.instances && one.volumes == other.volumes)
+        }
+        (one, other) => one.is_none() && other.is_none(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::app::{AppSpec, ProcessSpec};
+    use crate::model::ids::ProcessName;
+    use crate::model::instance::Phase;
+    use crate::model::resources::Resources;
+    use crate::scheduler::tests::world::World;
+    use std::collections::BTreeMap;
+    use v1::projection::Routes;
+
+    /// Two nodes, and an instance on one of them.
+    fn world() -> (World, NodeId, NodeId) {
+        let mut world = World::new();
+        let capacity = Resources { cpu_milli: 4000, memory_bytes: 8 << 30, disk_bytes: 0 };
+        let nodes = ["one", "two"].map(|name| world.add_node(name, "a", capacity));
+        let web = ProcessSpec { count: 1, port: Some(8080), ..ProcessSpec::default() };
+        let processes = BTreeMap::from([(ProcessName::new("web").unwrap(), web)]);
+        world.deploy("shop", AppSpec { processes, ..AppSpec::default() }, false);
+        let plan = world.plan();
+        world.apply(&plan);
+        let on = world.state.instances().next().expect("placed").node;
+        let other = *nodes.iter().find(|node| **node != on).expect("there are two");
+        (world, on, other)
+    }
+
+    #[test]
+    fn a_difference_is_against_the_table_that_was_sent_whatever_else_was_sent_since() {
+        let (mut world, node, other) = world();
+        let id = world.state.instances().next().expect("placed").id;
+        let projections = Projections::default();
+        let [mut told, mut told_other] =
+            [node, other].map(|node| LastSent { node, last: None, boxes: None, boxed: None });
+        let mut look = |world: &World| {
+            let common = projections.at(&world.state);
+            (told.part(common.clone()), told_other.part(common))
+        };
+        let (first, _) = look(&world);
+        let first = first.expect("all that there is");
+        assert!(matches!(first.routes, Some(Routes::Table(_))));
+        assert_eq!(first.assignments.expect("its own").assignments.len(), 1);
+        assert_eq!(look(&world), (None, None), "it is known");
+        // Its own state, and nothing that anybody routes by.
+        world.report(id, |seen| seen.phase = Phase::Preparing);
+        let (own, others) = look(&world);
+        assert!(own.is_some_and(|part| part.routes.is_none() && part.assignments.is_some()));
+        assert_eq!(others, None);
+        world.make_ready(id);
+        world.report(id, |seen| seen.address = Some(([10, 0, 0, 1], 8080).into()));
+        let (own, others) = look(&world);
+        for part in [own, others] {
+            let Some(Routes::Delta(delta)) = part.expect("a backend").routes else { panic!("no difference") };
+            assert_eq!(delta.base, first.version);
+            assert_eq!(delta.changed.len(), 1);
+        }
+    }
+
+    #[test]
+    fn a_worker_is_given_the_secrets_of_what_it_runs_and_no_others() {
+        use crate::model::app::secret::{SecretRef, SecretValue};
+        use crate::model::command::Action;
+        use crate::model::ids::{SecretName, TenantName};
+        use crate::pki::ClusterKey;
+        use crate::vault::NodeKey;
+        let (vault, own_key) = (Vault::new(ClusterKey([7; 32])), NodeKey::from_bytes(&[9; 32]));
+        let mut world = World::new();
+        let capacity = Resources { cpu_milli: 4000, memory_bytes: 8 << 30, disk_bytes: 0 };
+        let nodes = ["one", "two"].map(|name| world.add_node(name, "a", capacity));
+        let key = vault.new_data_key(1, world.now);
+        world.act(Action::AddDataKey { key: key.clone(), replaces: 0 });
+        let id = |name: &str| SecretId {
+            tenant: TenantName::default_tenant(),
+            name: SecretName::new(name).unwrap(),
+        };
+        let set = |world: &mut World, name: &str, version, value: &str| {
+            let value = SecretValue::new(value.into());
+            let sealed = vault.seal(1, &key, &id(name), version, &value).unwrap();
+            world.act(Action::SetSecret { id: id(name), version, sealed });
+        };
+        set(&mut world, "db", 1, "hunter2");
+        set(&mut world, "unused", 1, "not for you");
+        let with = |secret: Option<&str>| {
+            let env = secret
+                .map(|name| ("A".to_owned(), SecretRef { version: 1, ..SecretRef::newest(id(name).name) }));
+            let web = ProcessSpec { secrets: env.into_iter().collect(), ..ProcessSpec::default() };
+            let processes = BTreeMap::from([(ProcessName::new("web").unwrap(), web)]);
+            AppSpec { processes, ..AppSpec::default() }
+        };
+        world.deploy("shop", with(Some("db")), false);
+        let plan = world.plan();
+        world.apply(&plan);
+        let on = world.state.instances().next().expect("placed").node;
+        let other = *nodes.iter().find(|node| **node != on).expect("there are two");
+        let projections = Projections::default();
+        let told = |node| {
+            let boxes = Boxes { vault: vault.clone(), key: own_key.public() };
+            LastSent { node, last: None, boxes: Some(boxes), boxed: None }
+        };
+        let (mut own, mut others) = (told(on), told(other));
+        let open = |part: Option<v1::Projection>, node| {
+            let sealed = part.expect("something").secrets.expect("a box");
+            own_key.open(1, node, &sealed).expect("sealed to it")
+        };
+        let first = projections.at(&world.state);
+        let given = open(own.part(first.clone()), on);
+        assert_eq!(given.len(), 1);
+        assert_eq!(given[&(id("db"), 1)].expose(), b"hunter2");
+        assert!(open(others.part(first), other).is_empty());
+        // Neither another version nor the node's own reports are a reason to send it again.
+        set(&mut world, "db", 2, "hunter3");
+        let instance = world.state.instances().next().unwrap().id;
+        world.make_ready(instance);
+        let part = own.part(projections.at(&world.state)).expect("its own report");
+        assert!(part.assignments.is_some() && part.secrets.is_none());
+        // What it runs no more is taken away.
+        world.state.remove_instance(instance);
+        world.act(Action::SetNodeMode {
+            node: on,
+            cordoned: Some(true),
+            draining: None,
+            drain_deadline: None,
+            drain_parallel: None,
+        });
+        let mut later = told(on);
+        assert!(open(later.part(projections.at(&world.state)), on).is_empty());
+    }
+
+    #[test]
+    fn a_worker_without_a_key_is_given_no_secrets() {
+        let (world, node, _) = world();
+        let mut told = LastSent { node, last: None, boxes: None, boxed: None };
+        assert!(told.part(Projections::default().at(&world.state)).expect("all").secrets.is_none());
+    }
+
+    #[test]
+    fn a_stream_that_comes_late_finds_what_another_has_worked_out() {
+        let (mut world, node, _) = world();
+        let old = world.state.clone();
+        world.act(crate::model::command::Action::SetNodeStatus {
+            node,
+            status: crate::model::cluster::node::NodeStatus::Down,
+        });
+        let projections = Projections::default();
+        let newest = projections.at(&world.state);
+        assert!(Arc::ptr_eq(&projections.at(&old), &newest), "a view that is older is not gone back to");
+        assert!(Arc::ptr_eq(&projections.at(&world.state), &newest), "once a view");
+    }
+}

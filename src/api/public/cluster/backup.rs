@@ -1,0 +1,175 @@
+//! Streams an encrypted backup of the latest quorum-confirmed state and this server's keys.
+
+use super::members::Gatekeeper;
+use crate::api::public::workloads::volume_data::check_readable;
+use crate::api::stream::Reply as Pieces;
+use crate::api::{Api, Fault, HostError, View};
+use crate::backup::{self, Recipient, pipe, sections};
+use crate::model::ClusterState;
+use crate::model::app::volume::VolumeRecord;
+use crate::model::command::Action;
+use crate::model::time::Timestamp;
+use crate::proto::v1;
+use crate::raft::write_view;
+use bytes::Bytes;
+use futures_util::{StreamExt, TryStreamExt};
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, Write};
+use tonic::Status;
+
+/// Writes a backup of `view`, sealed to `to`.
+///
+/// # Errors
+/// Of `out`.
+pub fn write_backup<W: Write>(
+    out: W,
+    view: &View,
+    keys: &Gatekeeper,
+    to: [u8; 32],
+    node: &str,
+    at: Timestamp,
+) -> io::Result<W> {
+    backup::write(out, Recipient(to), header(&view.state, node, at), &sealed_keys(keys), |mut body| {
+        write_view(&mut body, view)
+    })
+}
+
+fn header(state: &ClusterState, node: &str, at: Timestamp) -> v1::BackupHeader {
+    let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
+    v1::BackupHeader {
+        cluster_id: format!("{:032x}", state.cluster_id),
+        made_at_ms: at.unix_ms,
+        version: env!("CARGO_PKG_VERSION").into(),
+        made_by_node: node.into(),
+        index: state.index,
+        incarnation: state.incarnation,
+        nodes: count(state.nodes.len()),
+        apps: count(state.apps.len()),
+        ..Default::default()
+    }
+}
+
+fn sealed_keys(keys: &Gatekeeper) -> v1::BackupKeys {
+    v1::BackupKeys {
+        authority_certificate: Bytes::copy_from_slice(keys.authority.certificate()),
+        authority_key: Bytes::copy_from_slice(keys.authority.key_der()),
+        cluster_key: Bytes::copy_from_slice(&keys.cluster_key.0),
+    }
+}
+
+impl Api {
+    pub(in crate::api) async fn make_backup(
+        &self,
+        request: v1::BackupRequest,
+    ) -> Result<Pieces<v1::BackupPiece>, Fault> {
+        let keys = self.gatekeeper.clone().ok_or_else(alone)?;
+        let view = self.view(false).await?;
+        let to = view.state.recovery_key.ok_or_else(|| {
+            Fault::Conflict(
+                "this cluster has no recovery key to encrypt a backup with: create one \
+                 with `nodectl backup --new-key`"
+                    .into(),
+            )
+        })?;
+        let (node, at) = (self.own_name(&view.state), self.store.now());
+        if request.with_volumes {
+            reachable_volumes(&view.state).try_for_each(|record| check_readable(&view.state, record))?;
+        }
+        let api = self.clone();
+        let pieces = pipe::produce(move |out| {
+            let v1::BackupRequest { with_images, with_volumes } = request;
+            if !with_images && !with_volumes {
+                return write_backup(out, &view, &keys, to, &node, at).map(drop);
+            }
+            let header = v1::BackupHeader { with_images, with_volumes, ..header(&view.state, &node, at) };
+            let body = |body: &mut dyn Write| {
+                sections::write(body, sections::STATE, |mut section| write_view(&mut section, &view))?;
+                if with_volumes {
+                    api.write_volumes(body, &view.state)?;
+                }
+                if with_images {
+                    api.write_images(body, &view.state)?;
+                }
+                Ok(())
+            };
+            backup::write(out, Recipient(to), header, &sealed_keys(&keys), body).map(drop)
+        });
+        let pieces =
+            pieces.map_err(|error| Status::failed_precondition(format!("the backup failed: {error}")));
+        Ok(pieces.map_ok(|data| v1::BackupPiece { data }).boxed())
+    }
+
+    /// Blocks.
+    fn write_volumes(&self, body: &mut dyn Write, state: &ClusterState) -> io::Result<()> {
+        let runtime = tokio::runtime::Handle::current();
+        for record in reachable_volumes(state) {
+            runtime.block_on(self.wait_for_stop(record));
+            let key = &record.key;
+            match runtime.block_on(self.host.export_volume(record)) {
+                Ok(tar) => write_section(body, &sections::volume_name(key.app.tenant.as_str(), key), tar)?,
+                // It was never mounted.
+                Err(HostError::NotFound(_)) => {}
+                Err(error) => return Err(io::Error::other(format!("volume {key}: {error}"))),
+            }
+            // Its node may have deleted the files while they were being read.
+            if self.store.view().state.volumes.get(key).is_none_or(|now| **now != *record) {
+                return Err(io::Error::other(format!(
+                    "volume {key} was moved or removed meanwhile: try again"
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// Blocks. Writes the named images, and those of releases that run or are about to.
+    fn write_images(&self, body: &mut dyn Write, state: &ClusterState) -> io::Result<()> {
+        let current = state.apps.values().flat_map(|app| state.current_releases(app));
+        let running = state.instances().filter_map(|instance| state.release(&instance.app, instance.release));
+        let mut images: BTreeMap<_, _> =
+            current.chain(running).map(|release| (&release.image, &release.image_name)).collect();
+        images.extend(state.images.iter().map(|((_, name), image)| (&image.digest, name)));
+        let mut written = BTreeSet::new();
+        for (image, name) in images {
+            let blobs = tokio::runtime::Handle::current().block_on(self.host.image_blobs(image));
+            for (digest, content) in
+                blobs.map_err(|error| io::Error::other(format!("image {name}: {error}")))?
+            {
+                if written.insert(digest.clone()) {
+                    write_section(body, digest.as_str(), content)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    pub(in crate::api) async fn change_recovery_key(
+        &self,
+        request: v1::SetRecoveryKeyRequest,
+    ) -> Result<v1::SetRecoveryKeyReply, Fault> {
+        if self.gatekeeper.is_none() {
+            return Err(alone());
+        }
+        let key = <[u8; 32]>::try_from(&request.key[..]);
+        let key = key.map_err(|_| Fault::Invalid("the public recovery key must be 32 bytes".into()))?;
+        let before = self.view(false).await?.state.recovery_key;
+        self.store.propose(&self.by(), Action::SetRecoveryKey { key }).await?;
+        Ok(v1::SetRecoveryKeyReply { replaced: before.is_some_and(|before| before != key) })
+    }
+}
+
+/// All but the stranded ones, whose data is outside the cluster.
+fn reachable_volumes(state: &ClusterState) -> impl Iterator<Item = &VolumeRecord> {
+    state.volumes.values().map(|record| &**record).filter(|record| state.nodes.contains_key(&record.node))
+}
+
+fn write_section(body: &mut dyn Write, name: &str, content: pipe::Chunks) -> io::Result<()> {
+    sections::write(body, name, |section| io::copy(&mut pipe::Reader::new(content), section).map(drop))
+}
+
+fn alone() -> Fault {
+    Fault::Conflict(
+        "a standalone node (`nodectl dev`) does not support backups: stop it and copy its \
+         data directory, or create a cluster with `nodectl init`"
+            .into(),
+    )
+}

@@ -1,0 +1,113 @@
+//! Conditions in the API: reading them, taking nodes' own findings, and the reachability check at
+//! join. The list itself is `model::cluster::condition`.
+
+use crate::api::peer::identity::member;
+use crate::api::{Api, Fault};
+use crate::mesh::probe;
+use crate::model::ClusterState;
+use crate::model::cluster::Maintenance;
+use crate::model::cluster::condition::{Condition, Findings, Kind, Observer};
+use crate::model::cluster::node::{Node, NodeStatus};
+use crate::model::command::Action;
+use crate::model::ids::{AppKey, NodeId};
+use crate::proto::v1;
+use crate::scheduler::explain::Subject;
+use std::sync::Arc;
+
+/// Without a quorum, a status request dials at most this many workers itself.
+const WORKERS_PROBED_MAX: usize = 200;
+const FINDING_BYTES_MAX: usize = 1024;
+
+impl Api {
+    /// Returns the condition if the quorum is lost. No leader can mark nodes as down then, so those
+    /// that this server cannot reach are marked in the caller's copy of the state.
+    pub(in crate::api) async fn check_quorum(&self, state: &mut ClusterState) -> Option<Condition> {
+        let missing = self.store.lost_quorum().await?;
+        let dialer = self.dialer.as_ref()?;
+        let voters = self.store.voters();
+        let is_voter = |node: &Node| node.raft_id.is_some_and(|id| voters.contains(&id));
+        let others = state.nodes.values().filter(|node| !is_voter(node)).map(|node| node.id);
+        let others: Vec<NodeId> =
+            others.filter(|id| Some(*id) != self.node).take(WORKERS_PROBED_MAX).collect();
+        let probes = others.into_iter().map(|id| async move { (!dialer.answers(id).await).then_some(id) });
+        let mut silent: Vec<NodeId> =
+            futures_util::future::join_all(probes).await.into_iter().flatten().collect();
+        silent.extend(
+            state
+                .servers()
+                .filter(|node| node.raft_id.is_some_and(|id| missing.contains(&id)))
+                .map(|node| node.id),
+        );
+        for id in silent {
+            if let Some(node) = state.nodes.get_mut(&id) {
+                Arc::make_mut(node).status = NodeStatus::Down;
+            }
+        }
+        Some(Condition::quorum_lost(state, &missing, voters.len()))
+    }
+
+    pub(in crate::api) async fn record_findings(
+        &self,
+        node: NodeId,
+        observer: Observer,
+        findings: Findings,
+    ) -> Result<(), Fault> {
+        if findings.values().any(|text| text.len() > FINDING_BYTES_MAX || text.contains(char::is_control)) {
+            return Err(Fault::Invalid(format!(
+                "a finding is one line of at most {FINDING_BYTES_MAX} bytes"
+            )));
+        }
+        if member(&self.view(false).await?.state, node)?.findings_by(observer) != findings {
+            self.store
+                .propose("node", Action::Maintain(Maintenance::SetFindings { node, observer, findings }))
+                .await?;
+        }
+        Ok(())
+    }
+
+    /// Probes the ports of a node that has just joined, before it can be given instances. Returns a
+    /// warning for its operator.
+    pub(in crate::api) async fn check_joiner(&self, state: &ClusterState, node: &Node) -> Option<String> {
+        let timeout = probe::timeout_for(state.timing);
+        let (mesh, hop) =
+            tokio::join!(probe::is_open(&node.addresses, timeout), probe::is_open(&node.hops, timeout));
+        let closed = match (mesh, hop) {
+            (true, true) => return None,
+            (true, false) => node.hops.clone(),
+            (false, true) => node.addresses.clone(),
+            (false, false) => [&node.addresses[..], &node.hops[..]].concat(),
+        };
+        let text = probe::unreachable_at(&closed);
+        let warning = Condition::of_node(Kind::NodeUnreachable, node, &text).to_string();
+        if let Err(error) =
+            self.record_findings(node.id, Observer::Leader, [(Kind::NodeUnreachable, text)].into()).await
+        {
+            tracing::debug!(%error, "could not record that a new node is unreachable");
+        }
+        Some(warning)
+    }
+}
+
+/// Whether `why` should mention the condition: it is about the subject or a node that runs it.
+pub(in crate::api) fn concerns(state: &ClusterState, condition: &Condition, subject: &Subject) -> bool {
+    let of_app = |app: &AppKey| {
+        let mut nodes = state.instances_of(app).filter_map(|instance| state.nodes.get(&instance.node));
+        condition.app.as_ref() == Some(app) || nodes.any(|node| condition.node.as_ref() == Some(&node.name))
+    };
+    match subject {
+        Subject::Node(name) => condition.node.as_ref() == Some(name),
+        Subject::App(app) => of_app(app),
+        Subject::Process(process) | Subject::Instance { process, .. } => of_app(&process.app),
+    }
+}
+
+pub(in crate::api) fn to_wire(condition: Condition) -> v1::ClusterCondition {
+    v1::ClusterCondition {
+        kind: condition.kind.as_str().into(),
+        severity: condition.kind.severity().into(),
+        node: condition.node.map(|name| name.to_string()),
+        app: condition.app.map(|key| key.app.to_string()),
+        message: condition.message,
+        fix: condition.kind.fix().into(),
+    }
+}

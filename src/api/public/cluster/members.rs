@@ -1,0 +1,311 @@
+//! Handles joins, logins, certificate renewal and tokens.
+
+use crate::api::{Api, Fault};
+use crate::clock;
+use crate::mesh::Caller;
+use crate::model::ClusterState;
+use crate::model::cluster::members::{Token as Record, TokenKind};
+use crate::model::command::{Action, NodeFacts, Reply};
+use crate::model::ids::NodeId;
+use crate::pki::{Authority, ClusterKey, Identity, Kind, Role, Token, hash_of_secret};
+use crate::proto::v1;
+use bytes::Bytes;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::Semaphore;
+use tonic::{Request, Response, Status};
+
+/// What a server needs to let others in.
+#[derive(Clone)]
+pub struct Gatekeeper {
+    pub authority: Arc<Authority>,
+    pub cluster_key: ClusterKey,
+    /// Of the certificates of nodes and their proxies.
+    pub node_life: Duration,
+    pub operator_life: Duration,
+}
+
+/// A token that is given away by hand is used soon; one that lies in a script may say otherwise.
+const TOKEN_LIFE: Duration = Duration::from_secs(24 * 3600);
+/// Metrics and push tokens live in the configuration of other systems, so they last a year.
+const HTTP_TOKEN_LIFE: Duration = Duration::from_secs(365 * 86_400);
+/// Strangers who present tokens, at a time: a guess costs a look at the state, no more.
+const STRANGERS_MAX: usize = 64;
+
+pub(in crate::api) fn strangers() -> Arc<Semaphore> {
+    Arc::new(Semaphore::new(STRANGERS_MAX))
+}
+
+impl Api {
+    fn gatekeeper(&self) -> Result<&Gatekeeper, Fault> {
+        self.gatekeeper.as_ref().ok_or_else(|| {
+            Fault::Conflict(
+                "this is a standalone node (`nodectl dev`): create a cluster that others \
+                 can join with `nodectl init`"
+                    .into(),
+            )
+        })
+    }
+
+    /// Whether some token could be this one, before anything is written for a stranger.
+    async fn check_token(&self, id: &str, secret_hash: &[u8; 32]) -> Result<(), Fault> {
+        let known = |state: &ClusterState| {
+            state.tokens.get(id).is_some_and(|token| token.secret_hash == *secret_hash)
+        };
+        if known(&self.store.view().state) || known(&self.view(false).await?.state) {
+            return Ok(());
+        }
+        Err(Fault::Denied(
+            "the token is unknown or was revoked: create another with `nodectl token create`".into(),
+        ))
+    }
+
+    async fn let_in(&self, message: v1::JoinRequest) -> Result<v1::JoinReply, Fault> {
+        let _place = self.strangers.acquire().await.expect("never closed");
+        let gate = self.gatekeeper()?;
+        let secret_hash = hash_of_secret(&message.secret);
+        self.check_token(&message.token_id, &secret_hash).await?;
+        // Of the request, which is as random as its key: who did not hear the answer asks again with the same, and is
+        // the same node.
+        let hash = hash_of_secret(&message.certificate_request);
+        let id = NodeId(u128::from_be_bytes(*hash.first_chunk().expect("it has 32 bytes")));
+        let mut facts = message.facts.ok_or_else(|| Fault::Invalid("node facts are missing".into()))?;
+        facts.id = id.to_string();
+        facts.raft_id = None;
+        let mut facts = NodeFacts::try_from(facts).map_err(|error| Fault::Invalid(error.to_string()))?;
+        let wish = v1::Wish::try_from(message.wish)
+            .map_err(|_| Fault::Invalid("unknown role in field `wish`".into()))?
+            .into();
+        // Before a use of the token is taken: a request that can't be answered costs none.
+        let identity = Identity { cluster: self.cluster_id(), role: Role::Worker, id: id.0 };
+        gate.authority
+            .issue(&message.certificate_request, identity, self.store.now(), gate.node_life)
+            .map_err(|error| Fault::Invalid(error.to_string()))?;
+        let state = self.view(false).await?.state;
+        facts.name =
+            crate::api::peer::identity::joining_name(&state, &facts, message.replace, message.may_rename)?;
+        let action = Action::Join {
+            token: message.token_id,
+            secret_hash,
+            wish,
+            facts,
+            may_rename: message.may_rename,
+        };
+        let Reply::Joined { node, raft_id } = self.store.propose("join", action).await? else {
+            return Err(Fault::Internal("unexpected reply from the store to a join".into()));
+        };
+        let role = if raft_id.is_some() { Role::Server } else { Role::Worker };
+        let identity = Identity { role, ..identity };
+        let certificate = gate
+            .authority
+            .issue(&message.certificate_request, identity, self.store.now(), gate.node_life)
+            .map_err(|error| Fault::Internal(error.to_string()))?;
+        let state = self.store.view().state;
+        let known = state.nodes.get(&node);
+        let known = known.ok_or_else(|| {
+            Fault::Internal("the join was accepted but has not reached this server yet".into())
+        })?;
+        let warning = if message.is_listening { self.check_joiner(&state, known).await } else { None };
+        let keys =
+            raft_id.is_some().then(|| (gate.authority.key_der().to_vec(), gate.cluster_key.0.to_vec()));
+        let (authority_key, cluster_key) = keys.unwrap_or_default();
+        Ok(v1::JoinReply {
+            node_id: node.to_string(),
+            name: known.name.to_string(),
+            warnings: warning.into_iter().collect(),
+            raft_id: raft_id.map(|id| id.0),
+            certificate: Bytes::copy_from_slice(&certificate),
+            authority: Bytes::copy_from_slice(gate.authority.certificate()),
+            authority_key: authority_key.into(),
+            cluster_key: cluster_key.into(),
+            timing: v1::Timing::from(state.timing).into(),
+            servers: servers(&state),
+        })
+    }
+
+    async fn log_in(&self, message: v1::LoginRequest) -> Result<v1::LoginReply, Fault> {
+        let _place = self.strangers.acquire().await.expect("never closed");
+        let gate = self.gatekeeper()?;
+        let secret_hash = hash_of_secret(&message.secret);
+        self.check_token(&message.token_id, &secret_hash).await?;
+        let operator = clock::random_u128();
+        let identity = Identity { cluster: self.cluster_id(), role: Role::Operator, id: operator };
+        let certificate = gate
+            .authority
+            .issue(&message.certificate_request, identity, self.store.now(), gate.operator_life)
+            .map_err(|error| Fault::Invalid(error.to_string()))?;
+        let name: String = message.name.chars().filter(|c| !c.is_control()).take(64).collect();
+        let name = if name.is_empty() { "operator".to_owned() } else { name };
+        let action = Action::Login { token: message.token_id, secret_hash, operator, name: name.clone() };
+        self.store.propose(&name, action).await?;
+        Ok(v1::LoginReply {
+            certificate: Bytes::copy_from_slice(&certificate),
+            authority: Bytes::copy_from_slice(gate.authority.certificate()),
+            servers: servers(&self.store.view().state),
+        })
+    }
+
+    async fn renew_for(&self, caller: Caller, message: v1::RenewRequest) -> Result<v1::RenewReply, Fault> {
+        let gate = self.gatekeeper()?;
+        let Caller::Member(peer) = caller else {
+            return Err(Fault::Denied("only members have certificates".into()));
+        };
+        let state = self.view(false).await?.state;
+        let who = peer.identity;
+        if !is_member(&state, &who) {
+            return Err(Fault::Denied(
+                "you are no longer a member of the cluster: join or log in again".into(),
+            ));
+        }
+        let (role, life) = match who.role {
+            Role::Operator if message.proxy => {
+                return Err(Fault::Denied("an operator has no proxy".into()));
+            }
+            Role::Operator => (Role::Operator, gate.operator_life),
+            _ if message.proxy => (Role::Proxy, gate.node_life),
+            role => (role, gate.node_life),
+        };
+        let identity = Identity { role, ..who };
+        let certificate = gate
+            .authority
+            .issue(&message.certificate_request, identity, self.store.now(), life)
+            .map_err(|error| Fault::Invalid(error.to_string()))?;
+        Ok(v1::RenewReply {
+            certificate: Bytes::copy_from_slice(&certificate),
+            authority: Bytes::copy_from_slice(gate.authority.certificate()),
+        })
+    }
+
+    fn cluster_id(&self) -> u128 {
+        self.store.view().state.cluster_id
+    }
+
+    async fn make_token(&self, message: v1::CreateTokenRequest) -> Result<v1::CreateTokenReply, Fault> {
+        let gate = self.gatekeeper()?;
+        let kind = crate::proto::convert::members::token_kind(message.kind, "kind")
+            .map_err(|error| Fault::Invalid(error.to_string()))?;
+        if message.uses == Some(0) {
+            return Err(Fault::Invalid("--uses must be at least 1; omit it for unlimited uses".into()));
+        }
+        let of_kind = match kind {
+            TokenKind::Server => Kind::Server,
+            TokenKind::Worker => Kind::Worker,
+            TokenKind::Operator => Kind::Operator,
+            TokenKind::Metrics => Kind::Metrics,
+            TokenKind::Push => Kind::Push,
+        };
+        let token = Token::new(of_kind, clock::random_bytes(), gate.authority.certificate())
+            .map_err(|error| Fault::Internal(error.to_string()))?;
+        let is_for_http = matches!(kind, TokenKind::Metrics | TokenKind::Push);
+        if is_for_http && message.uses.is_some() {
+            return Err(Fault::Invalid(format!("a token for {of_kind} is not used up: leave --uses out")));
+        }
+        let life = if is_for_http { HTTP_TOKEN_LIFE } else { TOKEN_LIFE };
+        let life = message.lifetime_s.map_or(Some(life), |s| (s > 0).then(|| Duration::from_secs(s)));
+        let record = Record {
+            id: token.id.clone(),
+            kind,
+            secret_hash: token.secret_hash(),
+            created_at: self.store.now(),
+            created_by: self.by(),
+            expires_at: life.map(|life| self.store.now().saturating_add(life)),
+            uses_left: message.uses,
+            used: 0,
+        };
+        self.store.propose(&self.by(), Action::CreateToken(record.clone())).await?;
+        // Told from what was proposed: it is made, though this node's own store may fail just now and
+        // never show it.
+        let made = Some(told(&record));
+        let addresses =
+            servers(&self.store.view().state).into_iter().flat_map(|server| server.addresses).collect();
+        Ok(v1::CreateTokenReply { token: token.reveal(), record: made, addresses })
+    }
+}
+
+/// Its hash is nobody's business.
+fn told(record: &Record) -> v1::Token {
+    v1::Token { secret_hash: Bytes::new(), ..record.into() }
+}
+
+/// Whether the state still knows that identity.
+pub fn is_member(state: &ClusterState, who: &Identity) -> bool {
+    if who.cluster != state.cluster_id {
+        return false;
+    }
+    match who.role {
+        Role::Operator => state.operators.contains_key(&who.id),
+        Role::Server => state.nodes.get(&NodeId(who.id)).is_some_and(|node| node.raft_id.is_some()),
+        Role::Worker | Role::Proxy => state.nodes.contains_key(&NodeId(who.id)),
+    }
+}
+
+/// Where the servers are, those that are up first.
+pub(in crate::api) fn servers(state: &ClusterState) -> Vec<v1::ServerHint> {
+    use crate::model::cluster::node::NodeStatus;
+    let mut servers: Vec<_> = state.servers().collect();
+    servers.sort_by_key(|node| (node.status != NodeStatus::Up, node.id));
+    let hint = |node: &&Arc<crate::model::cluster::node::Node>| v1::ServerHint {
+        node_id: node.id.to_string(),
+        addresses: node.addresses.clone(),
+    };
+    servers.iter().map(hint).collect()
+}
+
+fn caller<T>(request: &Request<T>) -> Caller {
+    request.extensions().get::<Caller>().copied().unwrap_or(Caller::Stranger)
+}
+
+#[tonic::async_trait]
+impl v1::access_server::Access for Api {
+    async fn join(&self, request: Request<v1::JoinRequest>) -> Result<Response<v1::JoinReply>, Status> {
+        Ok(Response::new(self.let_in(request.into_inner()).await?))
+    }
+
+    async fn login(&self, request: Request<v1::LoginRequest>) -> Result<Response<v1::LoginReply>, Status> {
+        Ok(Response::new(self.log_in(request.into_inner()).await?))
+    }
+
+    async fn renew(&self, request: Request<v1::RenewRequest>) -> Result<Response<v1::RenewReply>, Status> {
+        let caller = caller(&request);
+        Ok(Response::new(self.renew_for(caller, request.into_inner()).await?))
+    }
+}
+
+#[tonic::async_trait]
+impl v1::tokens_server::Tokens for Api {
+    async fn create(
+        &self,
+        request: Request<v1::CreateTokenRequest>,
+    ) -> Result<Response<v1::CreateTokenReply>, Status> {
+        Ok(Response::new(self.make_token(request.into_inner()).await?))
+    }
+
+    async fn list(
+        &self,
+        _request: Request<v1::ListTokensRequest>,
+    ) -> Result<Response<v1::ListTokensReply>, Status> {
+        let state = self.view(false).await?.state;
+        let operators = |id: &str| -> Vec<v1::Operator> {
+            let mut with_it: Vec<_> = state.operators.values().filter(|o| o.token == id).collect();
+            with_it.sort_by_key(|operator| operator.created_at);
+            with_it.into_iter().map(|operator| (&**operator).into()).collect()
+        };
+        let tokens = state
+            .tokens
+            .values()
+            .map(|token| v1::TokenView { token: Some(told(token)), operators: operators(&token.id) })
+            .collect();
+        Ok(Response::new(v1::ListTokensReply { tokens }))
+    }
+
+    async fn revoke(
+        &self,
+        request: Request<v1::RevokeTokenRequest>,
+    ) -> Result<Response<v1::RevokeTokenReply>, Status> {
+        // The whole token is taken too: that is what one has at hand when it has leaked.
+        let written = request.into_inner().id;
+        let id = written.parse::<Token>().map_or(written, |token| token.id);
+        self.store.propose(&self.by(), Action::RevokeToken { id }).await.map_err(Fault::from)?;
+        Ok(Response::new(v1::RevokeTokenReply {}))
+    }
+}

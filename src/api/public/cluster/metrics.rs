@@ -1,0 +1,60 @@
+//! Serves metrics over gRPC and at `GET /metrics`, which scrapers access with a metrics-only token.
+
+use super::nodes;
+use crate::api::http::{mount, query};
+use crate::api::{Api, Fault};
+use crate::model::cluster::members::TokenKind;
+use http::request::Parts;
+use http::{HeaderValue, Method, Response, StatusCode, header};
+use tonic::body::Body;
+use tonic::service::Routes;
+
+pub(in crate::api) const PATH: &str = "/metrics";
+/// https://prometheus.io/docs/specs/om/open_metrics_spec/
+const TYPE: HeaderValue =
+    HeaderValue::from_static("application/openmetrics-text; version=1.0.0; charset=utf-8");
+
+impl Api {
+    /// What `node` counts; empty is this one.
+    pub(in crate::api) async fn metrics_of(&self, node: &str) -> Result<String, Fault> {
+        if node.is_empty() {
+            return Ok(self.host.metrics(None).await?);
+        }
+        let node = nodes::find(&self.store.view().state, node)?.id;
+        Ok(self.host.metrics(Some(node)).await?)
+    }
+
+    async fn page(&self, request: &Parts) -> Response<Body> {
+        let plain = |status: StatusCode, text: String| {
+            let mut response = Response::new(Body::new(text));
+            *response.status_mut() = status;
+            response
+        };
+        if !matches!(request.method, Method::GET | Method::HEAD) {
+            return plain(StatusCode::METHOD_NOT_ALLOWED, "method not allowed: use GET\n".into());
+        }
+        if self.authenticate(request, TokenKind::Metrics).await.is_none() {
+            let why = "a metrics token is required: create one with `nodectl token create --kind metrics`\n";
+            let mut refused = plain(StatusCode::UNAUTHORIZED, why.into());
+            refused.headers_mut().insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
+            return refused;
+        }
+        match self.metrics_of(&query(request, "node").unwrap_or_default()).await {
+            Ok(text) => {
+                let mut page = plain(StatusCode::OK, text);
+                page.headers_mut().insert(header::CONTENT_TYPE, TYPE);
+                page
+            }
+            Err(Fault::NotFound(why)) => plain(StatusCode::NOT_FOUND, why + "\n"),
+            Err(fault) => plain(StatusCode::SERVICE_UNAVAILABLE, format!("{fault}\n")),
+        }
+    }
+}
+
+/// `routes`, and the page.
+pub(in crate::api) fn with_page(routes: Routes, api: Api) -> Routes {
+    mount(routes, PATH, move |request, _| {
+        let api = api.clone();
+        async move { api.page(&request).await }
+    })
+}

@@ -1,0 +1,223 @@
+//! The Nodes and Cluster services.
+
+use crate::api::{Api, Fault, View};
+use crate::model::ClusterState;
+use crate::model::app::placement::Attribute;
+use crate::model::cluster::node::Node;
+use crate::model::command::{Action, Reply};
+use crate::model::ids::NodeId;
+use crate::model::syntax::suggest::nearest;
+use crate::proto::v1;
+use crate::scheduler::simulate::stays_on;
+use crate::scheduler::{Unplaced, explain};
+use std::sync::Arc;
+use tonic::{Request, Response, Status};
+
+#[tonic::async_trait]
+impl v1::nodes_server::Nodes for Api {
+    async fn list(
+        &self,
+        request: Request<v1::ListNodesRequest>,
+    ) -> Result<Response<v1::ListNodesReply>, Status> {
+        let mut view = self.view(request.get_ref().stale).await?;
+        if request.get_ref().stale {
+            self.check_quorum(&mut view.state).await;
+        }
+        Ok(Response::new(v1::ListNodesReply { nodes: self.node_views(&view.state).await }))
+    }
+
+    async fn set_mode(
+        &self,
+        request: Request<v1::SetNodeModeRequest>,
+    ) -> Result<Response<v1::SetNodeModeReply>, Status> {
+        let request = request.into_inner();
+        if request.cordoned.is_none() && request.draining.is_none() {
+            return Err(Fault::Invalid("specify cordoned or draining".into()).into());
+        }
+        let view = self.view(false).await?;
+        let node = find(&view.state, &request.node)?.id;
+        let action = Action::SetNodeMode {
+            node,
+            cordoned: request.cordoned,
+            draining: request.draining,
+            drain_deadline: request
+                .drain_deadline_s
+                .map(|s| self.store.now().saturating_add(std::time::Duration::from_secs(s))),
+            drain_parallel: request.drain_parallel,
+        };
+        let reply = self.store.propose(&self.by(), action).await.map_err(Fault::from)?;
+        let staying = match request.draining {
+            Some(true) => self.staying(node).await?,
+            _ => Vec::new(),
+        };
+        Ok(Response::new(v1::SetNodeModeReply { changed: reply != Reply::Unchanged, staying }))
+    }
+
+    async fn label(
+        &self,
+        request: Request<v1::LabelNodeRequest>,
+    ) -> Result<Response<v1::LabelNodeReply>, Status> {
+        let request = request.into_inner();
+        if request.set.is_empty() && request.remove.is_empty() {
+            return Err(
+                Fault::Invalid("specify a label: disk=ssd to set it, or disk- to remove it".into()).into()
+            );
+        }
+        for key in request.set.keys() {
+            let problem = match Attribute::parse(key) {
+                Ok(Attribute::Label(_)) => continue,
+                Ok(_) => "is a built-in node attribute: choose another key".to_owned(),
+                Err(problem) => problem,
+            };
+            return Err(Fault::Invalid(format!("{key:?} {problem}")).into());
+        }
+        if request.set.len() > 64 {
+            return Err(Fault::Invalid("a node can have at most 64 labels".into()).into());
+        }
+        let view = self.view(false).await?;
+        let node = find(&view.state, &request.node)?.id;
+        let action = Action::LabelNode { node, set: request.set, remove: request.remove };
+        self.store.propose(&self.by(), action).await.map_err(Fault::from)?;
+        let labels = self.store.view().state.nodes.get(&node).map(|node| node.labels.clone());
+        Ok(Response::new(v1::LabelNodeReply { labels: labels.unwrap_or_default() }))
+    }
+
+    async fn remove(
+        &self,
+        request: Request<v1::RemoveNodeRequest>,
+    ) -> Result<Response<v1::RemoveNodeReply>, Status> {
+        let request = request.into_inner();
+        let view = self.view(false).await?;
+        let node = find(&view.state, &request.node)?.id;
+        let action = Action::RemoveNode { node, leaving: request.leaving };
+        self.store.propose(&self.by(), action).await.map_err(Fault::from)?;
+        Ok(Response::new(v1::RemoveNodeReply {}))
+    }
+}
+
+#[tonic::async_trait]
+impl v1::cluster_server::Cluster for Api {
+    /// From this node's own state, so that it is answered without a leader too.
+    async fn status(
+        &self,
+        _: Request<v1::ClusterStatusRequest>,
+    ) -> Result<Response<v1::ClusterStatusReply>, Status> {
+        let unconfirmed = self.store.read().await.err().map(|error| error.to_string());
+        let View { mut state, .. } = self.store.view();
+        let lost_quorum = if unconfirmed.is_some() { self.check_quorum(&mut state).await } else { None };
+        let conditions = lost_quorum
+            .into_iter()
+            .chain(state.conditions(self.store.now()))
+            .map(super::conditions::to_wire)
+            .collect();
+        let leader = self.store.leader();
+        let named = leader.raft_id.and_then(|id| state.nodes.values().find(|node| node.raft_id == Some(id)));
+        let survives = if unconfirmed.is_none() { self.survives(&state).await } else { None };
+        let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
+        let (instances, instances_ready) = explain::totals(&state);
+        Ok(Response::new(v1::ClusterStatusReply {
+            cluster_id: format!("{:032x}", state.cluster_id),
+            term: leader.term,
+            leader: named.map(|node| node.name.to_string()).unwrap_or_default(),
+            index: state.index,
+            nodes: self.node_views(&state).await,
+            apps: count(state.apps.len()),
+            instances,
+            instances_ready,
+            version: env!("CARGO_PKG_VERSION").into(),
+            answered_by: self.own_name(&state),
+            any_node: survives
+                .as_ref()
+                .map(|all| self.survival(&state, &all.any_node, |node| node.name.to_string())),
+            any_zone: survives
+                .as_ref()
+                .map(|all| self.survival(&state, &all.any_zone, |node| node.zone.to_string())),
+            unconfirmed: unconfirmed.unwrap_or_default(),
+            conditions,
+        }))
+    }
+
+    async fn simulate(
+        &self,
+        request: Request<v1::SimulateRequest>,
+    ) -> Result<Response<v1::SimulateReply>, Status> {
+        Ok(Response::new(self.what_if(request.into_inner()).await?))
+    }
+
+    async fn metrics(
+        &self,
+        request: Request<v1::MetricsRequest>,
+    ) -> Result<Response<v1::MetricsReply>, Status> {
+        let text = self.metrics_of(&request.into_inner().node).await?;
+        Ok(Response::new(v1::MetricsReply { text }))
+    }
+
+    type BackupStream = crate::api::stream::Reply<v1::BackupPiece>;
+
+    async fn backup(
+        &self,
+        request: Request<v1::BackupRequest>,
+    ) -> Result<Response<Self::BackupStream>, Status> {
+        Ok(Response::new(self.make_backup(request.into_inner()).await?))
+    }
+
+    async fn set_recovery_key(
+        &self,
+        request: Request<v1::SetRecoveryKeyRequest>,
+    ) -> Result<Response<v1::SetRecoveryKeyReply>, Status> {
+        Ok(Response::new(self.change_recovery_key(request.into_inner()).await?))
+    }
+}
+
+impl Api {
+    /// What is on a node that is drained and has nowhere else to go.
+    async fn staying(&self, node: NodeId) -> Result<Vec<String>, Fault> {
+        let (mut state, now) = (self.store.view().state, self.store.now());
+        let found = tokio::task::spawn_blocking(move || {
+            state.now = now.max(state.now);
+            stays_on(&state, node).iter().map(Unplaced::to_string).collect()
+        });
+        found.await.map_err(|error| Fault::Internal(error.to_string()))
+    }
+
+    /// Every node, with what only the leader knows of it where it can be asked.
+    async fn node_views(&self, state: &ClusterState) -> Vec<v1::NodeView> {
+        let voters = self.store.voters();
+        let ages = self.ages().await;
+        let mut nodes: Vec<_> = state.nodes.values().collect();
+        nodes.sort_by(|one, other| one.name.cmp(&other.name));
+        nodes
+            .into_iter()
+            .map(|node| v1::NodeView {
+                node: Some(v1::Node::from(&**node)),
+                used: Some(state.used_on(node.id).into()),
+                instances: u32::try_from(state.instances_on(node.id).count()).unwrap_or(u32::MAX),
+                role: match node.raft_id {
+                    Some(id) if voters.contains(&id) && node.witness => "witness",
+                    Some(id) if voters.contains(&id) => "voter",
+                    Some(_) => "server",
+                    None => "worker",
+                }
+                .into(),
+                heartbeat_age_ms: ages.as_ref().and_then(|ages| ages.get(&node.id).copied()),
+            })
+            .collect()
+    }
+}
+
+/// The node of that name or id.
+pub(in crate::api) fn find<'a>(state: &'a ClusterState, text: &str) -> Result<&'a Arc<Node>, Fault> {
+    if let Some(node) = state.nodes.values().find(|node| node.name.as_str() == text) {
+        return Ok(node);
+    }
+    let id = Some(text).filter(|text| text.len() == 32).and_then(|text| text.parse::<NodeId>().ok());
+    if let Some(node) = id.and_then(|id| state.nodes.get(&id)) {
+        return Ok(node);
+    }
+    let names = state.nodes.values().map(|node| node.name.as_str());
+    let hint = match nearest(text, names) {
+        Some(near) => format!("did you mean {near}?"),
+        None => "see `nodectl node ls`".into(),
+    };
+    Err(Fault::NotFound(format!("there is no node {text:?}: {hint}")))
+}

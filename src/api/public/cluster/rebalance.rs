@@ -1,0 +1,75 @@
+//! Rebalancing on request, and its policy.
+
+use crate::api::{Api, Fault, StoreError};
+use crate::model::cluster::features::LEVEL_2;
+use crate::model::cluster::settings::SettingChange;
+use crate::model::command::Action;
+use crate::proto::v1;
+use crate::scheduler::rebalance::{self, Policy};
+use tonic::{Request, Response, Status};
+
+/// Keeps the reply of a dry run within one message.
+const LISTED_MAX: usize = 10_000;
+const PARALLEL_MAX: u32 = 100;
+
+#[tonic::async_trait]
+impl v1::rebalancer_server::Rebalancer for Api {
+    async fn step(
+        &self,
+        request: Request<v1::RebalanceRequest>,
+    ) -> Result<Response<v1::RebalanceReply>, Status> {
+        let dry_run = request.get_ref().dry_run;
+        let state = self.view(false).await?.state;
+        state.require_level(LEVEL_2, "rebalancing").map_err(Fault::from)?;
+        let snapshot = state.clone();
+        let plan = move || {
+            if dry_run { rebalance::plan(&snapshot, LISTED_MAX) } else { rebalance::next_batch(&snapshot) }
+        };
+        let planned =
+            tokio::task::spawn_blocking(plan).await.map_err(|error| Fault::Internal(error.to_string()))?;
+
+        let mut reply = v1::RebalanceReply {
+            moves: Vec::new(),
+            in_progress: rebalance::in_progress(&state).map(|i| i.name()).collect(),
+        };
+        for one in planned {
+            if !dry_run {
+                match self.store.propose(&self.by(), one.action()).await {
+                    // It may need the room that an earlier move of this batch will free.
+                    Err(StoreError::Rejected(_)) if !reply.moves.is_empty() => break,
+                    proposed => proposed.map_err(Fault::from)?,
+                };
+            }
+            let [from, to] = [one.from, one.to].map(|id| state.nodes[&id].name.to_string());
+            reply.moves.push(v1::SimulatedMove { name: one.name, from, to });
+        }
+        Ok(Response::new(reply))
+    }
+
+    async fn configure(
+        &self,
+        request: Request<v1::RebalancePolicy>,
+    ) -> Result<Response<v1::RebalancePolicy>, Status> {
+        let change = request.into_inner();
+        let state = self.view(false).await?.state;
+        let old = Policy::of(&state);
+        let new = Policy {
+            automatic: change.automatic.unwrap_or(old.automatic),
+            delay_s: change.delay_s.unwrap_or(old.delay_s),
+            parallel: change.parallel.unwrap_or(old.parallel),
+        };
+        if !(1..=PARALLEL_MAX).contains(&new.parallel) {
+            return Err(Fault::Invalid(format!("parallel must be between 1 and {PARALLEL_MAX}")).into());
+        }
+        if change != v1::RebalancePolicy::default() {
+            let write =
+                SettingChange::json(Policy::SETTING, &new).if_version(state.setting_version(Policy::SETTING));
+            self.store.propose(&self.by(), Action::ChangeSettings(vec![write])).await.map_err(Fault::from)?;
+        }
+        Ok(Response::new(v1::RebalancePolicy {
+            automatic: Some(new.automatic),
+            delay_s: Some(new.delay_s),
+            parallel: Some(new.parallel),
+        }))
+    }
+}

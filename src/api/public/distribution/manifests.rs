@@ -1,0 +1,185 @@
+//! Stores, serves and deletes manifests, and keeps tags and the cluster's image names in step.
+
+use super::blobs::Content;
+use super::uploads::next_piece;
+use super::{Call, Reply, response, set_header};
+use crate::api::http::header_text;
+use crate::api::public::registry::blocking;
+use crate::api::{Fault, Secured};
+use crate::images::name::ImageName;
+use crate::images::{Fetched, digest_bytes};
+use crate::model::cluster::settings::SettingWrite;
+use crate::model::command::{Action, ImageRecord};
+use crate::model::ids::Digest;
+use crate::registry::catalog::{Kind, Record, Tag};
+use crate::registry::manifest::{self, MAX_MANIFEST_BYTES};
+use crate::registry::route::Reference;
+use crate::registry::{Code, Error, OciDigest};
+use http::{StatusCode, header};
+use tonic::body::Body;
+
+impl Call<'_> {
+    pub(super) async fn get_manifest(&self, reference: Reference<'_>) -> Reply {
+        let digest = match reference {
+            Reference::Digest(digest) => digest,
+            Reference::Tag(tag) => {
+                self.repository.resolve(&self.state, tag).ok_or_else(|| self.unknown(tag))?.into()
+            }
+        };
+        let content = self.find(&self.repository, Kind::Manifest, &digest).await?;
+        let content = content.ok_or_else(|| self.unknown(digest.as_str()))?;
+        self.serve(&content, &content.record.media_type)
+    }
+
+    pub(super) async fn put_manifest(&self, reference: Reference<'_>, body: Body) -> Reply {
+        let bytes = read_manifest(body).await?;
+        let digest = match &reference {
+            Reference::Digest(named) => named.clone(),
+            Reference::Tag(tag) if ImageName::parse(&self.repository.image_name(tag)).is_err() => {
+                return Err(Code::ManifestInvalid.error("a tag has up to 128 letters, digits and . _ -"));
+            }
+            Reference::Tag(_) => OciDigest::from(digest_bytes(&bytes)),
+        };
+        let record = manifest::parse(&bytes, header_text(self.request, header::CONTENT_TYPE))?;
+        self.lease_references(&record).await?;
+        let images = self.registry.replicas.images.clone();
+        let writer = blocking(move || {
+            let mut writer = images.create_blob()?;
+            writer.write(&bytes).map(|()| writer)
+        })
+        .await?;
+        let content = Content::commit(writer, digest, record).await?;
+        self.record(Kind::Manifest, &content).await?;
+        if let Reference::Tag(tag) = reference {
+            self.set_tag(tag, &content.stored).await?;
+        }
+        let mut reply = self.created("manifests", &content.digest);
+        if let Some(subject) = &content.record.subject {
+            set_header(&mut reply, "oci-subject", subject.as_str());
+        }
+        Ok(reply)
+    }
+
+    /// Checks that the repository has everything that a manifest refers to, and protects it from
+    /// collection. A subject may be missing.
+    async fn lease_references(&self, manifest: &Record) -> Result<(), Error> {
+        for (kind, digests) in [(Kind::Blob, &manifest.blobs), (Kind::Manifest, &manifest.manifests)] {
+            for digest in digests {
+                if self.renew(kind, digest).await? {
+                    continue;
+                }
+                // Part of a loaded or built image needs records now, to outlive that image's name.
+                let Some(content) = self.find(&self.repository, kind, digest).await? else {
+                    return Err(
+                        Code::ManifestBlobUnknown.error(format!("{} does not have {digest}", self.name))
+                    );
+                };
+                Box::pin(self.lease_references(&content.record)).await?;
+                self.record(kind, &content).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Content that cannot run here is stored all the same; a deploy of it reports the reason.
+    async fn set_tag(&self, tag: &str, digest: &Digest) -> Result<(), Fault> {
+        let image = match self.unpack(digest).await {
+            Ok(fetched) => {
+                self.name_image(tag, &fetched).await?;
+                Ok(fetched.image.manifest)
+            }
+            Err(Fault::Invalid(reason)) => {
+                self.remove_image_name(tag).await?;
+                Err(reason)
+            }
+            Err(fault) => return Err(fault),
+        };
+        let record = Tag { digest: digest.clone(), image };
+        self.write(vec![SettingWrite::json(self.repository.key(Kind::Tag, tag), &record)]).await
+    }
+
+    /// Unpacks this machine's image of a manifest or an index.
+    async fn unpack(&self, root: &Digest) -> Result<Fetched, Fault> {
+        let replicas = &self.registry.replicas;
+        let (images, peers, root) = (replicas.images.clone(), replicas.peers(root), root.clone());
+        let image = blocking(move || images.select_image(&root, &peers)).await?;
+        // Only a foreign layer can lack a record.
+        if let Some(layer) = image.layers.iter().find(|layer| {
+            self.repository
+                .record(&self.registry.api.store.view().state, Kind::Blob, &layer.blob.clone().into())
+                .is_none()
+        }) {
+            return Err(Fault::Invalid(format!("layer {} was not pushed", layer.blob)));
+        }
+        Ok(self.registry.api.host.fetch_image(&image.manifest).await?)
+    }
+
+    async fn name_image(&self, tag: &str, fetched: &Fetched) -> Result<(), Fault> {
+        let (api, replicas, digest) = (&self.registry.api, &self.registry.replicas, &fetched.image.manifest);
+        // Another server has the blobs already; the leader arranges a second unpacked copy.
+        let secured = Secured { holders: vec![replicas.node], note: None };
+        let image = ImageRecord {
+            digest: digest.clone(),
+            size_bytes: fetched.image.size_bytes,
+            platform: fetched.image.platform.to_string(),
+            loaded_at: api.store.now(),
+        };
+        let (tenant, name) = (self.repository.tenant.clone(), self.repository.image_name(tag));
+        api.store.propose(&self.by, Action::SetImage { tenant, name, image }).await?;
+        api.record_holders(&[(digest.clone(), secured)]).await
+    }
+
+    async fn remove_image_name(&self, tag: &str) -> Result<(), Fault> {
+        let (tenant, name) = (self.repository.tenant.clone(), self.repository.image_name(tag));
+        match self
+            .registry
+            .api
+            .store
+            .propose(&self.by, Action::RemoveImage { tenant, name })
+            .await
+            .map_err(Fault::from)
+        {
+            Ok(_) | Err(Fault::NotFound(_)) => Ok(()),
+            Err(fault) => Err(fault),
+        }
+    }
+
+    /// A tag goes alone; a digest takes its tags with it. Releases keep their images regardless.
+    pub(super) async fn delete_manifest(&self, reference: Reference<'_>) -> Reply {
+        let mut tags = self.repository.tags(&self.state);
+        let id = match &reference {
+            Reference::Tag(tag) => *tag,
+            Reference::Digest(digest) => digest.as_str(),
+        };
+        tags.retain(|tag, digest| tag == id || digest.as_str() == id);
+        let mut keys: Vec<String> = tags.keys().map(|tag| self.repository.key(Kind::Tag, tag)).collect();
+        keys.extend(
+            Some(self.repository.key(Kind::Manifest, id)).filter(|key| self.state.setting(key).is_some()),
+        );
+        if keys.is_empty() {
+            return Err(self.unknown(id));
+        }
+        for tag in tags.keys() {
+            self.remove_image_name(tag).await?;
+        }
+        self.write(keys.into_iter().map(SettingWrite::remove).collect()).await?;
+        Ok(response(StatusCode::ACCEPTED, []))
+    }
+
+    fn unknown(&self, reference: &str) -> Error {
+        Code::ManifestUnknown.error(format!("{} has no manifest {reference}", self.name))
+    }
+}
+
+async fn read_manifest(mut body: Body) -> Result<Vec<u8>, Error> {
+    let mut bytes = Vec::new();
+    while let Some(piece) = next_piece(&mut body).await? {
+        bytes.extend_from_slice(&piece);
+        if bytes.len() > MAX_MANIFEST_BYTES {
+            return Err(
+                Code::TooLarge.error(format!("the manifest exceeds the limit of {MAX_MANIFEST_BYTES} bytes"))
+            );
+        }
+    }
+    Ok(bytes)
+}

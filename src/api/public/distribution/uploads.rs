@@ -1,0 +1,217 @@
+//! Blob uploads: monolithic, chunked, and mounted from another repository.
+//!
+//! An upload lives on the server that started it. Its id is `NODE.RANDOM`, so that any other
+//! server behind the same load balancer can forward to that one.
+
+use super::blobs::Content;
+use super::{Call, PREFIX, Reply, error_response, response, unsupported};
+use crate::api::http::{header_text, query};
+use crate::api::public::registry::blocking;
+use crate::clock;
+use crate::images::{BlobWriter, Limits};
+use crate::model::ids::NodeId;
+use crate::registry::catalog::{Kind, Record, Repository};
+use crate::registry::route::chunk_range;
+use crate::registry::{Code, Error, OciDigest};
+use bytes::Bytes;
+use http::{Method, Request, Response, StatusCode, header};
+use http_body_util::BodyExt;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::{Duration, Instant};
+use tokio::sync::{OwnedMutexGuard, mpsc};
+use tonic::body::Body;
+
+/// Each holds an open file.
+const MAX_UPLOADS: usize = 512;
+/// Between two requests of an upload.
+const ABANDONED_AFTER: Duration = Duration::from_secs(15 * 60);
+/// Between two pieces of a request body.
+const STALLED_AFTER: Duration = Duration::from_secs(120);
+/// Pieces between the network and the disk; each has at most a few hundred kilobytes.
+const PIECES_AHEAD: usize = 16;
+
+/// Time spent on the body of a refused request.
+const DRAIN_WITHIN: Duration = Duration::from_secs(1);
+
+type Sessions = BTreeMap<(Repository, String), Arc<tokio::sync::Mutex<Session>>>;
+
+#[derive(Default)]
+pub(super) struct Uploads(Mutex<Sessions>);
+
+struct Session {
+    /// `None` once the upload is complete, cancelled or failed.
+    writer: Option<BlobWriter>,
+    last_used: Instant,
+}
+
+impl Uploads {
+    pub fn discard_abandoned(&self) {
+        self.sessions().retain(|_, session| match session.try_lock() {
+            Ok(idle) => idle.writer.is_some() && idle.last_used.elapsed() < ABANDONED_AFTER,
+            Err(_in_use) => true,
+        });
+    }
+
+    fn sessions(&self) -> MutexGuard<'_, Sessions> {
+        self.0.lock().expect("no panic while it is locked")
+    }
+}
+
+impl Call<'_> {
+    pub(super) async fn start_upload(&self, body: Body) -> Reply {
+        if let Some(content) = self.mount_source().await? {
+            self.record(Kind::Blob, &content).await?;
+            return Ok(self.created("blobs", &content.digest));
+        }
+        let (uploads, replicas) = (&self.registry.uploads, &self.registry.replicas);
+        uploads.discard_abandoned();
+        if uploads.sessions().len() >= MAX_UPLOADS {
+            return Err(
+                Code::TooManyRequests.error(format!("this server has {MAX_UPLOADS} unfinished uploads"))
+            );
+        }
+        let images = replicas.images.clone();
+        let writer = Some(blocking(move || images.create_blob()).await?);
+        let session = Arc::new(tokio::sync::Mutex::new(Session { writer, last_used: Instant::now() }));
+        if query(self.request, "digest").is_some() {
+            return self.finish_upload(session.lock_owned().await, body).await;
+        }
+        let id = format!("{}.{:032x}", replicas.node, clock::random_u128());
+        uploads.sessions().insert((self.repository.clone(), id.clone()), session);
+        Ok(self.upload_status(StatusCode::ACCEPTED, &id, 0))
+    }
+
+    /// A mount that cannot be honoured becomes an ordinary upload.
+    async fn mount_source(&self) -> Result<Option<Content>, Error> {
+        let digest = query(self.request, "mount").and_then(|text| OciDigest::parse(&text).ok());
+        let from = query(self.request, "from")
+            .and_then(|name| Repository::parse(self.repository.tenant.clone(), &name).ok());
+        let Some((digest, from)) = digest.zip(from) else { return Ok(None) };
+        self.find(&from, Kind::Blob, &digest).await
+    }
+
+    pub(super) async fn continue_upload(&self, id: &str, body: Body) -> Reply {
+        let owner: NodeId =
+            id.split_once('.').and_then(|(node, _)| node.parse().ok()).ok_or_else(unknown_upload)?;
+        if owner != self.registry.replicas.node {
+            return self.forward(owner, body).await;
+        }
+        let session =
+            self.registry.uploads.sessions().get(&(self.repository.clone(), id.to_owned())).cloned();
+        let mut session = session.ok_or_else(unknown_upload)?.lock_owned().await;
+        let size_of = |session: &Session| {
+            session.writer.as_ref().map(BlobWriter::size_bytes).ok_or_else(unknown_upload)
+        };
+        let size = size_of(&session)?;
+        match self.request.method {
+            Method::GET | Method::HEAD => Ok(self.upload_status(StatusCode::NO_CONTENT, id, size)),
+            Method::DELETE => {
+                session.writer = None;
+                Ok(response(StatusCode::NO_CONTENT, []))
+            }
+            Method::PATCH | Method::PUT if !self.is_next_chunk(size) => {
+                drain(body).await;
+                let message = format!("the chunk must start at byte {size} and have the length of its range");
+                let mut refusal = error_response(Code::RangeInvalid.error(message));
+                let position = self.upload_status(refusal.status(), id, size).into_parts().0.headers;
+                refusal.headers_mut().extend(position);
+                Ok(refusal)
+            }
+            Method::PATCH => {
+                let session = append(session, body).await?;
+                Ok(self.upload_status(StatusCode::ACCEPTED, id, size_of(&session)?))
+            }
+            Method::PUT => self.finish_upload(session, body).await,
+            _ => Err(unsupported()),
+        }
+    }
+
+    fn is_next_chunk(&self, offset: u64) -> bool {
+        let length =
+            header_text(self.request, header::CONTENT_LENGTH).and_then(|text| text.parse::<u64>().ok());
+        header_text(self.request, header::CONTENT_RANGE).is_none_or(|text| {
+            chunk_range(text).is_some_and(|range| {
+                range.start == offset && length.is_none_or(|length| length == range.end - offset)
+            })
+        })
+    }
+
+    async fn finish_upload(&self, session: OwnedMutexGuard<Session>, body: Body) -> Reply {
+        let digest = OciDigest::parse(&query(self.request, "digest").unwrap_or_default())?;
+        let writer = append(session, body).await?.writer.take().ok_or_else(unknown_upload)?;
+        let content = Content::commit(writer, digest, Record::default()).await?;
+        self.record(Kind::Blob, &content).await?;
+        Ok(self.created("blobs", &content.digest))
+    }
+
+    async fn forward(&self, owner: NodeId, body: Body) -> Reply {
+        self.state.nodes.get(&owner).and_then(|node| node.raft_id).ok_or_else(unknown_upload)?;
+        let mut request = Request::new(body);
+        *request.method_mut() = self.request.method.clone();
+        *request.uri_mut() = self.request.uri.clone();
+        for name in [header::CONTENT_LENGTH, header::CONTENT_RANGE] {
+            request.headers_mut().extend(self.request.headers.get(&name).map(|value| (name, value.clone())));
+        }
+        Ok(self.registry.replicas.send(owner, request).await?)
+    }
+
+    fn upload_status(&self, status: StatusCode, id: &str, size: u64) -> Response<Body> {
+        let location = format!("{PREFIX}/{}/blobs/uploads/{id}", self.name);
+        let range = format!("0-{}", size.saturating_sub(1));
+        response(status, [("location", location), ("range", range), ("docker-upload-uuid", id.to_owned())])
+    }
+}
+
+/// Appends a request body. After a broken connection the bytes so far stay, so that the client
+/// can resume; a full disk or an oversized blob ends the upload.
+async fn append(
+    mut session: OwnedMutexGuard<Session>,
+    mut body: Body,
+) -> Result<OwnedMutexGuard<Session>, Error> {
+    let mut writer = session.writer.take().ok_or_else(unknown_upload)?;
+    let (sender, mut pieces) = mpsc::channel::<Bytes>(PIECES_AHEAD);
+    let writing = blocking(move || {
+        let limit = Limits::default().max_archive_bytes;
+        while let Some(piece) = pieces.blocking_recv() {
+            writer.write(&piece)?;
+            if writer.size_bytes() > limit {
+                return Err(crate::api::Fault::TooLarge(format!(
+                    "the blob exceeds the limit of {limit} bytes"
+                )));
+            }
+        }
+        *session = Session { writer: Some(writer), last_used: Instant::now() };
+        Ok(session)
+    });
+    let receiving = async move {
+        while let Some(piece) = next_piece(&mut body).await? {
+            if sender.send(piece).await.is_err() {
+                break;
+            }
+        }
+        Ok::<_, Error>(())
+    };
+    let (session, received) = tokio::join!(writing, receiving);
+    received?;
+    Ok(session?)
+}
+
+/// The next bytes of a request body; `None` at its end.
+pub(super) async fn next_piece(body: &mut Body) -> Result<Option<Bytes>, Error> {
+    match tokio::time::timeout(STALLED_AFTER, body.frame()).await.map(Option::transpose) {
+        Ok(Ok(frame)) => Ok(frame.map(|frame| frame.into_data().unwrap_or_default())),
+        Ok(Err(_)) | Err(_) => Err(Code::UploadInvalid.error("the request body stalled or broke off")),
+    }
+}
+
+/// Discards the body of a refused request. Closing an HTTP/1.1 connection with unread data resets
+/// it, and the client may then miss the response that tells it how to go on.
+pub(super) async fn drain(mut body: Body) {
+    let discard = async move { while let Some(Ok(_)) = body.frame().await {} };
+    _ = tokio::time::timeout(DRAIN_WITHIN, discard).await;
+}
+
+fn unknown_upload() -> Error {
+    Code::UploadUnknown.error("the upload has ended, or its server restarted: start it again")
+}

@@ -1,0 +1,180 @@
+//! The `Ingress` service: certificates and the options for incoming traffic.
+
+pub(in crate::api) mod report;
+
+use crate::api::{Api, Fault};
+use crate::model::ClusterState;
+use crate::model::cluster::settings::SettingWrite;
+use crate::model::ingress::acme_directory;
+use crate::model::ingress::certificates::{ORDERS, OrderRecord, acme_key, manual_key, order_key};
+use crate::model::ingress::options::IngressOption;
+use crate::pki::public;
+use crate::proto::v1;
+use report::IngressReport;
+use std::collections::BTreeMap;
+use tonic::{Request, Response, Status};
+use zeroize::Zeroizing;
+
+/// The longest host name.
+const NAME_BYTES_MAX: usize = 253;
+
+/// The state of one node's public listeners.
+#[derive(Clone, Debug, Default)]
+pub struct IngressStatus {
+    /// As clients see it; `None` if HTTPS is off.
+    pub https_port: Option<u16>,
+    /// The node belongs to `nodectl dev`, and issues its own certificates.
+    pub has_local_ca: bool,
+    /// The cluster accepts `git push` over SSH.
+    pub has_ssh_keys: bool,
+    /// Public TCP ports that could not be bound, with the cause.
+    pub closed_ports: BTreeMap<u16, String>,
+}
+
+#[tonic::async_trait]
+impl v1::ingress_server::Ingress for Api {
+    async fn add_certificate(
+        &self,
+        request: Request<v1::AddCertificateRequest>,
+    ) -> Result<Response<v1::CertificateView>, Status> {
+        let v1::AddCertificateRequest { name, chain_pem, key_pem } = request.into_inner();
+        let validated =
+            public::validate(&Zeroizing::new(chain_pem), &Zeroizing::new(key_pem), self.store.now());
+        let (certificate, key) = validated.map_err(|error| Fault::Invalid(error.to_string()))?;
+        let name = certificate_name(if name.is_empty() { &certificate.hosts[0] } else { &name })?;
+        self.write_settings(vec![SettingWrite::json(manual_key(&name), &certificate).with_secret(key)])
+            .await?;
+        Ok(Response::new(self.ingress_report(&self.store.view().state).stored(&name, &certificate)))
+    }
+
+    async fn list_certificates(
+        &self,
+        _: Request<v1::ListCertificatesRequest>,
+    ) -> Result<Response<v1::CertificateList>, Status> {
+        let state = self.view(false).await?.state;
+        Ok(Response::new(v1::CertificateList { certificates: self.ingress_report(&state).certificates() }))
+    }
+
+    async fn remove_certificate(
+        &self,
+        request: Request<v1::CertificateName>,
+    ) -> Result<Response<v1::CertificateName>, Status> {
+        let name = certificate_name(&request.into_inner().name)?;
+        let state = self.view(false).await?.state;
+        let key = [manual_key(&name), acme_key(&name)].into_iter().find(|key| state.setting(key).is_some());
+        let key = key.ok_or_else(|| {
+            Fault::NotFound(format!("there is no certificate {name}: see `nodectl cert ls`"))
+        })?;
+        self.write_settings(vec![SettingWrite::remove(key)]).await?;
+        Ok(Response::new(v1::CertificateName { name }))
+    }
+
+    async fn renew_certificate(
+        &self,
+        request: Request<v1::CertificateName>,
+    ) -> Result<Response<v1::CertificateName>, Status> {
+        let name = certificate_name(&request.into_inner().name)?;
+        self.force_order(&name).await?;
+        Ok(Response::new(v1::CertificateName { name }))
+    }
+
+    async fn get_options(
+        &self,
+        _: Request<v1::GetIngressOptionsRequest>,
+    ) -> Result<Response<v1::IngressOptions>, Status> {
+        Ok(Response::new(self.ingress_report(&self.view(false).await?.state).options()))
+    }
+
+    async fn set_options(
+        &self,
+        request: Request<v1::IngressOptions>,
+    ) -> Result<Response<v1::IngressOptions>, Status> {
+        let state = self.view(false).await?.state;
+        let writes = option_writes(&state, &request.into_inner().values).map_err(Fault::Invalid)?;
+        if !writes.is_empty() {
+            self.write_settings(writes).await?;
+        }
+        Ok(Response::new(self.ingress_report(&self.store.view().state).options()))
+    }
+}
+
+impl Api {
+    pub(in crate::api) fn ingress_report<'a>(&self, state: &'a ClusterState) -> IngressReport<'a> {
+        IngressReport::new(state, self.host.http_port(), self.host.ingress(), self.store.now())
+    }
+
+    async fn force_order(&self, host: &str) -> Result<(), Fault> {
+        let state = self.view(false).await?.state;
+        if acme_directory(&state, self.host.ingress().has_local_ca).is_none() {
+            return Err(Fault::Conflict(
+                "a development cluster uses its local CA: enable ACME with `nodectl ingress set --acme-directory URL`".into(),
+            ));
+        }
+        if !state.acme_hosts().contains(host) {
+            return Err(Fault::NotFound(format!(
+                "no route with tls = \"auto\" has the public host {host}; replace an uploaded certificate with `nodectl cert add`"
+            )));
+        }
+        let (key, current) = (order_key(host), state.acme_order(host));
+        if current
+            .as_ref()
+            .is_some_and(|order| order.url.is_some() && order.retry_at_ms <= self.store.now().unix_ms)
+        {
+            // An attempt is running right now.
+            return Ok(());
+        }
+        let order = OrderRecord { is_forced: true, ..OrderRecord::default() };
+        self.write_settings(vec![SettingWrite::json(key, &order)]).await
+    }
+}
+
+fn certificate_name(typed: &str) -> Result<String, Fault> {
+    let name = typed.trim_end_matches('.').to_ascii_lowercase();
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "*.-_:".contains(c);
+    if name.is_empty() || name.len() > NAME_BYTES_MAX || !name.chars().all(is_allowed) {
+        return Err(Fault::Invalid(format!(
+            "invalid certificate name {typed:?}: use up to {NAME_BYTES_MAX} letters, digits, dots and hyphens"
+        )));
+    }
+    Ok(name)
+}
+
+/// Validates `values` and returns the writes for those that differ from `state`.
+fn option_writes(
+    state: &ClusterState,
+    values: &BTreeMap<String, String>,
+) -> Result<Vec<SettingWrite>, String> {
+    let mut changes = Vec::new();
+    for (name, value) in values {
+        let option = IngressOption::named(name)?;
+        let value = match option {
+            _ if value.is_empty() => None,
+            IngressOption::AcmeCa => Some(
+                public::certificates_only(value.as_bytes())
+                    .map_err(|error| format!("invalid {name}: {error}"))?,
+            ),
+            _ => Some(option.normalize(value)?),
+        };
+        if value.as_deref() != option.get(state) {
+            changes.push((option, value));
+        }
+    }
+    let after = |wanted: IngressOption| match changes.iter().find(|(option, _)| *option == wanted) {
+        Some((_, value)) => value.as_deref(),
+        None => wanted.get(state),
+    };
+    if after(IngressOption::ProxyProtocol) == Some("on") && after(IngressOption::TrustedProxies).is_none() {
+        return Err("proxy-protocol needs trusted-proxies: only those addresses may send the header".into());
+    }
+    if let Some((_, Some(domain))) = changes.iter().find(|(option, _)| *option == IngressOption::Domain) {
+        state.check_domain(domain).map_err(|conflict| conflict.to_string())?;
+    }
+    // Open orders and their backoff belong to the previous ACME configuration.
+    let resets_orders = changes.iter().any(|(option, _)| option.name().starts_with("acme-"));
+    let orders = state.settings_under(ORDERS).filter(|_| resets_orders);
+    let writes = changes.into_iter().map(|(option, value)| match value {
+        Some(value) => SettingWrite::set(option.key(), value),
+        None => SettingWrite::remove(option.key()),
+    });
+    Ok(writes.chain(orders.map(|(host, _)| SettingWrite::remove(order_key(host)))).collect())
+}

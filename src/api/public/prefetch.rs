@@ -1,0 +1,50 @@
+//! Copies a new image to the nodes that run an app before its rollout starts. An instance with a
+//! volume stops before its successor starts, and that gap must not include a download.
+
+use crate::api::{Api, Fault, HostError};
+use crate::model::ClusterState;
+use crate::model::cluster::node::NodeStatus;
+use crate::model::ids::{AppKey, Digest, NodeId};
+use futures_util::StreamExt;
+use std::collections::BTreeSet;
+
+/// Half of the blobs that one server sends at a time.
+const CONCURRENT_NODES: usize = 8;
+
+impl Api {
+    /// Returns a note for each node that could not take the image.
+    ///
+    /// # Errors
+    /// A node with one of the app's volumes has no space for the image or refuses it. Its instance
+    /// could run nowhere else, so it must not be stopped.
+    pub(in crate::api) async fn prefetch_for_rollout(
+        &self,
+        state: &ClusterState,
+        app: &AppKey,
+        image: &Digest,
+    ) -> Result<Vec<String>, Fault> {
+        let mut nodes: BTreeSet<NodeId> = state.instances_of(app).map(|instance| instance.node).collect();
+        nodes.retain(|id| {
+            let is_up = state.nodes.get(id).is_some_and(|node| node.status == NodeStatus::Up);
+            is_up && !state.images_run_on(*id).contains(image)
+        });
+        let mut results = futures_util::stream::iter(nodes)
+            .map(|node| async move { (node, self.host.prefetch_image(image, node).await) })
+            .buffer_unordered(CONCURRENT_NODES);
+        let has_volume =
+            |node| state.volumes.values().any(|volume| volume.node == node && volume.key.app == *app);
+        let mut notes = Vec::new();
+        while let Some((node, result)) = results.next().await {
+            match result {
+                Ok(()) => {}
+                Err(error @ (HostError::Exhausted(_) | HostError::Invalid(_))) if has_volume(node) => {
+                    return Err(Fault::Conflict(format!(
+                        "could not copy the image to the app's node, so nothing was stopped: {error}"
+                    )));
+                }
+                Err(error) => notes.push(format!("could not copy the image ahead of the rollout: {error}")),
+            }
+        }
+        Ok(notes)
+    }
+}

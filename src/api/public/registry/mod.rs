@@ -1,0 +1,88 @@
+//! The `Registry` gRPC service: pulling and saving images, and the settings of other registries.
+
+mod pull;
+mod save;
+mod upstreams;
+
+pub(in crate::api) use pull::{PullLocks, PullPolicy};
+
+use crate::api::stream::Reply;
+use crate::api::{Api, Fault, HostError};
+use crate::images;
+use crate::proto::v1;
+use tonic::{Request, Response, Status};
+
+#[tonic::async_trait]
+impl v1::registry_server::Registry for Api {
+    type PullStream = Reply<v1::PullProgress>;
+    type SaveStream = Reply<v1::SaveChunk>;
+
+    async fn pull(&self, request: Request<v1::PullRequest>) -> Result<Response<Self::PullStream>, Status> {
+        Ok(Response::new(self.pull_with_progress(request.into_inner())))
+    }
+
+    async fn save(&self, request: Request<v1::SaveRequest>) -> Result<Response<Self::SaveStream>, Status> {
+        Ok(Response::new(self.save_images(request.into_inner()).await?))
+    }
+
+    async fn login(
+        &self,
+        request: Request<v1::RegistryLoginRequest>,
+    ) -> Result<Response<v1::RegistryView>, Status> {
+        Ok(Response::new(self.registry_login(request.into_inner()).await?))
+    }
+
+    async fn logout(
+        &self,
+        request: Request<v1::RegistryLogoutRequest>,
+    ) -> Result<Response<v1::RegistryView>, Status> {
+        Ok(Response::new(self.registry_logout(&request.get_ref().host).await?))
+    }
+
+    async fn configure(
+        &self,
+        request: Request<v1::ConfigureRegistryRequest>,
+    ) -> Result<Response<v1::RegistryView>, Status> {
+        Ok(Response::new(self.configure_registry(request.into_inner()).await?))
+    }
+
+    async fn list(
+        &self,
+        _: Request<v1::ListRegistriesRequest>,
+    ) -> Result<Response<v1::ListRegistriesReply>, Status> {
+        let registries = upstreams::list(&self.view(false).await?.state);
+        Ok(Response::new(v1::ListRegistriesReply { registries }))
+    }
+}
+
+impl Api {
+    pub(in crate::api) fn image_store(&self) -> Result<images::Store, Fault> {
+        self.host.image_store().ok_or_else(|| Fault::Conflict("this node has no image store".into()))
+    }
+}
+
+/// Runs image store or registry work on a blocking thread.
+pub(in crate::api) async fn blocking<T: Send + 'static, E: Into<Fault> + Send + 'static>(
+    work: impl FnOnce() -> Result<T, E> + Send + 'static,
+) -> Result<T, Fault> {
+    let done = tokio::task::spawn_blocking(work).await;
+    done.map_err(|error| Fault::Internal(format!("the image store failed: {error}")))?.map_err(Into::into)
+}
+
+impl From<images::Error> for Fault {
+    fn from(error: images::Error) -> Self {
+        HostError::from(error).into()
+    }
+}
+
+impl From<images::pull::Error> for Fault {
+    fn from(error: images::pull::Error) -> Self {
+        use images::pull::Error;
+        match error {
+            Error::Store(error) => error.into(),
+            Error::NotFound(text) => Fault::NotFound(text),
+            // Clients would take `Denied` and `Unavailable` as statements about this cluster.
+            Error::Denied(_) | Error::Registry(_) | Error::Cancelled => Fault::Conflict(error.to_string()),
+        }
+    }
+}

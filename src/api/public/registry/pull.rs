@@ -1,0 +1,227 @@
+//! Pulls an image into the cluster: this server downloads it, a second node copies it, and then it
+//! gets its name. All other nodes fetch it from their peers.
+
+use super::blocking;
+use crate::api::public::images::{PROGRESS_EVERY, loaded_image};
+use crate::api::stream::Reply;
+use crate::api::{Api, CALLER, Fault, Loaded, Progress, tenant};
+use crate::images::name::ImageName;
+use crate::images::{self, Fetched, Imported};
+use crate::mesh::Caller;
+use crate::model::command::ImageRecord;
+use crate::model::ids::{Digest, TenantName};
+use crate::model::{ClusterState, manifest};
+use crate::proto::v1::{self, pull_request::Source};
+use crate::registry::catalog::unrunnable_reason;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum PullPolicy {
+    /// An image that the cluster has under that name wins, whether it was loaded or pulled.
+    IfMissing,
+    Always,
+}
+
+/// One lock for each name being pulled, so that concurrent deploys download an image once.
+#[derive(Clone, Default)]
+pub(crate) struct PullLocks(Arc<Mutex<BTreeMap<ImageName, Arc<tokio::sync::Mutex<()>>>>>);
+
+impl PullLocks {
+    fn of(&self, name: &ImageName) -> Arc<tokio::sync::Mutex<()>> {
+        let mut locks = self.0.lock().expect("no panic while it is locked");
+        locks.retain(|_, lock| Arc::strong_count(lock) > 1);
+        locks.entry(name.clone()).or_default().clone()
+    }
+}
+
+struct Pulled {
+    image: Loaded,
+    notes: Vec<String>,
+}
+
+impl Api {
+    /// The cluster's name and record for `reference`, pulled first if `policy` says so.
+    pub(in crate::api) async fn ensure_image(
+        &self,
+        tenant: &TenantName,
+        reference: &str,
+        policy: PullPolicy,
+        progress: &Progress,
+    ) -> Result<(String, Arc<ImageRecord>), Fault> {
+        self.pull_by_policy(tenant, reference, policy, progress).await?;
+        let state = self.store.view().state;
+        self.find_image(&state, tenant, in_own_registry(&state, reference).unwrap_or(reference))
+    }
+
+    /// As [`Api::ensure_image`], and the image is in this node's store.
+    pub(in crate::api) async fn local_image(
+        &self,
+        tenant: &TenantName,
+        reference: &str,
+        policy: PullPolicy,
+        progress: &Progress,
+    ) -> Result<Fetched, Fault> {
+        let (_, record) = self.ensure_image(tenant, reference, policy, progress).await?;
+        Ok(self.host.fetch_image(&record.digest).await?)
+    }
+
+    /// Runs a pull for as long as the returned stream is held.
+    pub(super) fn pull_with_progress(&self, request: v1::PullRequest) -> Reply<v1::PullProgress> {
+        let (progress, steps) = Progress::new();
+        let (api, caller) = (self.clone(), CALLER.try_with(|caller| *caller).unwrap_or(Caller::Local));
+        let task =
+            tokio::spawn(CALLER.scope(caller, async move { api.handle_pull(request, &progress).await }));
+        let running = Some((AbortOnDropHandle::new(task), steps));
+        self.until_stopped(futures_util::stream::unfold(running, |running| async {
+            let (mut task, steps) = running?;
+            if let Ok(ended) = tokio::time::timeout(PROGRESS_EVERY, &mut task).await {
+                let result =
+                    ended.unwrap_or_else(|error| Err(Fault::Internal(format!("the pull failed: {error}"))));
+                return Some((result, None));
+            }
+            let step = steps.borrow().clone();
+            let (stage, bytes, total_bytes) = (step.stage.to_owned(), step.bytes, step.total_bytes);
+            Some((
+                Ok(v1::PullProgress { stage, bytes, total_bytes, ..Default::default() }),
+                Some((task, steps)),
+            ))
+        }))
+    }
+
+    async fn handle_pull(
+        &self,
+        request: v1::PullRequest,
+        progress: &Progress,
+    ) -> Result<v1::PullProgress, Fault> {
+        progress.set("resolving", 0);
+        let tenant = tenant(&request.tenant)?;
+        let policy = if request.if_missing { PullPolicy::IfMissing } else { PullPolicy::Always };
+        let reference = match request.source {
+            Some(Source::Image(image)) => Some(image),
+            Some(Source::Manifest(file)) => {
+                manifest::parse(&file.file_name, &file.text).map_err(Fault::Manifest)?.image
+            }
+            None => return Err(Fault::Invalid("no image to pull is named".into())),
+        };
+        let mut done = v1::PullProgress { stage: "done".into(), ..Default::default() };
+        if let Some(reference) = reference
+            && let Some(pulled) = self.pull_by_policy(&tenant, &reference, policy, progress).await?
+        {
+            done.image = Some(loaded_image(&self.store.view().state, pulled.image));
+            done.notes = pulled.notes;
+        }
+        Ok(done)
+    }
+
+    /// `None` if there was nothing to pull.
+    async fn pull_by_policy(
+        &self,
+        tenant: &TenantName,
+        reference: &str,
+        policy: PullPolicy,
+        progress: &Progress,
+    ) -> Result<Option<Pulled>, Fault> {
+        let state = self.view(false).await?.state;
+        if let Some(own) = in_own_registry(&state, reference) {
+            return self.find_image(&state, tenant, own).map(|_| None);
+        }
+        // A bare digest names no repository.
+        let can_pull = Digest::new(reference).is_err() && self.host.image_store().is_some();
+        let missing = match (self.find_image(&state, tenant, reference), policy) {
+            (found, _) if !can_pull => return found.map(|_| None),
+            (Ok(_), PullPolicy::IfMissing) => return Ok(None),
+            (Err(Fault::NotFound(missing)), PullPolicy::IfMissing) => Some(missing),
+            _ => None,
+        };
+        let name = ImageName::parse(reference).map_err(|error| Fault::Invalid(error.to_string()))?;
+        // A pushed image is never silently replaced by a public one of the same name.
+        if let (PullPolicy::IfMissing, Some(reason)) = (policy, unrunnable_reason(&state, tenant, &name)) {
+            return Err(Fault::Conflict(format!("{name} was pushed but cannot run: {reason}")));
+        }
+        let is_satisfied = || {
+            policy == PullPolicy::IfMissing
+                && self.find_image(&self.store.view().state, tenant, reference).is_ok()
+        };
+        let _one_at_a_time = self.pull_locks.of(&name).lock_owned().await;
+        if is_satisfied() {
+            return Ok(None);
+        }
+        let mut notes = Vec::new();
+        // Its pin keeps the image from being collected until it has a name.
+        let imported = match self.download(&state, &name, progress, &mut notes).await {
+            Ok(imported) => imported,
+            Err(fault) => return Err(explain(fault, &name, notes, missing)),
+        };
+        let image = Loaded {
+            names: vec![name.to_string()],
+            digest: imported.manifest.clone(),
+            size_bytes: imported.size_bytes,
+            platform: imported.platform.to_string(),
+        };
+        let secured = self.host.secure(&image.digest, progress).await;
+        // An image that was loaded during the download wins too.
+        if is_satisfied() {
+            return Ok(None);
+        }
+        notes.extend(secured.note.clone());
+        self.set_names(tenant, std::slice::from_ref(&image)).await?;
+        self.record_holders(&[(image.digest.clone(), secured)]).await?;
+        tracing::info!(%name, digest = %image.digest, "pulled an image");
+        Ok(Some(Pulled { image, notes }))
+    }
+
+    /// Tries each mirror, then the registry itself. A mirror's failure becomes a note.
+    async fn download(
+        &self,
+        state: &ClusterState,
+        name: &ImageName,
+        progress: &Progress,
+        notes: &mut Vec<String>,
+    ) -> Result<Imported, Fault> {
+        for mirror in self.mirror_endpoints(state, name.registry())? {
+            let host = mirror.host.clone();
+            match self.download_from(mirror, name, progress).await {
+                Ok(imported) => return Ok(imported),
+                Err(disk_full @ Fault::TooLarge(_)) => return Err(disk_full),
+                Err(fault) => notes.push(format!("mirror {host} failed: {fault}")),
+            }
+        }
+        self.download_from(self.registry_endpoint(state, name.registry())?, name, progress).await
+    }
+
+    async fn download_from(
+        &self,
+        endpoint: images::pull::Endpoint,
+        name: &ImageName,
+        progress: &Progress,
+    ) -> Result<Imported, Fault> {
+        let (store, name, progress) = (self.image_store()?, name.clone(), progress.clone());
+        let cancel = CancellationToken::new();
+        let _cancel_on_drop = cancel.clone().drop_guard();
+        let mut report =
+            move |step: images::Progress| progress.set_fraction("pulling", step.bytes_done, step.bytes);
+        blocking(move || store.pull(&name, endpoint, &cancel, &mut report)).await
+    }
+}
+
+/// `shop:1` for `10.0.0.1:7400/shop:1`, if that is the address of a node of this cluster.
+fn in_own_registry<'a>(state: &ClusterState, reference: &'a str) -> Option<&'a str> {
+    let (host, name) = reference.split_once('/')?;
+    state.nodes.values().flat_map(|node| &node.addresses).any(|address| address == host).then_some(name)
+}
+
+/// Adds the mirrors' failures and, because the name may be a typo of a local image, the text of
+/// the failed lookup.
+fn explain(fault: Fault, name: &ImageName, notes: Vec<String>, missing: Option<String>) -> Fault {
+    let is_lookup = missing.is_some();
+    let lines: Vec<String> =
+        [format!("could not pull {name}: {fault}")].into_iter().chain(notes).chain(missing).collect();
+    match fault {
+        Fault::Conflict(_) if !is_lookup => Fault::Conflict(lines.join("\n")),
+        Fault::Conflict(_) | Fault::NotFound(_) => Fault::NotFound(lines.join("\n")),
+        about_the_image_or_disk => about_the_image_or_disk,
+    }
+}

@@ -1,0 +1,191 @@
+//! The Tasks service. Any server accepts a call and forwards it to the server that runs the task.
+//!
+//! `prepare.rs` validates a request, and `start.rs` places, runs and records the task.
+
+mod prepare;
+mod start;
+
+use crate::api::stream::Reply;
+use crate::api::{Api, CALLER, Fault, tenant};
+use crate::mesh::Caller;
+use crate::model::ClusterState;
+use crate::model::ids::NodeId;
+use crate::model::task::{State, Task};
+use crate::pki::Role;
+use crate::proto::v1::tasks_client::TasksClient;
+use crate::proto::v1::{self, task_event::Event};
+use crate::task::Runner;
+use futures_util::{Stream, StreamExt, stream};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::io::AsyncReadExt;
+use tonic::transport::Channel;
+use tonic::{Request, Response, Status, Streaming};
+
+const LOG_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+#[tonic::async_trait]
+impl v1::tasks_server::Tasks for Api {
+    type StartStream = Reply<v1::TaskEvent>;
+    type LogsStream = Reply<v1::TaskEvent>;
+
+    async fn start(
+        &self,
+        request: Request<Streaming<v1::TaskInput>>,
+    ) -> Result<Response<Self::StartStream>, Status> {
+        self.start_task(request.into_inner()).await.map(Response::new)
+    }
+
+    async fn list(
+        &self,
+        request: Request<v1::ListTasksRequest>,
+    ) -> Result<Response<v1::ListTasksReply>, Status> {
+        let filter = request.into_inner();
+        let tenant = tenant(&filter.tenant)?;
+        let state = self.view(false).await?.state;
+        let matches = |task: &&Task| {
+            task.tenant == tenant.as_str()
+                && ["", task.kind.name()].contains(&filter.kind.as_str())
+                && ["", &task.owner].contains(&filter.owner.as_str())
+        };
+        let tasks = state.tasks().iter().filter(matches).map(|task| view(&state, task)).collect();
+        Ok(Response::new(v1::ListTasksReply { tasks }))
+    }
+
+    async fn logs(&self, request: Request<v1::TaskRequest>) -> Result<Response<Self::LogsStream>, Status> {
+        let request = request.into_inner();
+        let task = self.find_task(&request).await?;
+        if let Some(mut peer) = self.task_peer(task.node()) {
+            let response =
+                peer.logs(request).await.map_err(|status| self.peer_error(task.node(), &status))?;
+            return Ok(Response::new(response.into_inner().boxed()));
+        }
+        let runner = self.task_runner()?;
+        let file = tokio::fs::File::open(runner.log_path(&task.id)).await;
+        let file = file.map_err(|error| {
+            Fault::NotFound(format!("could not open the log of task {}: {error}", task.id))
+        })?;
+        let may_grow = move || request.follow && runner.session(&task.id).is_some();
+        Ok(Response::new(self.until_stopped(read_log(file, may_grow))))
+    }
+
+    async fn cancel(
+        &self,
+        request: Request<v1::TaskRequest>,
+    ) -> Result<Response<v1::CancelTaskReply>, Status> {
+        let request = request.into_inner();
+        let task = self.find_task(&request).await?;
+        if task.state != State::Running {
+            return Err(Fault::Conflict(format!(
+                "task {} has already ended ({})",
+                task.id,
+                task.state.name()
+            ))
+            .into());
+        }
+        if let Some(mut peer) = self.task_peer(task.node()) {
+            peer.cancel(request).await.map_err(|status| self.peer_error(task.node(), &status))?;
+        } else if let Some(session) = self.task_runner()?.session(&task.id) {
+            session.cancel.cancel();
+        }
+        Ok(Response::new(v1::CancelTaskReply {}))
+    }
+
+    async fn prune_cache(
+        &self,
+        _: Request<v1::PruneCacheRequest>,
+    ) -> Result<Response<v1::PruneCacheReply>, Status> {
+        let freed_bytes =
+            self.task_runner()?.prune_cache().await.map_err(|error| Fault::Internal(error.0))?;
+        let mut reply = v1::PruneCacheReply { freed_bytes, missed: Vec::new() };
+        let state = self.store.view().state;
+        let servers: Vec<_> =
+            state.nodes.values().filter(|node| node.raft_id.is_some()).map(|node| node.id).collect();
+        for node in servers {
+            let Some(mut peer) = self.task_peer(node) else { continue };
+            match peer.prune_cache(v1::PruneCacheRequest {}).await {
+                Ok(pruned) => reply.freed_bytes += pruned.get_ref().freed_bytes,
+                Err(status) => reply.missed.push(self.peer_error(node, &status).message().to_owned()),
+            }
+        }
+        Ok(Response::new(reply))
+    }
+}
+
+impl Api {
+    fn task_runner(&self) -> Result<Arc<Runner>, Fault> {
+        self.tasks.clone().ok_or_else(|| Fault::Conflict("this node cannot run tasks".into()))
+    }
+
+    async fn find_task(&self, request: &v1::TaskRequest) -> Result<Task, Fault> {
+        let tenant = tenant(&request.tenant)?;
+        let task =
+            self.view_of_here().await?.state.task(&request.id).filter(|task| task.tenant == tenant.as_str());
+        task.ok_or_else(|| Fault::NotFound(format!("task {:?} not found; see `nodectl task ls`", request.id)))
+    }
+
+    /// A client for `node`, or `None` if the call is to be handled here. No call is forwarded twice.
+    fn task_peer(&self, node: NodeId) -> Option<TasksClient<Channel>> {
+        let dialer = self.dialer.as_ref().filter(|_| self.node != Some(node) && !is_forwarded())?;
+        Some(TasksClient::new(dialer.channel(node)))
+    }
+
+    fn peer_error(&self, node: NodeId, status: &Status) -> Status {
+        let name = node_name(&self.store.view().state, node);
+        match std::error::Error::source(status) {
+            Some(_) => Status::unavailable(format!("server {name} is unreachable: {}", status.message())),
+            None => Status::new(status.code(), format!("server {name}: {}", status.message())),
+        }
+    }
+}
+
+fn is_forwarded() -> bool {
+    CALLER.try_with(Caller::identity).ok().flatten().is_some_and(|caller| caller.role == Role::Server)
+}
+
+fn read_log(
+    file: tokio::fs::File,
+    may_grow: impl Fn() -> bool,
+) -> impl Stream<Item = Result<v1::TaskEvent, Fault>> {
+    stream::try_unfold((file, may_grow), |(mut file, may_grow)| async move {
+        let mut data = bytes::BytesMut::with_capacity(64 << 10);
+        loop {
+            // Checked before the read, so that the last output of the task is not missed.
+            let is_final = !may_grow();
+            match file.read_buf(&mut data).await.map_err(|error| Fault::Internal(error.to_string()))? {
+                0 if is_final => return Ok(None),
+                0 => tokio::time::sleep(LOG_POLL_INTERVAL).await,
+                _ => {
+                    return Ok(Some((
+                        v1::TaskEvent { event: Some(Event::Stdout(data.freeze())) },
+                        (file, may_grow),
+                    )));
+                }
+            }
+        }
+    })
+}
+
+fn node_name(state: &ClusterState, node: NodeId) -> String {
+    state.nodes.get(&node).map_or_else(|| "(removed)".to_owned(), |node| node.name.to_string())
+}
+
+fn view(state: &ClusterState, task: &Task) -> v1::Task {
+    let task = task.clone();
+    v1::Task {
+        state: task.observed_state(state).name().into(),
+        node: node_name(state, task.node()),
+        id: task.id,
+        kind: task.kind.name().into(),
+        owner: task.owner,
+        image: task.image,
+        command: task.command,
+        revision: task.revision,
+        created_by: task.created_by,
+        created_at_ms: task.created_at_ms,
+        finished_at_ms: task.finished_at_ms,
+        exit_status: task.exit_status,
+        message: task.message,
+        attempts: task.attempts,
+    }
+}

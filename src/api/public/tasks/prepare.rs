@@ -1,0 +1,253 @@
+//! Validates a request for a task, and derives its record, its requirements and its work.
+
+use crate::api::public::registry::PullPolicy;
+use crate::api::public::workloads::target;
+use crate::api::{Api, Fault, Progress, tenant};
+use crate::build::executor::Failure;
+use crate::build::{buildpack, dockerfile};
+use crate::images::Pin;
+use crate::model::app::AppSpec;
+use crate::model::app::secret::{SecretId, SecretValue};
+use crate::model::ids::{AppKey, AppName, Digest, SecretName, TenantName};
+use crate::model::project::main_process;
+use crate::model::syntax::quantity::{parse_bytes, parse_cpu_milli, parse_duration};
+use crate::model::task::{Kind, Limits, Task};
+use crate::model::{ClusterState, manifest};
+use crate::proto::v1::{self, build_spec, task_start};
+use crate::scheduler::task::Requirements;
+use crate::task::{Build, Method, Run};
+use futures_util::FutureExt;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+const DEFAULT_DISK_BYTES: u64 = 20_000_000_000;
+const DEFAULT_RUN_TIMEOUT: Duration = Duration::from_hours(24);
+const DEFAULT_BUILD_TIMEOUT: Duration = Duration::from_hours(1);
+const TIMEOUT_MAX: Duration = Duration::from_hours(30 * 24);
+/// Keeps a record well below the size limit of a setting.
+const COMMAND_BYTES_MAX: usize = 32 << 10;
+
+pub(super) struct Prepared {
+    pub tenant: TenantName,
+    pub task: Task,
+    pub requirements: Requirements,
+    pub work: Work,
+    pub is_detached: bool,
+}
+
+pub(super) enum Work {
+    Run(Run),
+    Build { build: Build, tags: Vec<String> },
+}
+
+impl Api {
+    pub(super) async fn prepare_task(
+        &self,
+        state: &ClusterState,
+        start: v1::TaskStart,
+    ) -> Result<Prepared, Fault> {
+        let tenant = tenant(&start.tenant)?;
+        let mut prepared = match start.work {
+            Some(task_start::Work::Run(spec)) => self.prepare_run(state, tenant, spec).await?,
+            Some(task_start::Work::Build(spec)) => self.prepare_build(state, tenant, spec)?,
+            None => return Err(Fault::Invalid("a task needs a command or a build".into())),
+        };
+        prepared.task.limits = override_limits(prepared.task.limits, &start.limits.unwrap_or_default())?;
+        prepared.requirements.memory_bytes = prepared.task.reserved_bytes();
+        prepared.requirements.preferred.extend(self.node);
+        Ok(prepared)
+    }
+
+    async fn prepare_run(
+        &self,
+        state: &ClusterState,
+        tenant: TenantName,
+        spec: v1::RunSpec,
+    ) -> Result<Prepared, Fault> {
+        let exec = spec.exec.unwrap_or_default();
+        if serde_json::json!(exec.command).to_string().len() > COMMAND_BYTES_MAX {
+            return Err(Fault::TooLarge(
+                "the command is longer than 32 KiB; pass the script on standard input".into(),
+            ));
+        }
+        let target = target::parse(&exec.target)?;
+        let app = target::app(state, &tenant, &target.app)?;
+        // After a failed first deploy, a one-off command is the way to find out why.
+        let release = app.serving.and_then(|number| state.release(&app.key, number));
+        let release = release.or_else(|| state.releases_of(&app.key).last()).cloned();
+        let release = release
+            .ok_or_else(|| Fault::Conflict(format!("app {} has no release; deploy it first", app.key)))?;
+        let processes = &release.spec.processes;
+        let name = target
+            .process
+            .as_ref()
+            .or_else(|| main_process(&release.spec))
+            .or_else(|| processes.keys().next());
+        let Some((name, process)) = name.and_then(|name| processes.get_key_value(name)) else {
+            let names: Vec<_> = processes.keys().map(|name| name.as_str()).collect();
+            return Err(Fault::NotFound(format!(
+                "process {target} not found; the app has {}",
+                names.join(", ")
+            )));
+        };
+        let task = Task {
+            kind: Kind::Run,
+            owner: app.key.app.to_string(),
+            image: release.image.to_string(),
+            command: exec.command.clone(),
+            revision: manifest::built::revision(&release.spec).to_owned(),
+            retries: spec.retries,
+            limits: Limits {
+                cpu_max_milli: process.cpu_max_milli,
+                memory_bytes: process.memory_bytes,
+                disk_bytes: DEFAULT_DISK_BYTES,
+                timeout: DEFAULT_RUN_TIMEOUT,
+            },
+            ..Task::default()
+        };
+        let platform = Some(self.host.image(&release.image).await?.platform);
+        let requirements =
+            Requirements { placement: Some(process.placement.clone()), platform, ..Requirements::default() };
+        let work = Work::Run(Run { process: name.clone(), release, exec, entrypoint: spec.entrypoint });
+        Ok(Prepared { tenant, task, requirements, work, is_detached: spec.detach })
+    }
+
+    fn prepare_build(
+        &self,
+        state: &ClusterState,
+        tenant: TenantName,
+        spec: v1::BuildSpec,
+    ) -> Result<Prepared, Fault> {
+        let tags = spec
+            .tags
+            .iter()
+            .map(|tag| self.host.image_name(tag))
+            .collect::<Result<Vec<_>, _>>()
+            .map_err(Fault::Invalid)?;
+        let owner = match tags.first().and_then(|tag| tag.rsplit_once(':')) {
+            Some((repository, _)) if !tags.iter().any(|tag| tag.contains('@')) => repository.to_owned(),
+            _ => {
+                return Err(Fault::Invalid(
+                    "a build needs an image name without a digest, such as shop:1.4".into(),
+                ));
+            }
+        };
+        if spec.revision.len() > 128 || !spec.revision.chars().all(|c| c.is_ascii_graphic()) {
+            return Err(Fault::Invalid("a revision has at most 128 ASCII characters and no spaces".into()));
+        }
+        let mut options = dockerfile::Options {
+            secrets: self.build_secrets(state, &tenant, &spec)?,
+            args: spec.args,
+            no_cache: spec.no_cache,
+            cache_scope: format!("{tenant}/{owner}"),
+            ..Default::default()
+        };
+        let method = match spec.method {
+            Some(build_spec::Method::Dockerfile(v1::DockerfileBuild { file_name, text, target })) => {
+                dockerfile::check(&file_name, &text).map_err(|error| Fault::Invalid(error.0))?;
+                options.target = target;
+                Method::Dockerfile { file_name, text }
+            }
+            Some(build_spec::Method::Buildpack(wanted)) => Method::Buildpack(buildpack::Plan {
+                env: app_config(state, &tenant, &owner, wanted.manifest)?,
+                buildpacks: wanted.buildpacks,
+                stack: wanted.stack,
+                builder: wanted.builder,
+                run_image: wanted.run_image,
+            }),
+            None => return Err(Fault::Invalid("a build needs a Dockerfile or a buildpack".into())),
+        };
+        let previous = state.tasks().into_iter().find(|task| task.kind == Kind::Build && task.owner == owner);
+        let requirements =
+            Requirements { preferred: previous.iter().map(Task::node).collect(), ..Requirements::default() };
+        let capacity =
+            self.node.and_then(|node| state.nodes.get(&node)).map_or(0, |node| node.capacity.memory_bytes);
+        let limits = Limits {
+            cpu_max_milli: None,
+            memory_bytes: capacity / 2,
+            disk_bytes: DEFAULT_DISK_BYTES,
+            timeout: DEFAULT_BUILD_TIMEOUT,
+        };
+        let task =
+            Task { kind: Kind::Build, owner, revision: spec.revision.clone(), limits, ..Task::default() };
+        let (api, of) = (self.clone(), tenant.clone());
+        let fetch_image = Box::new(move |name| api.clone().base_image(of.clone(), name, spec.pull).boxed());
+        let build = Build { method, options, revision: spec.revision, fetch_image };
+        Ok(Prepared { tenant, task, requirements, work: Work::Build { build, tags }, is_detached: false })
+    }
+
+    async fn base_image(
+        self,
+        tenant: TenantName,
+        name: String,
+        pull: bool,
+    ) -> Result<(Digest, Pin), Failure> {
+        let policy = if pull { PullPolicy::Always } else { PullPolicy::IfMissing };
+        let fetched = self.local_image(&tenant, &name, policy, &Progress::new().0).await;
+        fetched.map(|fetched| (fetched.image.manifest, fetched.pin)).map_err(|fault| Failure::of(&fault))
+    }
+
+    fn build_secrets(
+        &self,
+        state: &ClusterState,
+        tenant: &TenantName,
+        spec: &v1::BuildSpec,
+    ) -> Result<BTreeMap<String, SecretValue>, Fault> {
+        let mut secrets = BTreeMap::new();
+        for (id, name) in spec.stored_secrets.iter().filter(|(id, _)| !spec.secrets.contains_key(*id)) {
+            let name = SecretName::new(name).map_err(|error| Fault::Invalid(error.to_string()))?;
+            let key = SecretId { tenant: tenant.clone(), name };
+            let Some((secret, vault)) = state.secret(&key).zip(self.vault.as_ref()) else {
+                return Err(Fault::NotFound(format!(
+                    "secret {0} not found; create it with `nodectl secret set {0}`",
+                    key.name
+                )));
+            };
+            secrets.insert(
+                id.clone(),
+                vault
+                    .open(state, &key, secret.newest())
+                    .map_err(|error| Fault::Internal(error.to_string()))?,
+            );
+        }
+        secrets.extend(spec.secrets.iter().map(|(id, value)| (id.clone(), SecretValue::new(value.to_vec()))));
+        Ok(secrets)
+    }
+}
+
+/// The plain variables that the app would be deployed with.
+fn app_config(
+    state: &ClusterState,
+    tenant: &TenantName,
+    owner: &str,
+    source: Option<v1::ManifestSource>,
+) -> Result<BTreeMap<String, String>, Fault> {
+    let manifest = source
+        .map(|source| manifest::parse(&source.file_name, &source.text))
+        .transpose()
+        .map_err(Fault::Manifest)?;
+    let (app, spec) = match (manifest, AppName::new(owner)) {
+        (Some(manifest), _) => (manifest.app, manifest.spec),
+        (None, Ok(app)) => (app, AppSpec::default()),
+        (None, Err(_)) => return Ok(BTreeMap::new()),
+    };
+    let configured = state.configure(&AppKey { tenant: tenant.clone(), app }, &spec);
+    Ok(configured.map_err(|missing| Fault::NotFound(format!("the {missing} does not exist")))?.spec.env)
+}
+
+fn override_limits(defaults: Limits, given: &v1::TaskLimits) -> Result<Limits, Fault> {
+    fn parsed<T>(name: &str, text: &str, parse: fn(&str) -> Result<T, String>) -> Result<Option<T>, Fault> {
+        let value = (!text.is_empty()).then(|| parse(text)).transpose();
+        value.map_err(|problem| Fault::Invalid(format!("invalid {name} limit: {problem}")))
+    }
+    let limits = Limits {
+        cpu_max_milli: parsed("cpu", &given.cpu, parse_cpu_milli)?.or(defaults.cpu_max_milli),
+        memory_bytes: parsed("memory", &given.memory, parse_bytes)?.unwrap_or(defaults.memory_bytes),
+        disk_bytes: parsed("disk", &given.disk, parse_bytes)?.unwrap_or(defaults.disk_bytes),
+        timeout: parsed("time", &given.timeout, parse_duration)?.unwrap_or(defaults.timeout),
+    };
+    if limits.timeout.is_zero() || limits.timeout > TIMEOUT_MAX {
+        return Err(Fault::Invalid("the timeout must be above zero and at most 30 days".into()));
+    }
+    Ok(limits)
+}

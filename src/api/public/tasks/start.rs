@@ -1,0 +1,231 @@
+//! The life of a task: placement, the initial record, execution, and the final record.
+
+use super::prepare::{Prepared, Work};
+use super::{is_forwarded, view};
+use crate::api::stream::Reply;
+use crate::api::{Api, Fault, Loaded, Progress, StoreError};
+use crate::build::executor::Failure;
+use crate::images::Imported;
+use crate::model::cluster::features::LEVEL_2;
+use crate::model::command::Action;
+use crate::model::ids::{NodeId, TenantName};
+use crate::model::task::{Kind, State, Task};
+use crate::proto::v1::{self, task_event::Event};
+use crate::task::{Input, Runner, Session};
+use crate::{clock, scheduler};
+use futures_util::{StreamExt, stream};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Code, Status, Streaming};
+
+const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Long enough for an election. After it, the client gets the result although it is not recorded yet.
+const RECORD_TIMEOUT: Duration = Duration::from_secs(15);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Keeps a pipe busy, and lets a slow client hold the command back.
+const BUFFERED_EVENTS: usize = 16;
+const MESSAGE_BYTES_MAX: usize = 4096;
+
+impl Api {
+    pub(super) async fn start_task(
+        &self,
+        mut inputs: Streaming<v1::TaskInput>,
+    ) -> Result<Reply<v1::TaskEvent>, Status> {
+        let first =
+            tokio::time::timeout(FIRST_MESSAGE_TIMEOUT, inputs.message()).await.unwrap_or(Ok(None))?;
+        let Some(mut start) = first.and_then(|message| message.start) else {
+            return Err(Fault::Invalid("the first message must describe the task".into()).into());
+        };
+        if !is_forwarded() {
+            start.forwarded_for = self.by();
+        }
+        let state = self.view(false).await?.state;
+        state.require_level(LEVEL_2, "running tasks and builds").map_err(Fault::from)?;
+        let mut prepared = self.prepare_task(&state, start.clone()).await?;
+        loop {
+            let node = scheduler::task::place(&state, &prepared.requirements).map_err(Fault::Conflict)?;
+            let Some(mut peer) = self.task_peer(node) else { break };
+            // The input is held back until the peer has accepted, so that another can be tried.
+            let (to_peer, request) = mpsc::channel(1);
+            let _ = to_peer.try_send(v1::TaskInput { start: Some(start.clone()), input: None });
+            match peer
+                .start(ReceiverStream::new(request))
+                .await
+                .map_err(|status| self.peer_error(node, &status))
+            {
+                Ok(response) => {
+                    tokio::spawn(forward_input(inputs, to_peer));
+                    return Ok(self.relay(node, response.into_inner()));
+                }
+                // A command is not retried, because it may have started.
+                Err(status) if status.code() == Code::Unavailable && prepared.task.kind == Kind::Build => {
+                    prepared.requirements.unreachable.push(node);
+                }
+                Err(status) => return Err(status),
+            }
+        }
+        prepared.task.created_by = start.forwarded_for;
+        let inputs = tokio_stream::StreamExt::map_while(inputs, Result::ok).fuse();
+        let input =
+            inputs.filter_map(|message| std::future::ready(message.input.and_then(|exec| exec.input)));
+        // Spawned, so that a client that leaves now cannot strand a record in the running state.
+        let started = tokio::spawn(self.clone().start_here(prepared, input.boxed())).await;
+        Ok(started.map_err(|error| Fault::Internal(error.to_string()))??)
+    }
+
+    fn relay(&self, node: NodeId, events: Streaming<v1::TaskEvent>) -> Reply<v1::TaskEvent> {
+        let api = self.clone();
+        events.map(move |event| event.map_err(|status| api.peer_error(node, &status))).boxed()
+    }
+
+    async fn start_here(self, mut prepared: Prepared, input: Input) -> Result<Reply<v1::TaskEvent>, Fault> {
+        let runner = self.task_runner()?;
+        let task = &mut prepared.task;
+        task.id = hex::encode(clock::random_bytes::<5>());
+        task.tenant = prepared.tenant.to_string();
+        task.node = self.node.map_or(0, |node| node.0);
+        task.created_at_ms = self.store.now().unix_ms;
+        task.attempts = 1;
+        let (client, events) = mpsc::channel(BUFFERED_EVENTS);
+        let cancel = self.stopping.child_token();
+        let session = runner.register(&task.id, Session::new(task.limits, cancel.clone(), client.clone()));
+        let session =
+            session.map_err(|error| Fault::Internal(error.at("could not create the task's log").0))?;
+        let state = self.store.view().state;
+        if let Err(error) =
+            self.store.propose(&task.created_by, Action::ChangeSettings(state.plan_new_task(task))).await
+        {
+            // The record may still be committed.
+            drop(session);
+            self.spawn_task_recovery();
+            return Err(error.into());
+        }
+        let started = stream::iter([Ok(v1::TaskEvent { event: Some(Event::Started(view(&state, task))) })]);
+        if prepared.is_detached {
+            tokio::spawn(self.clone().supervise(runner, prepared, session, stream::empty().boxed(), client));
+            return Ok(self.until_stopped(started));
+        }
+        tokio::spawn(self.clone().supervise(runner, prepared, session, input, client));
+        let cancel_on_disconnect = cancel.drop_guard();
+        Ok(self.until_stopped(started.chain(ReceiverStream::new(events).map(move |event| {
+            let _owned_by_the_stream = &cancel_on_disconnect;
+            Ok(v1::TaskEvent { event: Some(event) })
+        }))))
+    }
+
+    async fn supervise(
+        self,
+        runner: Arc<Runner>,
+        prepared: Prepared,
+        session: Arc<Session>,
+        input: Input,
+        client: mpsc::Sender<Event>,
+    ) {
+        let Prepared { tenant, mut task, work, .. } = prepared;
+        let result = match work {
+            Work::Run(run) => runner.run(&run, &session, input, &mut task).await,
+            Work::Build { build, tags } => match runner.build(build, &session, input).await {
+                Ok(image) => self.publish_build(&tenant, &image, tags, &session, &mut task).await,
+                Err(failure) => Err(failure),
+            },
+        };
+        match result {
+            Ok(()) if task.exit_status.unwrap_or(0) == 0 => task.state = State::Succeeded,
+            Ok(()) => task.state = State::Failed,
+            Err(Failure(message)) => {
+                (task.state, task.message) = session.interruption().unwrap_or((State::Failed, message))
+            }
+        }
+        task.message.truncate(task.message.floor_char_boundary(MESSAGE_BYTES_MAX));
+        task.finished_at_ms = Some(self.store.now().unix_ms);
+        if !task.message.is_empty() {
+            session.append_to_log(format!("error: {}\n", task.message).as_bytes());
+        }
+        tracing::info!(
+            task = task.id,
+            kind = task.kind.name(),
+            owner = task.owner,
+            state = task.state.name(),
+            "task ended"
+        );
+        let finished = Event::Finished(view(&self.store.view().state, &task));
+        let recording = tokio::spawn(async move {
+            self.record_result(&task).await;
+            drop(session);
+            runner.prune_logs(|id| self.store.view().state.task(id).is_some());
+        });
+        let _ = tokio::time::timeout(RECORD_TIMEOUT, recording).await;
+        let _ = client.send(finished).await;
+    }
+
+    async fn publish_build(
+        &self,
+        tenant: &TenantName,
+        image: &Imported,
+        names: Vec<String>,
+        session: &Session,
+        task: &mut Task,
+    ) -> Result<(), Failure> {
+        let loaded = Loaded {
+            names,
+            digest: image.manifest.clone(),
+            size_bytes: image.size_bytes,
+            platform: image.platform.to_string(),
+        };
+        // A second node holds the image before it gets a name.
+        let secured = self.host.secure(&loaded.digest, &Progress::new().0).await;
+        if let Some(note) = &secured.note {
+            session.log(note).await;
+        }
+        let failure = |fault| Failure::of(&fault);
+        self.set_names(tenant, &[loaded]).await.map_err(failure)?;
+        self.record_holders(&[(image.manifest.clone(), secured)]).await.map_err(failure)?;
+        task.image = image.manifest.to_string();
+        Ok(())
+    }
+
+    /// Stores the final record, waiting for a leader as long as necessary.
+    async fn record_result(&self, task: &Task) {
+        loop {
+            match self.store.propose(&task.created_by, Action::ChangeSettings(vec![task.write()])).await {
+                Ok(_) => return,
+                Err(StoreError::NoLeader(_)) if !self.stopping.is_cancelled() => {
+                    tokio::time::sleep(RETRY_INTERVAL).await
+                }
+                Err(error) => {
+                    return tracing::warn!(%error, task = task.id, "could not record a task's result");
+                }
+            }
+        }
+    }
+
+    /// Marks tasks as lost that are recorded as running here but are not, as after a restart.
+    pub(in crate::api) fn spawn_task_recovery(&self) {
+        let (api, Ok(runner)) = (self.clone(), self.task_runner()) else { return };
+        tokio::spawn(self.stopping.clone().run_until_cancelled_owned(async move {
+            while api.store.read().await.is_err() {
+                tokio::time::sleep(RETRY_INTERVAL).await;
+            }
+            let mut tasks = api.store.view().state.tasks();
+            tasks.retain(|task| Some(task.node()) == api.node && runner.session(&task.id).is_none());
+            for Task { id, .. } in tasks {
+                // Read again: a session ends only after its result is in the state.
+                let task = api.store.view().state.task(&id).filter(|task| task.state == State::Running);
+                if let Some(task) = task {
+                    let message = "the server stopped before the task ended".into();
+                    api.record_result(&Task { state: State::Lost, message, ..task }).await;
+                }
+            }
+        }));
+    }
+}
+
+async fn forward_input(mut inputs: Streaming<v1::TaskInput>, peer: mpsc::Sender<v1::TaskInput>) {
+    while let Ok(Some(message)) = inputs.message().await {
+        if peer.send(message).await.is_err() {
+            return;
+        }
+    }
+}

@@ -1,0 +1,81 @@
+//! Rejects instance counts that would not fit even on empty nodes, before anything changes. The
+//! scheduler decides whether they fit under the current load.
+
+use super::plan;
+use crate::api::Fault;
+use crate::model::ClusterState;
+use crate::model::app::{App, AppSpec, ProcessSpec};
+use crate::model::command::Action;
+use crate::model::ids::{AppKey, ProcessName};
+use crate::model::resources::{Bytes, Cpu, Resources};
+use crate::scheduler::simulate::all_back;
+
+/// Checks the counts of a release; `app`: whose live `scale` goes on winning.
+pub(in crate::api) fn check(
+    state: &ClusterState,
+    key: &AppKey,
+    spec: &AppSpec,
+    app: Option<&App>,
+) -> Result<(), Fault> {
+    let count = |name: &ProcessName, process: &ProcessSpec| match app {
+        Some(app) => app.count(name, process),
+        None => process.count,
+    };
+    spec.processes
+        .iter()
+        .filter(|(_, process)| !process.placement.extent.follows_nodes())
+        .try_for_each(|(name, process)| check_count(state, key, name, process, count(name, process)))
+}
+
+pub(in crate::api) fn check_count(
+    state: &ClusterState,
+    key: &AppKey,
+    name: &ProcessName,
+    process: &ProcessSpec,
+    count: u32,
+) -> Result<(), Fault> {
+    let place = &process.placement;
+    let takes = |node: &&_| place.pool.has(node) && place.constraints.iter().all(|one| one.holds(node));
+    // Also those that are down or drained: they come back.
+    let nodes: Vec<_> = state.nodes.values().map(|node| &**node).filter(|node| !node.witness).collect();
+    let taking: Vec<_> = nodes.into_iter().filter(takes).collect();
+    let need = process.need();
+    let room = taking.iter().map(|node| fits(node.capacity, need)).fold(0, u64::saturating_add);
+    // Without any node that takes it, room is not what is missing.
+    if taking.is_empty() || u64::from(count) <= room {
+        return Ok(());
+    }
+    let disk =
+        if need.disk_bytes > 0 { format!(", {} of disk", Bytes(need.disk_bytes)) } else { String::new() };
+    Err(Fault::Conflict(format!(
+        "{count} of {key}/{name} can't run here: at {} of CPU, {} of memory{disk} each, \
+         the eligible nodes have room for {room} even when empty; request fewer or smaller instances, or \
+         add a node (`nodectl node ls`)",
+        Cpu(need.cpu_milli),
+        Bytes(need.memory_bytes),
+    )))
+}
+
+/// Whether what a change to an app adds has a place as things are; nodes that are down come back. `hint`: what to
+/// do if not. Whether the change is allowed at all is told when it is made.
+pub(in crate::api) async fn check_room(
+    state: &ClusterState,
+    app: &AppKey,
+    action: &Action,
+    hint: &str,
+) -> Result<(), Fault> {
+    let Ok(foreseen) = plan::foresee(&all_back(state), app, action.clone()).await else { return Ok(()) };
+    let unplaced: Vec<String> = foreseen.simulation.unplaced.iter().map(ToString::to_string).collect();
+    match unplaced.is_empty() {
+        true => Ok(()),
+        false => Err(Fault::Conflict(format!("{}; nothing was changed: {hint}", unplaced.join("; ")))),
+    }
+}
+
+/// How many of that size an empty node holds.
+fn fits(capacity: Resources, need: Resources) -> u64 {
+    let of = |has: u64, needs: u64| has.checked_div(needs).unwrap_or(u64::MAX);
+    of(capacity.cpu_milli, need.cpu_milli)
+        .min(of(capacity.memory_bytes, need.memory_bytes))
+        .min(of(capacity.disk_bytes, need.disk_bytes))
+}

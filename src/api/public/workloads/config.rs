@@ -1,0 +1,290 @@
+//! The Config service: app variables and shared config sets.
+
+use super::redeploy::Roll;
+use super::target;
+use crate::api::{Api, Fault, tenant};
+use crate::model::ClusterState;
+use crate::model::app::AppSpec;
+use crate::model::app::config::{ConfigKey, Owner};
+use crate::model::app::secret::SecretRef;
+use crate::model::command::{Action, Command, Reply};
+use crate::model::ids::{AppKey, ConfigSetName, TenantName};
+use crate::model::syntax::suggest::nearest;
+use crate::proto::v1;
+use std::collections::BTreeMap;
+use tonic::{Request, Response, Status};
+
+#[tonic::async_trait]
+impl v1::config_server::Config for Api {
+    async fn change(
+        &self,
+        request: Request<v1::ChangeConfigRequest>,
+    ) -> Result<Response<v1::ChangeConfigReply>, Status> {
+        Ok(Response::new(self.change_config(request.into_inner()).await?))
+    }
+
+    async fn show(
+        &self,
+        request: Request<v1::ShowConfigRequest>,
+    ) -> Result<Response<v1::ShowConfigReply>, Status> {
+        let key = key_of(request.into_inner().key)?;
+        let state = self.view(false).await?.state;
+        Ok(Response::new(match &key.owner {
+            Owner::App(_) => show_app(&state, &key)?,
+            Owner::Set(set) => show_set(&state, &key, set)?,
+        }))
+    }
+
+    async fn history(
+        &self,
+        request: Request<v1::ShowConfigRequest>,
+    ) -> Result<Response<v1::ConfigHistoryReply>, Status> {
+        let key = key_of(request.into_inner().key)?;
+        let state = self.view(false).await?.state;
+        check_there(&state, &key)?;
+        let history = state.config(&key).map(|record| record.history.iter().rev().map(Into::into).collect());
+        Ok(Response::new(v1::ConfigHistoryReply { changes: history.unwrap_or_default() }))
+    }
+
+    async fn list_sets(
+        &self,
+        request: Request<v1::ListConfigSetsRequest>,
+    ) -> Result<Response<v1::ListConfigSetsReply>, Status> {
+        let tenant = tenant(&request.into_inner().tenant)?;
+        let state = self.view(false).await?.state;
+        let view = |set: &ConfigSetName| {
+            let record = state.config(&ConfigKey::of_set(&tenant, set));
+            let last = record.and_then(|record| record.history.back());
+            v1::ConfigSetView {
+                name: set.to_string(),
+                variables: record.map_or(0, |record| record.values.len() as u32),
+                used_by: users(&state, &tenant, set),
+                changed_at_ms: last.map_or(0, |change| change.at.unix_ms),
+                changed_by: last.map(|change| change.by.clone()).unwrap_or_default(),
+            }
+        };
+        Ok(Response::new(v1::ListConfigSetsReply { sets: state.config_sets(&tenant).map(view).collect() }))
+    }
+
+    async fn remove_set(
+        &self,
+        request: Request<v1::RemoveConfigSetRequest>,
+    ) -> Result<Response<v1::RemoveConfigSetReply>, Status> {
+        let request = request.into_inner();
+        let tenant = tenant(&request.tenant)?;
+        let set = set_name(&request.set)?;
+        let state = self.view(false).await?.state;
+        check_there(&state, &ConfigKey::of_set(&tenant, &set))?;
+        let removal = Action::RemoveConfigSet { tenant, set };
+        self.store.propose(&self.by(), removal).await.map_err(Fault::from)?;
+        Ok(Response::new(v1::RemoveConfigSetReply {}))
+    }
+}
+
+impl Api {
+    async fn change_config(&self, request: v1::ChangeConfigRequest) -> Result<v1::ChangeConfigReply, Fault> {
+        let key = key_of(request.key)?;
+        let state = self.view(false).await?.state;
+        let values = wanted(&state, &key, request.set, request.unset)?;
+        let touched = touched(&state, &key);
+        let asked = request.roll.unwrap_or_default();
+        let is_rolled = asked.deploy && !asked.dry_run;
+        if let (Owner::App(_), [app], true, false) = (&key.owner, &touched[..], is_rolled, asked.force)
+            && let Some(running) = state.app(app).filter(|app| app.deployment.is_some())
+        {
+            return Err(Fault::Conflict(format!(
+                "app {app} is being deployed (v{}), so its config was not changed: wait \
+                 for it (`nodectl status {app} --watch`), save the change with --no-deploy, or supersede \
+                 the rollout with --force",
+                running.target.unwrap_or_default()
+            )));
+        }
+        let roll = Roll::new(Some(asked), &key.to_string(), &touched)?;
+        let changed: Vec<String> = match state.config(&key) {
+            Some(record) => record.difference(&values).into_keys().collect(),
+            None => {
+                values.iter().filter(|(_, value)| value.is_some()).map(|(name, _)| name.clone()).collect()
+            }
+        };
+        let action = Action::SetConfig { key: key.clone(), values };
+        let mut after = state.clone();
+        let command = Command::new(self.store.now(), self.by(), action.clone());
+        let (outcome, _) = after.apply(state.index + 1, &command);
+        outcome.into_result().map_err(crate::api::StoreError::Rejected)?;
+        if let (Owner::App(_), [app], true) = (&key.owner, &touched[..], is_rolled) {
+            roll.check_room(&after, app).await?;
+        }
+        let after = if roll.dry_run {
+            after
+        } else {
+            let reply = self.store.propose(&self.by(), action).await?;
+            debug_assert!(matches!(reply, Reply::Done | Reply::Unchanged | Reply::Forgotten));
+            self.view(false).await?.state
+        };
+        let apps = self.roll(&roll, &after, &touched).await?;
+        Ok(v1::ChangeConfigReply {
+            changed: !changed.is_empty(),
+            changed_variables: changed,
+            apps,
+            number: after.config(&key).map_or(0, |record| record.number),
+            notes: mistyped(&after, &key).into_iter().collect(),
+        })
+    }
+}
+
+/// What is to be set and unset. Unsetting what is not there is a slip of the pen.
+fn wanted(
+    state: &ClusterState,
+    key: &ConfigKey,
+    set: BTreeMap<String, String>,
+    unset: Vec<String>,
+) -> Result<BTreeMap<String, Option<String>>, Fault> {
+    if !unset.is_empty() {
+        check_there(state, key)?;
+    }
+    let mut values: BTreeMap<_, _> = set.into_iter().map(|(name, value)| (name, Some(value))).collect();
+    for name in unset {
+        let known = state.config(key).map(|record| &record.values);
+        if known.is_none_or(|known| !known.contains_key(&name)) {
+            let names = known.into_iter().flat_map(|known| known.keys().map(String::as_str));
+            let hint = match nearest(&name, names) {
+                Some(near) => format!("did you mean {near}?"),
+                None => "see `nodectl config show --origin`".to_owned(),
+            };
+            return Err(Fault::NotFound(format!("{name} is not set in the config of {key}: {hint}")));
+        }
+        if values.insert(name.clone(), None).is_some() {
+            return Err(Fault::Invalid(format!("{name} cannot be both set and unset")));
+        }
+    }
+    // A set without variables can be made: a manifest may name it before it has any.
+    if values.is_empty() && matches!(key.owner, Owner::App(_)) {
+        return Err(Fault::Invalid("specify a change, such as LOG_LEVEL=debug".into()));
+    }
+    Ok(values)
+}
+
+/// An app may have a config before its first deploy; a name close to another's is told.
+fn mistyped(state: &ClusterState, key: &ConfigKey) -> Option<String> {
+    let wanted = key.app().filter(|app| state.app(app).is_none())?;
+    let names = state.apps.keys().filter(|known| known.tenant == key.tenant).map(|known| known.app.as_str());
+    let near = nearest(wanted.app.as_str(), names)?;
+    Some(format!("there is no app {wanted}: did you mean {near}?"))
+}
+
+/// The apps whose releases have something of the config.
+fn touched(state: &ClusterState, key: &ConfigKey) -> Vec<AppKey> {
+    match &key.owner {
+        Owner::Set(set) => state.apps_with_set(&key.tenant, set),
+        Owner::App(app) => {
+            let key = AppKey { tenant: key.tenant.clone(), app: app.clone() };
+            state.app(&key).map(|app| app.key.clone()).into_iter().collect()
+        }
+    }
+}
+
+fn users(state: &ClusterState, tenant: &TenantName, set: &ConfigSetName) -> Vec<String> {
+    state.apps_with_set(tenant, set).iter().map(ToString::to_string).collect()
+}
+
+fn key_of(key: Option<v1::ConfigKey>) -> Result<ConfigKey, Fault> {
+    let key = key.unwrap_or_default();
+    let tenant = tenant(&key.tenant)?;
+    let owner = match key.owner {
+        Some(v1::config_key::Owner::App(app)) => Owner::App(target::app_name(&app)?),
+        Some(v1::config_key::Owner::Set(set)) => Owner::Set(set_name(&set)?),
+        None => return Err(Fault::Invalid("specify an app or a config set".into())),
+    };
+    Ok(ConfigKey { tenant, owner })
+}
+
+fn set_name(name: &str) -> Result<ConfigSetName, Fault> {
+    ConfigSetName::new(name).map_err(|error| Fault::Invalid(error.to_string()))
+}
+
+/// An app may have a config before its first deploy; of what there is neither, nothing is told.
+fn check_there(state: &ClusterState, key: &ConfigKey) -> Result<(), Fault> {
+    if state.config(key).is_some() {
+        return Ok(());
+    }
+    match &key.owner {
+        Owner::App(app) => target::app(state, &key.tenant, app).map(drop),
+        Owner::Set(set) => {
+            let hint = match nearest(set.as_str(), state.config_sets(&key.tenant).map(ConfigSetName::as_str))
+            {
+                Some(near) => format!("did you mean {near}?"),
+                None => format!("create it with `nodectl config set --set {set} KEY=VALUE`"),
+            };
+            Err(Fault::NotFound(format!("there is no config set {set}: {hint}")))
+        }
+    }
+}
+
+fn show_set(
+    state: &ClusterState,
+    key: &ConfigKey,
+    set: &ConfigSetName,
+) -> Result<v1::ShowConfigReply, Fault> {
+    check_there(state, key)?;
+    let values = state.config(key).map(|record| record.values.clone()).unwrap_or_default();
+    let value = |(variable, value)| v1::ConfigValue {
+        variable,
+        value,
+        origin: format!("set {set}"),
+        pending: false,
+        is_secret: false,
+    };
+    Ok(v1::ShowConfigReply {
+        values: values.into_iter().map(value).collect(),
+        used_by: users(state, &key.tenant, set),
+        ..Default::default()
+    })
+}
+
+/// What the app's next release would have: its manifest as it was last deployed, the configs as they are.
+fn show_app(state: &ClusterState, key: &ConfigKey) -> Result<v1::ShowConfigReply, Fault> {
+    check_there(state, key)?;
+    let Owner::App(app) = &key.owner else { unreachable!("called for apps") };
+    let app = AppKey { tenant: key.tenant.clone(), app: app.clone() };
+    let release = state.app(&app).and_then(|app| target::base_of(state, app));
+    let spec = release.map_or_else(AppSpec::default, |release| AppSpec::clone(&release.spec));
+    let configured = state.configure(&app, &spec).map_err(|missing| {
+        Fault::Conflict(format!(
+            "app {app} uses the {missing}, which does not exist: create it, or deploy another manifest"
+        ))
+    })?;
+    let mut notes: Vec<String> = configured.overrides.iter().map(ToString::to_string).collect();
+    let stays =
+        |name: &String| configured.spec.env.contains_key(name) || configured.spec.secrets.contains_key(name);
+    let gone = spec.env.keys().chain(spec.secrets.keys()).filter(|name| !stays(name));
+    notes.extend(gone.map(|name| format!("{name}: removed in the next release")));
+    for (process, own) in &spec.processes {
+        let names: Vec<&str> = own.env.keys().map(String::as_str).collect();
+        if !names.is_empty() {
+            notes.push(format!("[process.{process}] overrides: {}", names.join(", ")));
+        }
+    }
+    let value = |(variable, value): (&String, &String)| v1::ConfigValue {
+        is_secret: false,
+        variable: variable.clone(),
+        value: value.clone(),
+        origin: configured.spec.origin(variable).to_string(),
+        pending: release.is_some() && spec.env.get(variable) != Some(value),
+    };
+    let secret = |(variable, secret): (&String, &SecretRef)| v1::ConfigValue {
+        is_secret: true,
+        variable: variable.clone(),
+        value: format!("(secret {}, version {})", secret.name, secret.version),
+        origin: configured.spec.origin(variable).to_string(),
+        pending: release.is_some() && spec.secrets.get(variable) != Some(secret),
+    };
+    let values = configured.spec.env.iter().map(value);
+    let mut values: Vec<_> = values.chain(configured.spec.secrets.iter().map(secret)).collect();
+    values.sort_by(|one, other| one.variable.cmp(&other.variable));
+    Ok(v1::ShowConfigReply {
+        values,
+        release: release.map(|release| release.number.0),
+        used_by: Vec::new(),
+        notes,
+    })
+}

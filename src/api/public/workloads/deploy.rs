@@ -1,0 +1,371 @@
+//! Deploy: a manifest's text or an image's name → a complete spec, its content hash, and the
+//! command that is proposed.
+
+use super::{capacity, show, target};
+use crate::api::public::registry::PullPolicy;
+use crate::api::{Api, Fault, Progress, StoreError, View, tenant};
+use crate::model::ClusterState;
+use crate::model::Missing;
+use crate::model::app::AppSpec;
+use crate::model::cluster::node::NodeStatus;
+use crate::model::command::{Action, ImageRecord, Rejection, Reply};
+use crate::model::ids::{AppKey, AppName, Digest, TenantName};
+use crate::model::manifest::{self, ImageFacts, Manifest, Overrides, Resolved};
+use crate::model::syntax::suggest::nearest;
+use crate::proto::v1;
+use crate::proto::v1::deploy_request::Source;
+use prost::Message;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+/// A deploy is merged again when a config is changed meanwhile: nobody changes one that often.
+pub(in crate::api) const MERGE_TRIES: u32 = 5;
+
+/// BLAKE3 over the image's digest and the spec's message, hex. Equal input, equal hash, on
+/// every machine: the message's maps are ordered, and protobuf writes fields by number.
+pub fn content_hash(image: &Digest, spec: &AppSpec) -> String {
+    let mut hasher = blake3::Hasher::new();
+    // A digest has one length, so nothing of the spec can be taken for a part of it.
+    hasher.update(image.as_str().as_bytes());
+    hasher.update(&v1::AppSpec::from(spec).encode_to_vec());
+    hasher.finalize().to_hex().to_string()
+}
+
+impl Api {
+    pub(in crate::api) async fn deploy_app(
+        &self,
+        request: v1::DeployRequest,
+    ) -> Result<v1::DeployReply, Fault> {
+        // Until it is in a release, nothing else keeps a nameless image from being collected.
+        let _naming = self.naming.read().await;
+        let (prepared, reply) = self.propose_deploy(request).await?;
+        let Prepared { app, spec, notes, urls, .. } = prepared;
+        match reply {
+            Reply::Deployed { release, deployment, reused } => Ok(v1::DeployReply {
+                app: app.app.to_string(),
+                release: release.0,
+                deployment: deployment.0,
+                reused,
+                notes,
+                urls,
+                inside: self
+                    .store
+                    .view()
+                    .state
+                    .app(&app)
+                    .map(|app| show::tcp_names(app, &spec))
+                    .unwrap_or_default(),
+            }),
+            Reply::Done | Reply::Unchanged | Reply::Forgotten | Reply::Joined { .. } => {
+                Err(Fault::Internal("the store returned no release for the deploy".into()))
+            }
+        }
+    }
+
+    /// Merges again what somebody changes meanwhile.
+    async fn propose_deploy(&self, request: v1::DeployRequest) -> Result<(Prepared, Reply), Fault> {
+        let mut tries = 1;
+        loop {
+            let mut prepared = self.prepare_deploy(request.clone()).await?;
+            prepared
+                .notes
+                .extend(self.prefetch_for_rollout(&prepared.state, &prepared.app, &prepared.image).await?);
+            match self.store.propose(&self.by(), prepared.action.clone()).await {
+                Ok(reply) => return Ok((prepared, reply)),
+                Err(error) if tries < MERGE_TRIES && self.has_moved(&prepared.action, &error) => tries += 1,
+                Err(error) => return Err(error.into()),
+            }
+        }
+    }
+
+    /// Whether a deploy was refused since what it had read was changed.
+    pub(in crate::api) fn has_moved(&self, action: &Action, error: &StoreError) -> bool {
+        let Action::Deploy { app, spec, reads, .. } = action else { return false };
+        let state = self.store.view().state;
+        matches!(error, StoreError::Rejected(Rejection::Conflict(_)))
+            && (state.has_config_moved(reads) || state.missing_secret(&app.tenant, spec).is_some())
+    }
+
+    /// Everything that comes before the change: the image found, the manifest read and resolved.
+    pub(in crate::api) async fn prepare_deploy(&self, request: v1::DeployRequest) -> Result<Prepared, Fault> {
+        let tenant = tenant(&request.tenant)?;
+        let source = request
+            .source
+            .ok_or_else(|| Fault::Invalid("nothing to deploy: give a manifest or an image".into()))?;
+        let wish = DeploySource::read(source, request.image_override)?;
+        let (image_name, record) =
+            self.ensure_image(&tenant, &wish.image, PullPolicy::IfMissing, &Progress::new().0).await?;
+        // Finding the image made a linearizable read, so the local view is current.
+        let View { state, .. } = self.store.view();
+        check_platform(&state, &image_name, &record.platform)?;
+        let image = self.host.image(&record.digest).await?;
+        let facts = image.facts();
+
+        let app = AppKey { tenant, app: wish.app.clone() };
+        check_not_leaving(&state, &app)?;
+        let current = state.app(&app).and_then(|app| target::base_of(&state, app));
+        let mut resolved = wish
+            .resolve(&facts, current.map(|release| &*release.spec))?
+            .with_labels(&image.labels)
+            .map_err(Fault::Invalid)?;
+        let overrides = Overrides { env: request.env, volumes: request.volumes };
+        overrides.apply(&mut resolved.spec).map_err(Fault::Invalid)?;
+        let configured =
+            state.configure(&app, &resolved.spec).map_err(|missing| wish.missing(&state, &app, &missing))?;
+        self.check_secret_variables(&state, &app.tenant, &configured.spec)?;
+        let scaled = state.app(&app).filter(|_| !request.reset_scale).map(|app| &**app);
+        capacity::check(&state, &app, &configured.spec, scaled)?;
+        let hash = content_hash(&record.digest, &configured.spec);
+        let ingress = self.ingress_report(&state);
+        let urls = ingress.urls(&app, &configured.spec);
+        let spec = Arc::new(configured.spec);
+        let action = Action::Deploy {
+            app: app.clone(),
+            image: record.digest.clone(),
+            image_name,
+            spec: spec.clone(),
+            hash: hash.clone(),
+            force: request.force,
+            reset_scale: request.reset_scale,
+            reads: configured.reads,
+        };
+        let mut notes = wish.notes;
+        notes.extend(resolved.notes);
+        notes.extend(configured.overrides.iter().map(ToString::to_string));
+        notes.extend(own_env(&spec));
+        notes.extend(ingress.problems(&app, &spec));
+        notes.extend(kept_scale(&state, &app, request.reset_scale));
+        notes.extend(
+            spec.processes
+                .iter()
+                .filter_map(|(name, process)| show::separate_data(name, process, process.count)),
+        );
+        notes.extend(
+            manifest::volume_warnings(&spec, &facts.volumes).iter().map(|text| format!("warning: {text}")),
+        );
+        Ok(Prepared { app, action, spec, hash, image: record.digest.clone(), notes, urls, state })
+    }
+
+    /// The image of that name or digest, under the name by which it is known.
+    pub(in crate::api) fn find_image(
+        &self,
+        state: &ClusterState,
+        tenant: &TenantName,
+        written: &str,
+    ) -> Result<(String, Arc<ImageRecord>), Fault> {
+        let own = || state.images.iter().filter(|((of, _), _)| of == tenant);
+        // By digest, as `image ls` prints it; a name's own `@sha256:…` must agree with it.
+        if let Ok(digest) = Digest::new(written) {
+            let found = own().find(|(_, record)| record.digest == digest);
+            let ((_, name), record) = found.ok_or_else(|| no_image(written, std::iter::empty()))?;
+            return Ok((name.clone(), record.clone()));
+        }
+        let name = self.host.image_name(written).map_err(Fault::Invalid)?;
+        let by_digest = || {
+            let (_, digest) = name.split_once('@')?;
+            own().map(|(_, record)| record).find(|record| record.digest.as_str() == digest)
+        };
+        match state.images.get(&(tenant.clone(), name.clone())).or_else(by_digest) {
+            Some(record) => Ok((name, record.clone())),
+            None => Err(no_image(&name, own().map(|((_, name), _)| name.as_str()))),
+        }
+    }
+}
+
+/// A deploy that is about to be proposed.
+pub(in crate::api) struct Prepared {
+    pub app: AppKey,
+    pub action: Action,
+    pub spec: Arc<AppSpec>,
+    pub hash: String,
+    pub image: Digest,
+    pub notes: Vec<String>,
+    pub urls: Vec<String>,
+    /// What it was prepared on.
+    pub state: ClusterState,
+}
+
+/// A name is free once what had it is gone.
+fn check_not_leaving(state: &ClusterState, key: &AppKey) -> Result<(), Fault> {
+    if state.app(key).is_none_or(|app| !app.removing) {
+        return Ok(());
+    }
+    let left = match state.instances_of(key).count() {
+        0 => String::new(),
+        1 => ", and 1 instance is still stopping".to_owned(),
+        count => format!(", and {count} instances are still stopping"),
+    };
+    Err(Fault::Conflict(format!(
+        "app {key} is being removed{left}: deploy it again once it is gone (`nodectl app \
+         rm {key}` waits for that)"
+    )))
+}
+
+/// A deploy request before its image is resolved.
+struct DeploySource {
+    app: AppName,
+    image: String,
+    by: By,
+    notes: Vec<String>,
+}
+
+enum By {
+    Manifest(Box<Manifest>),
+    Image { port: Option<u16> },
+}
+
+impl DeploySource {
+    fn read(source: Source, image_override: Option<String>) -> Result<Self, Fault> {
+        match source {
+            Source::Manifest(v1::ManifestSource { file_name, text }) => {
+                let file = if file_name.is_empty() { "nodectl.toml" } else { &file_name };
+                let manifest = manifest::parse(file, &text).map_err(Fault::Manifest)?;
+                let mut notes = Vec::new();
+                let image = match (&image_override, &manifest.image, &manifest.build) {
+                    (Some(given), own, _) => {
+                        if let Some(own) = own.as_ref().filter(|own| *own != given) {
+                            notes.push(format!("image {given} overrides the manifest's {own}"));
+                        }
+                        given.clone()
+                    }
+                    (None, Some(own), _) => own.clone(),
+                    (None, None, Some(build)) => {
+                        return Err(Fault::Invalid(format!(
+                            "{file} builds its image from the directory {:?}: build it \
+                             first and give its name; `nodectl deploy` does both",
+                            build.folder
+                        )));
+                    }
+                    (None, None, None) => {
+                        return Err(Fault::Invalid(format!(
+                            "{file} names no image: add image = \"NAME\", or [build] with static = \"FOLDER\""
+                        )));
+                    }
+                };
+                let app = manifest.app.clone();
+                Ok(DeploySource { app, image, by: By::Manifest(Box::new(manifest)), notes })
+            }
+            Source::Image(v1::ImageSource { image, app, port }) => {
+                let image = image_override.unwrap_or(image);
+                if image.is_empty() {
+                    return Err(Fault::Invalid("no image specified: see `nodectl image ls`".into()));
+                }
+                let port = match port {
+                    Some(port) => {
+                        Some(u16::try_from(port).ok().filter(|port| *port > 0).ok_or_else(|| {
+                            Fault::Invalid(format!("the port must be from 1 to 65535; it is {port}"))
+                        })?)
+                    }
+                    None => None,
+                };
+                let mut notes = Vec::new();
+                let app = if app.is_empty() {
+                    let app = app_of_image(&image)?;
+                    notes.push(format!("app {app} (from the image's name)"));
+                    app
+                } else {
+                    target::app_name(&app)?
+                };
+                Ok(DeploySource { app, image, by: By::Image { port }, notes })
+            }
+        }
+    }
+
+    fn missing(&self, state: &ClusterState, app: &AppKey, missing: &Missing) -> Fault {
+        match (&self.by, missing) {
+            (By::Manifest(manifest), Missing::Set(set)) => {
+                Fault::Manifest(vec![manifest.unknown_set(set, state.config_sets(&app.tenant))])
+            }
+            (By::Manifest(manifest), Missing::Secret(secret)) => {
+                let known = state.secrets_of(&app.tenant).map(|secret| &secret.id.name);
+                Fault::Manifest(vec![manifest.unknown_secret(secret, known)])
+            }
+            (By::Image { .. }, missing) => {
+                Fault::Conflict(format!("app {app} uses the {missing}, which does not exist"))
+            }
+        }
+    }
+
+    /// `current` is the spec of the app's release, if the app exists.
+    fn resolve(&self, facts: &ImageFacts, current: Option<&AppSpec>) -> Result<Resolved, Fault> {
+        let invalid = |problem: String| Fault::Invalid(format!("image {}: {problem}", self.image));
+        match (&self.by, current) {
+            (By::Manifest(manifest), _) => manifest.resolve(facts).map_err(Fault::Manifest),
+            (By::Image { port }, Some(spec)) => manifest::with_new_image(spec, facts, *port).map_err(invalid),
+            (By::Image { port }, None) => manifest::from_image(facts, *port).map_err(invalid),
+        }
+    }
+}
+
+/// What a process says itself wins over what was merged, which nobody should have to find out.
+fn own_env(spec: &AppSpec) -> Vec<String> {
+    if spec.config.is_none() {
+        return Vec::new();
+    }
+    let processes = spec.processes.iter().flat_map(|(name, process)| {
+        let said_twice = process.env.keys().filter(|variable| spec.env.contains_key(*variable));
+        said_twice.map(move |variable| {
+            format!("{variable}: [process.{name}] env overrides {}", spec.origin(variable))
+        })
+    });
+    processes.collect()
+}
+
+/// `ghcr.io/acme/my_shop:1.4` → `my-shop`.
+fn app_of_image(image: &str) -> Result<AppName, Fault> {
+    let name = image.split('@').next().unwrap_or_default();
+    let last = name.rsplit('/').next().unwrap_or_default();
+    let last = last.split(':').next().unwrap_or_default();
+    let label = last.to_ascii_lowercase().replace(['_', '.'], "-");
+    AppName::new(&label).map_err(|_| {
+        Fault::Invalid(format!("cannot derive an app name from image {image:?}: set one with --name"))
+    })
+}
+
+fn no_image<'a>(name: &str, known: impl Iterator<Item = &'a str> + Clone) -> Fault {
+    let repository = |name: &'a str| name.rsplit_once(':').map_or(name, |(repository, _)| repository);
+    let asked = name.rsplit_once(':').map_or(name, |(repository, _)| repository);
+    let mut near: BTreeSet<&str> = known.clone().filter(|other| repository(other) == asked).collect();
+    // By the repository alone: `nope:latest` and `site:latest` have more than half in common.
+    near.extend(known.filter(|other| nearest(asked, [repository(other)]).is_some()).take(3));
+    let hint = if near.is_empty() {
+        "list images with `nodectl image ls`, or import one with `nodectl image load FILE`".to_owned()
+    } else {
+        let near: Vec<&str> = near.into_iter().take(5).collect();
+        format!("did you mean {}? `nodectl image ls` lists all", near.join(" or "))
+    };
+    Fault::NotFound(format!("there is no image {name}: {hint}"))
+}
+
+/// A node that can run the image must exist; which one is the scheduler's to choose.
+fn check_platform(state: &ClusterState, name: &str, platform: &str) -> Result<(), Fault> {
+    let nodes: BTreeSet<&str> = state
+        .nodes
+        .values()
+        .filter(|node| node.status == NodeStatus::Up)
+        .map(|node| node.platform.as_str())
+        .collect();
+    // `linux/arm64/v8` runs where `linux/arm64` does.
+    let base = |platform: &str| platform.splitn(3, '/').take(2).collect::<Vec<_>>().join("/");
+    if nodes.is_empty() || nodes.iter().any(|node| base(node) == base(platform)) {
+        return Ok(());
+    }
+    let nodes: Vec<&str> = nodes.into_iter().collect();
+    Err(Fault::Conflict(format!(
+        "image {name} is {platform}, this cluster's nodes are {}: build or load it for one of those",
+        nodes.join(", ")
+    )))
+}
+
+/// A live `scale` goes on winning over the manifest, which nobody should have to find out.
+fn kept_scale(state: &ClusterState, app: &AppKey, reset: bool) -> Option<String> {
+    let scale = &state.app(app)?.scale;
+    if scale.is_empty() || reset {
+        return None;
+    }
+    let counts: Vec<String> = scale.iter().map(|(process, count)| format!("{process}={count}")).collect();
+    Some(format!(
+        "count {} (from `nodectl scale`; --reset-scale goes back to the manifest)",
+        counts.join(" ")
+    ))
+}

@@ -1,0 +1,93 @@
+//! Previews a deploy: prepares it as usual and runs the scheduler without proposing anything.
+
+use super::deploy::Prepared;
+use crate::api::{Api, Fault};
+use crate::model::ClusterState;
+use crate::model::app::describe::{Difference, Line, differences};
+use crate::model::app::{AppSpec, ProcessSpec};
+use crate::model::command::Action;
+use crate::model::ids::{AppKey, Digest};
+use crate::proto::v1;
+use crate::scheduler::simulate::{self, Foreseen};
+
+/// Of a new app: what is not as it is unless somebody says otherwise.
+fn unusual(spec: &AppSpec) -> Vec<Difference> {
+    let processes = spec.processes.keys().map(|name| (name.clone(), ProcessSpec::default()));
+    let usual = AppSpec { processes: processes.collect(), ..AppSpec::default() };
+    let said = differences(Some(&usual), spec).into_iter().filter(|difference| difference.after.is_some());
+    said.map(|difference| Difference { before: None, ..difference }).collect()
+}
+
+/// `None`: it is the same.
+pub(in crate::api) fn image_difference(before: Option<&Digest>, after: &Digest) -> Option<Difference> {
+    let line = |image: &Digest| Line::from(image.to_string());
+    let (before, after) = (before.map(line), Some(line(after)));
+    (before != after).then(|| Difference { key: "image".into(), before, after })
+}
+
+/// What is in the environment is told by name, unless its `values` are asked for: plans end up in logs.
+pub(in crate::api) fn told(changed: Vec<Difference>, values: bool) -> Vec<v1::PlanDifference> {
+    let is_hidden = |line: &Line| line.is_private && !values;
+    let shown = |line: &Line| if is_hidden(line) { "…".to_owned() } else { line.value.clone() };
+    let origin = |line: &Option<Line>| line.as_ref().and_then(|line| line.origin.clone());
+    let told = |d: Difference| v1::PlanDifference {
+        before_origin: origin(&d.before),
+        after_origin: origin(&d.after),
+        before: d.before.as_ref().map(shown),
+        after: d.after.as_ref().map(shown),
+        key: d.key,
+    };
+    changed.into_iter().map(told).collect()
+}
+
+/// What would come of a change to an app. It takes a while where there are many, and holds up no other call.
+pub(in crate::api) async fn foresee(
+    state: &ClusterState,
+    key: &AppKey,
+    action: Action,
+) -> Result<Foreseen, Fault> {
+    let (state, key) = (state.clone(), key.clone());
+    tokio::task::spawn_blocking(move || simulate::foresee(&state, &key, action))
+        .await
+        .map_err(|error| Fault::Internal(error.to_string()))?
+        .map_err(|refused| Fault::from(crate::api::StoreError::Rejected(refused)))
+}
+
+impl Api {
+    pub(in crate::api) async fn plan_deploy(
+        &self,
+        request: v1::DeployRequest,
+    ) -> Result<v1::PlanReply, Fault> {
+        let values = request.values;
+        let prepared = self.prepare_deploy(request).await?;
+        let Prepared { app: key, action, spec, hash, image, notes, state, .. } = prepared;
+        let app = state.app(&key);
+        let current = app.and_then(|app| app.serving.or(app.target));
+        let current = current.and_then(|number| state.release(&key, number)).cloned();
+        let equal = state.releases_of(&key).find(|release| release.hash == hash).map(|r| r.number.0);
+        let next = app.map_or(1, |app| app.next_release.max(1));
+        let mut changed = match &current {
+            Some(release) => differences(Some(&release.spec), &spec),
+            None => unusual(&spec),
+        };
+        changed.splice(0..0, image_difference(current.as_ref().map(|release| &release.image), &image));
+        let Foreseen { simulation, places, stopped } = foresee(&state, &key, action).await?;
+        let place = |(instance, node): (String, String)| v1::PlannedPlace { instance, node };
+        let others =
+            simulation.moves.iter().filter(|moved| !places.iter().any(|(name, _)| *name == moved.name));
+        Ok(v1::PlanReply {
+            app: key.app.to_string(),
+            release: equal.unwrap_or(next),
+            reused: equal.is_some(),
+            compared_with: current.map(|release| release.number.0),
+            differences: told(changed, values),
+            moves: others.map(|moved| place((moved.name.clone(), moved.to.to_string()))).collect(),
+            places: places.iter().map(|(name, node)| place((name.clone(), node.to_string()))).collect(),
+            stopped,
+            unplaced: simulation.unplaced.iter().map(ToString::to_string).collect(),
+            notes,
+            supports_overrides: true,
+            settles: !simulation.unsettled,
+        })
+    }
+}

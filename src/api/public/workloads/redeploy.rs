@@ -1,0 +1,156 @@
+//! Creates releases after a config or secret change, keeping the current manifest, image and
+//! counts.
+
+use super::deploy::{MERGE_TRIES, content_hash};
+use super::{capacity, show, target};
+use crate::api::{Api, Fault};
+use crate::model::ClusterState;
+use crate::model::app::Release;
+use crate::model::command::{Action, Reply};
+use crate::model::ids::AppKey;
+use crate::proto::v1;
+use crate::proto::v1::rolled_app::What;
+use std::sync::Arc;
+
+/// Which of the apps that a change concerns get a release of it.
+pub(in crate::api) struct Roll {
+    deploy: bool,
+    only: Vec<String>,
+    pub dry_run: bool,
+    force: bool,
+}
+
+impl Roll {
+    /// `touched`: the apps that the change concerns.
+    pub fn new(request: Option<v1::RollRequest>, what: &str, touched: &[AppKey]) -> Result<Self, Fault> {
+        let v1::RollRequest { deploy, only, dry_run, force } = request.unwrap_or_default();
+        for name in &only {
+            if !touched.iter().any(|key| key.app.as_str() == name) {
+                let names: Vec<&str> = touched.iter().map(|key| key.app.as_str()).collect();
+                let hint = match names.is_empty() {
+                    true => "no app does".to_owned(),
+                    false => format!("it is used by {}", names.join(", ")),
+                };
+                return Err(Fault::Invalid(format!("app {name} does not use {what}: {hint}")));
+            }
+        }
+        Ok(Self { deploy, only, dry_run, force })
+    }
+
+    /// Whether the app's next release has a place; one that it can't have for another reason is told of later.
+    pub async fn check_room(&self, after: &ClusterState, key: &AppKey) -> Result<(), Fault> {
+        let Ok(next) = next(after, key, self.force) else { return Ok(()) };
+        let hint = "--no-deploy saves it for the next deploy";
+        capacity::check_room(after, key, &next.action, hint).await
+    }
+
+    fn is_chosen(&self, key: &AppKey) -> bool {
+        self.only.is_empty() || self.only.iter().any(|name| name == key.app.as_str())
+    }
+}
+
+/// A release that an app would get.
+struct Next {
+    current: Arc<Release>,
+    action: Action,
+}
+
+/// What the app's next release would be, or why there is none to make.
+fn next(state: &ClusterState, key: &AppKey, force: bool) -> Result<Next, What> {
+    let skipped = |why: &str| What::Skipped(why.to_owned());
+    let app = state
+        .app(key)
+        .filter(|app| !app.removing)
+        .ok_or_else(|| skipped("was removed or is being removed"))?;
+    let current = target::base_of(state, app).cloned();
+    let current = current.ok_or_else(|| skipped("has no release: the change applies to its next deploy"))?;
+    let configured = state
+        .configure(key, &current.spec)
+        .map_err(|missing| What::Refused(format!("uses the {missing}, which does not exist")))?;
+    let hash = content_hash(&current.image, &configured.spec);
+    if hash == current.hash {
+        return Err(What::Skipped(format!("is unchanged: v{} is not affected", current.number)));
+    }
+    if app.stopped {
+        return Err(skipped("is stopped: the change applies to its next deploy"));
+    }
+    if app.deployment.is_some() && !force {
+        let why = "is being deployed: deploy it afterwards, or supersede the rollout with --deploy --force";
+        return Err(What::Refused(why.into()));
+    }
+    let action = Action::Deploy {
+        app: key.clone(),
+        image: current.image.clone(),
+        image_name: current.image_name.clone(),
+        spec: Arc::new(configured.spec),
+        hash,
+        force,
+        reset_scale: false,
+        reads: configured.reads,
+    };
+    Ok(Next { current, action })
+}
+
+impl Api {
+    /// Rolls those of the apps that are chosen, and says what becomes of each. `after`: the state with
+    /// the change in it, for what is only looked at.
+    pub(in crate::api) async fn roll(
+        &self,
+        roll: &Roll,
+        after: &ClusterState,
+        touched: &[AppKey],
+    ) -> Result<Vec<v1::RolledApp>, Fault> {
+        let mut rolled = Vec::new();
+        for key in touched {
+            let what = match () {
+                () if !roll.is_chosen(key) => What::Skipped("was not selected".into()),
+                () if roll.dry_run || !roll.deploy => match next(after, key, roll.force) {
+                    Ok(_) => What::Pending(true),
+                    Err(what) => what,
+                },
+                // Of this app alone: what has become of the others is told all the same.
+                () => match self.roll_one(key, roll.force).await {
+                    Ok(what) => what,
+                    Err(fault) => What::Refused(format!("was not rolled out: {fault}")),
+                },
+            };
+            rolled.push(v1::RolledApp { app: key.app.to_string(), what: Some(what) });
+        }
+        Ok(rolled)
+    }
+
+    async fn roll_one(&self, key: &AppKey, force: bool) -> Result<What, Fault> {
+        let mut tries = 1;
+        loop {
+            let state = self.view(false).await?.state;
+            let next = match next(&state, key, force) {
+                Ok(next) => next,
+                Err(what) => return Ok(what),
+            };
+            if let Action::Deploy { spec, .. } = &next.action
+                && let Err(why) = self.check_secret_variables(&state, &key.tenant, spec)
+            {
+                return Ok(What::Refused(format!("cannot use it: {why}")));
+            }
+            match self.store.propose(&self.by(), next.action.clone()).await {
+                Ok(Reply::Deployed { release, deployment, reused }) => {
+                    let spec = &next.current.spec;
+                    let inside = state.app(key).map(|app| show::tcp_names(app, spec)).unwrap_or_default();
+                    return Ok(What::Started(v1::RollStarted {
+                        release: release.0,
+                        deployment: deployment.0,
+                        urls: self.ingress_report(&state).urls(key, spec),
+                        inside,
+                        reused,
+                    }));
+                }
+                Ok(_) => return Err(Fault::Internal("the store returned no release for the deploy".into())),
+                Err(error) if tries < MERGE_TRIES && self.has_moved(&next.action, &error) => tries += 1,
+                Err(crate::api::StoreError::Rejected(refused)) => {
+                    return Ok(What::Refused(format!("was refused: {refused}")));
+                }
+                Err(error) => return Err(error.into()),
+            }
+        }
+    }
+}

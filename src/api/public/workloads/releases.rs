@@ -1,0 +1,165 @@
+//! Lists, compares and rolls back releases.
+
+use super::plan::{image_difference, told};
+use super::{show, target};
+use crate::api::{Api, Fault, tenant};
+use crate::model::ClusterState;
+use crate::model::app::describe::differences;
+use crate::model::app::{App, DeploymentStatus, Release};
+use crate::model::command::{Action, Reply};
+use crate::model::ids::ReleaseNumber;
+use crate::proto::v1;
+use std::sync::Arc;
+
+impl Api {
+    pub(in crate::api) async fn list_releases(
+        &self,
+        request: v1::AppRequest,
+    ) -> Result<v1::ReleasesReply, Fault> {
+        let tenant = tenant(&request.tenant)?;
+        let state = self.view(false).await?.state;
+        let app = target::app(&state, &tenant, &target::app_name(&request.app)?)?;
+        let mut releases: Vec<v1::ReleaseView> =
+            state.releases_of(&app.key).map(|release| view(&state, app, release)).collect();
+        releases.reverse();
+        Ok(v1::ReleasesReply { app: app.key.to_string(), releases })
+    }
+
+    pub(in crate::api) async fn roll_back(
+        &self,
+        request: v1::RollbackRequest,
+    ) -> Result<v1::DeployReply, Fault> {
+        let tenant = tenant(&request.tenant)?;
+        let state = self.view(false).await?.state;
+        let app = target::app(&state, &tenant, &target::app_name(&request.app)?)?;
+        let (number, mut notes) = match request.release {
+            Some(number) => (ReleaseNumber(number), Vec::new()),
+            None => {
+                let number = state.served_before(&app.key).ok_or_else(|| nothing_before(&state, app))?;
+                let what =
+                    if app.serving == Some(number) { "the current release" } else { "the previous release" };
+                (number, vec![format!("v{number} ({what})")])
+            }
+        };
+        let release = release(&state, app, number)?;
+        // What serves beside a failed release that is held is a way back: the app works towards the other.
+        let is_settled = app.serving == Some(number) && app.target == Some(number);
+        if is_settled && app.deployment.is_none() && !app.stopped {
+            return Err(Fault::Conflict(format!(
+                "v{number} is already the current release: choose another (`nodectl \
+                 releases {0}`), or run `nodectl restart {0}` to replace its instances",
+                app.key
+            )));
+        }
+        // Before anything is stopped: whether somebody still has what it needs.
+        self.host.image(&release.image).await.map_err(|error| {
+            Fault::Conflict(format!(
+                "the image of v{number} ({}, {}) is unavailable: {error}; load it again, or deploy another",
+                release.image_name, release.image
+            ))
+        })?;
+        if !app.scale.is_empty() {
+            let counts: Vec<String> =
+                app.scale.iter().map(|(process, count)| format!("{process}={count}")).collect();
+            notes.push(format!("count {} (from `nodectl scale`)", counts.join(" ")));
+        }
+        let action = Action::Rollback { app: app.key.clone(), release: number, force: request.force };
+        match self.store.propose(&self.by(), action).await? {
+            Reply::Deployed { release: number, deployment, reused } => Ok(v1::DeployReply {
+                app: app.key.to_string(),
+                release: number.0,
+                deployment: deployment.0,
+                reused,
+                notes,
+                urls: self.ingress_report(&state).urls(&app.key, &release.spec),
+                inside: show::tcp_names(app, &release.spec),
+            }),
+            Reply::Done | Reply::Unchanged | Reply::Forgotten | Reply::Joined { .. } => {
+                Err(Fault::Internal("the store returned no release for the rollback".into()))
+            }
+        }
+    }
+
+    pub(in crate::api) async fn compare_releases(
+        &self,
+        request: v1::CompareRequest,
+    ) -> Result<v1::CompareReply, Fault> {
+        let tenant = tenant(&request.tenant)?;
+        let state = self.view(false).await?.state;
+        let app = target::app(&state, &tenant, &target::app_name(&request.app)?)?;
+        let from = match request.from {
+            Some(number) => ReleaseNumber(number),
+            None => app.serving.or(app.target).ok_or_else(|| {
+                Fault::Conflict(format!("app {} has no serving release: specify two releases", app.key))
+            })?,
+        };
+        let (from, to) = (release(&state, app, from)?, release(&state, app, ReleaseNumber(request.to))?);
+        let mut changed = differences(Some(&from.spec), &to.spec);
+        changed.splice(0..0, image_difference(Some(&from.image), &to.image));
+        Ok(v1::CompareReply {
+            app: app.key.to_string(),
+            from: from.number.0,
+            to: to.number.0,
+            differences: told(changed, request.values),
+        })
+    }
+}
+
+fn release<'a>(state: &'a ClusterState, app: &App, number: ReleaseNumber) -> Result<&'a Arc<Release>, Fault> {
+    state.release(&app.key, number).ok_or_else(|| {
+        let kept: Vec<u64> = state.releases_of(&app.key).map(|release| release.number.0).collect();
+        let kept = match (kept.first(), kept.last()) {
+            (Some(first), Some(last)) if first < last => format!("v{first} to v{last} are available"),
+            (Some(only), _) => format!("only v{only} is available"),
+            (None, _) => "it has none yet".to_owned(),
+        };
+        Fault::NotFound(format!(
+            "app {0} has no release v{number}: {kept}; see `nodectl releases {0}`",
+            app.key
+        ))
+    })
+}
+
+fn nothing_before(state: &ClusterState, app: &App) -> Fault {
+    let key = &app.key;
+    if app.deployment.is_some() {
+        return Fault::Conflict(format!(
+            "app {key} has no previous release: cancel the current rollout with `nodectl abort {key}`"
+        ));
+    }
+    let others = state.releases_of(key).filter(|release| Some(release.number) != app.serving).count();
+    let hint = match others {
+        0 => "it has only this release".to_owned(),
+        _ => format!("choose one from `nodectl releases {key}`"),
+    };
+    Fault::Conflict(format!("app {key} has no previous release: {hint}"))
+}
+
+/// Of the requests, beside what serves.
+fn has_part(app: &App, release: &Release) -> bool {
+    app.split.as_ref().is_some_and(|split| split.live.contains_key(&release.number))
+}
+
+fn view(state: &ClusterState, app: &App, release: &Release) -> v1::ReleaseView {
+    let last = state.deployments_of(&app.key).filter(|d| d.release == release.number).last();
+    let state = match last.map(|deployment| deployment.status) {
+        Some(DeploymentStatus::Running) => "deploying",
+        _ if app.serving == Some(release.number) || has_part(app, release) => "serving",
+        Some(DeploymentStatus::Done) => "served",
+        Some(DeploymentStatus::Failed) => "failed",
+        Some(DeploymentStatus::Reverted) => "reverted",
+        Some(DeploymentStatus::Cancelled) => "cancelled",
+        None => "",
+    };
+    v1::ReleaseView {
+        revision: crate::model::manifest::built::revision(&release.spec).to_owned(),
+        number: release.number.0,
+        hash: release.hash.clone(),
+        image_digest: release.image.to_string(),
+        image_name: release.image_name.clone(),
+        created_at_ms: release.created_at.unix_ms,
+        created_by: release.created_by.clone(),
+        state: state.to_owned(),
+        message: last.map(|deployment| deployment.message.clone()).unwrap_or_default(),
+    }
+}

@@ -1,0 +1,260 @@
+//! The Secrets service. Values are encrypted before they are proposed and are never returned.
+
+use super::redeploy::Roll;
+use crate::api::{Api, Fault, StoreError, tenant};
+use crate::model::ClusterState;
+use crate::model::app::AppSpec;
+use crate::model::app::config::check_value;
+use crate::model::app::secret::{SecretId, SecretValue, VALUE_BYTES_MAX};
+use crate::model::command::{Action, Command, Rejection};
+use crate::model::ids::{AppKey, SecretName, TenantName};
+use crate::model::syntax::suggest::nearest;
+use crate::proto::v1;
+use crate::vault::{Error, Vault};
+use tonic::{Request, Response, Status};
+
+/// How often a change that others were faster with is made anew.
+const TRIES: u32 = 8;
+/// Of values that are sealed anew in one command.
+const RESEAL_BYTES: usize = 512 * 1024;
+
+#[tonic::async_trait]
+impl v1::secrets_server::Secrets for Api {
+    async fn set(
+        &self,
+        request: Request<v1::SetSecretRequest>,
+    ) -> Result<Response<v1::SetSecretReply>, Status> {
+        Ok(Response::new(self.set_secret(request.into_inner()).await?))
+    }
+
+    async fn list(
+        &self,
+        request: Request<v1::ListSecretsRequest>,
+    ) -> Result<Response<v1::ListSecretsReply>, Status> {
+        let tenant = tenant(&request.into_inner().tenant)?;
+        let state = self.view(false).await?.state;
+        let view = |secret: &std::sync::Arc<crate::model::app::secret::Secret>| {
+            let newest = secret.versions.last_key_value();
+            let user = |(app, version): (AppKey, u64)| v1::SecretUser { app: app.to_string(), version };
+            v1::SecretView {
+                name: secret.id.to_string(),
+                version: secret.newest(),
+                set_at_ms: newest.map_or(0, |(_, version)| version.at.unix_ms),
+                set_by: newest.map(|(_, version)| version.by.clone()).unwrap_or_default(),
+                used_by: state.apps_with_secret(&secret.id).into_iter().map(user).collect(),
+            }
+        };
+        Ok(Response::new(v1::ListSecretsReply { secrets: state.secrets_of(&tenant).map(view).collect() }))
+    }
+
+    async fn remove(
+        &self,
+        request: Request<v1::RemoveSecretRequest>,
+    ) -> Result<Response<v1::RemoveSecretReply>, Status> {
+        let request = request.into_inner();
+        let id = id_of(&request.tenant, &request.name)?;
+        let state = self.view(false).await?.state;
+        if state.secret(&id).is_none() {
+            return Err(unknown(&state, &id).into());
+        }
+        self.store.propose(&self.by(), Action::RemoveSecret { id }).await.map_err(Fault::from)?;
+        Ok(Response::new(v1::RemoveSecretReply {}))
+    }
+
+    async fn rotate_key(
+        &self,
+        _request: Request<v1::RotateKeyRequest>,
+    ) -> Result<Response<v1::RotateKeyReply>, Status> {
+        Ok(Response::new(self.rotate_data_key().await?))
+    }
+}
+
+impl Api {
+    pub(in crate::api) fn vault(&self) -> Result<&Vault, Fault> {
+        self.vault.as_ref().ok_or_else(|| Fault::Internal("this server has no key for secrets".into()))
+    }
+
+    async fn set_secret(&self, request: v1::SetSecretRequest) -> Result<v1::SetSecretReply, Fault> {
+        let v1::SetSecretRequest { tenant, name, value, roll } = request;
+        let value = SecretValue::new(value);
+        let id = id_of(&tenant, &name)?;
+        match value.expose().len() {
+            0 => return Err(Fault::Invalid(format!("the value of secret {id} is empty"))),
+            1..=VALUE_BYTES_MAX => {}
+            long => {
+                return Err(Fault::Invalid(format!(
+                    "the value of secret {id} is {long} bytes; the limit is {VALUE_BYTES_MAX}"
+                )));
+            }
+        }
+        let mut tries = 1;
+        loop {
+            let state = self.view(false).await?.state;
+            check_is_made(&state)?;
+            let users: Vec<AppKey> = state.apps_with_secret(&id).into_keys().collect();
+            let roll = Roll::new(roll.clone(), &format!("the secret {id}"), &users)?;
+            // The same again is no change: whoever sets it from a script need not look first.
+            let newest = state.secret(&id).map(|secret| secret.newest());
+            let vault = self.vault()?;
+            // One that does not open is another: setting it anew is the way to mend it.
+            let known = newest.and_then(|version| vault.open(&state, &id, version).ok());
+            if known.is_some_and(|known| known == value) {
+                let apps = self.roll(&roll, &state, &users).await?;
+                return Ok(v1::SetSecretReply { version: newest.unwrap_or_default(), changed: false, apps });
+            }
+            let mut after = state.clone();
+            let set = self.actions_to_set(&state, &id, &value)?;
+            let version = state.next_version(&id);
+            for action in &set {
+                let command = Command::new(self.store.now(), self.by(), action.clone());
+                let (outcome, _) = after.apply(after.index + 1, &command);
+                outcome.into_result().map_err(StoreError::Rejected)?;
+            }
+            if !roll.dry_run {
+                match self.propose_all(set).await {
+                    Err(StoreError::Rejected(Rejection::Conflict(_))) if tries < TRIES => {
+                        tries += 1;
+                        continue;
+                    }
+                    proposed => proposed?,
+                }
+                after = self.view(false).await?.state;
+            }
+            let apps = self.roll(&roll, &after, &users).await?;
+            return Ok(v1::SetSecretReply { version, changed: true, apps });
+        }
+    }
+
+    async fn propose_all(&self, actions: Vec<Action>) -> Result<(), StoreError> {
+        for action in actions {
+            self.store.propose(&self.by(), action).await?;
+        }
+        Ok(())
+    }
+
+    /// The first secret of a cluster brings the key that it is sealed under; so does one that is set
+    /// while that key does not open.
+    fn actions_to_set(
+        &self,
+        state: &ClusterState,
+        id: &SecretId,
+        value: &SecretValue,
+    ) -> Result<Vec<Action>, Fault> {
+        let (vault, mut actions) = (self.vault()?, Vec::new());
+        let key = match state.data_key().filter(|key| vault.unwraps(state.cluster_id, key)) {
+            Some(key) => key.as_ref().clone(),
+            None => {
+                let key = vault.new_data_key(state.cluster_id, self.store.now());
+                actions.push(Action::AddDataKey { key: key.clone(), replaces: state.data_key });
+                key
+            }
+        };
+        let version = state.next_version(id);
+        let sealed = vault.seal(state.cluster_id, &key, id, version, value).map_err(broken)?;
+        actions.push(Action::SetSecret { id: id.clone(), version, sealed });
+        Ok(actions)
+    }
+
+    /// A new data key, and everything under it. What breaks off in between is whole all along, and goes
+    /// on when it is asked for again: with the key that there is by then, until all is under it.
+    async fn rotate_data_key(&self) -> Result<v1::RotateKeyReply, Fault> {
+        let vault = self.vault()?;
+        let state = self.view(false).await?.state;
+        check_is_made(&state)?;
+        if state.data_key().is_none() {
+            return Err(Fault::Conflict("there are no secrets yet, so there is no key to rotate".into()));
+        }
+        let has_broken_off = state.sealed_values().any(|sealed| sealed.data_key != state.data_key);
+        let new = if has_broken_off {
+            state.data_key
+        } else {
+            let key = vault.new_data_key(state.cluster_id, self.store.now());
+            let new = key.id;
+            let add = Action::AddDataKey { key, replaces: state.data_key };
+            self.store.propose(&self.by(), add).await?;
+            new
+        };
+        let mut resealed = 0;
+        loop {
+            let state = self.view(false).await?.state;
+            let Some(key) = state.data_key().filter(|key| key.id == new) else {
+                return Err(Fault::Conflict("the secrets key was rotated concurrently".into()));
+            };
+            let mut items = Vec::new();
+            let mut bytes = 0;
+            let all = state.secrets.values().flat_map(|secret| {
+                secret.versions.iter().map(move |(number, version)| (&secret.id, *number, version))
+            });
+            for (id, number, _) in all.filter(|(_, _, version)| version.sealed.data_key != new) {
+                let value = vault.open(&state, id, number).map_err(broken)?;
+                let sealed = vault.seal(state.cluster_id, key, id, number, &value).map_err(broken)?;
+                bytes += sealed.text.bytes.len();
+                items.push((id.clone(), number, sealed));
+                if bytes > RESEAL_BYTES {
+                    break;
+                }
+            }
+            if items.is_empty() {
+                return Ok(v1::RotateKeyReply { values: resealed + self.reseal_settings().await? });
+            }
+            resealed += items.len() as u64;
+            self.store.propose(&self.by(), Action::Reseal { items }).await?;
+        }
+    }
+
+    /// What would only be found out when a container starts.
+    pub(in crate::api) fn check_secret_variables(
+        &self,
+        state: &ClusterState,
+        tenant: &TenantName,
+        spec: &AppSpec,
+    ) -> Result<(), Fault> {
+        let own = spec.processes.values().flat_map(|process| &process.secrets);
+        for (variable, secret) in spec.secrets.iter().chain(own) {
+            let id = SecretId { tenant: tenant.clone(), name: secret.name.clone() };
+            let value = self.vault()?.open(state, &id, secret.version).map_err(broken)?;
+            let problem = match value.as_variable() {
+                None => Some("it is not text".to_owned()),
+                Some(text) => check_value(variable, text).err().map(|problem| format!("it {problem}")),
+            };
+            if let Some(problem) = problem {
+                return Err(Fault::Invalid(format!(
+                    "secret {id} cannot be used as variable {variable}: {problem}; mount \
+                     it as a file with secrets = [{:?}] under [process.NAME]",
+                    id.to_string()
+                )));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// What is sealed is bound to its cluster, which has no name until its first command is applied.
+fn check_is_made(state: &ClusterState) -> Result<(), Fault> {
+    match state.cluster_id {
+        0 => Err(Fault::Unavailable("the cluster is still initializing: try again in a moment".into())),
+        _ => Ok(()),
+    }
+}
+
+fn broken(error: Error) -> Fault {
+    Fault::Internal(match error {
+        Error::Changed(_) => {
+            format!("{error}; set each affected secret again with `nodectl secret set NAME`")
+        }
+        Error::Missing(..) | Error::OtherNode => error.to_string(),
+    })
+}
+
+fn id_of(tenant_name: &str, name: &str) -> Result<SecretId, Fault> {
+    let name = SecretName::new(name).map_err(|error| Fault::Invalid(error.to_string()))?;
+    Ok(SecretId { tenant: tenant(tenant_name)?, name })
+}
+
+fn unknown(state: &ClusterState, id: &SecretId) -> Fault {
+    let hint = match nearest(id.name.as_str(), state.secrets_of(&id.tenant).map(|s| s.id.name.as_str())) {
+        Some(near) => format!("did you mean {near}?"),
+        None => "see `nodectl secret ls`".to_owned(),
+    };
+    Fault::NotFound(format!("there is no secret {id}: {hint}"))
+}

@@ -1,0 +1,204 @@
+//! Derives an app's status from the state: counts, URLs and problems with suggested fixes. Pure.
+
+use super::target;
+use crate::api::Fault;
+use crate::api::public::ingress::report::IngressReport;
+use crate::model::ClusterState;
+use crate::model::app::{App, AppSpec, Deployment, DeploymentStatus, ProcessSpec, Release};
+use crate::model::cluster::node::NodeStatus;
+use crate::model::ids::ProcessName;
+use crate::model::instance::{Desired, Exit, Instance, Phase};
+use crate::model::internal::tcp_services;
+use crate::model::project::main_process;
+use crate::model::routes::internal;
+use crate::proto::v1;
+use crate::scheduler::{explain, wanted};
+use std::sync::Arc;
+
+/// An app as `status` and `app ls` show it. `wanted` chooses among its instances.
+pub(in crate::api) fn app_status(
+    state: &ClusterState,
+    app: &App,
+    ingress: &IngressReport<'_>,
+    wanted: impl Fn(&Instance) -> bool,
+) -> v1::AppStatus {
+    let release = target::release_of(state, app);
+    let deployment = deployment_of(state, app);
+    let instances: Vec<&Arc<Instance>> = state.instances_of(&app.key).filter(|i| wanted(i)).collect();
+    let mut problems = problems(state, app, release, deployment, &instances);
+    if let Some(release) = release.filter(|_| !app.removing) {
+        problems.extend(ingress.problems(&app.key, &release.spec));
+    }
+    v1::AppStatus {
+        app: Some(v1::App::from(app)),
+        release: release.map(|release| v1::Release::from(&**release)),
+        deployment: deployment.map(|deployment| v1::Deployment::from(&**deployment)),
+        internal: release.and_then(|release| internal(app, &release.spec)),
+        urls: release.map(|release| ingress.urls(&app.key, &release.spec)).unwrap_or_default(),
+        processes: release.map(|release| processes(state, app, release)).unwrap_or_default(),
+        warnings: Vec::new(),
+        problems,
+        instances: instances.into_iter().map(|instance| v1::Instance::from(&**instance)).collect(),
+    }
+}
+
+/// A note for a process that runs several instances with a volume.
+pub(in crate::api) fn separate_data(name: &ProcessName, process: &ProcessSpec, count: u32) -> Option<String> {
+    let volume = process.volumes().next().filter(|_| count > 1)?;
+    Some(format!(
+        "{name}: each of the {count} instances has separate data; volume {volume} is not shared or replicated"
+    ))
+}
+
+/// Collects a listing. If it would exceed gRPC's default message size, release specs are left out,
+/// since their environments dominate it; the status of a single app always has its spec.
+pub(in crate::api) fn listing(statuses: impl Iterator<Item = v1::AppStatus>) -> Vec<v1::AppStatus> {
+    let (mut all, mut bytes, mut trimmed) = (Vec::new(), 0, 0);
+    for status in statuses {
+        bytes += prost::Message::encoded_len(&status);
+        all.push(status);
+        if bytes > DEFAULT_REPLY_BYTES {
+            all[trimmed..]
+                .iter_mut()
+                .filter_map(|status| status.release.as_mut())
+                .for_each(|release| release.spec = None);
+            trimmed = all.len();
+        }
+    }
+    all
+}
+
+/// The size that any gRPC client accepts, less a margin for framing.
+const DEFAULT_REPLY_BYTES: usize = crate::api::MESSAGE_BYTES_MAX - 64 * 1024;
+
+/// Makes a reply fit a message: the logs' last lines go first, which `logs` has too.
+///
+/// # Errors
+/// Without them it is too large as well.
+pub(in crate::api) fn fit<M: prost::Message>(
+    mut reply: M,
+    instances: impl FnOnce(&mut M) -> Vec<&mut v1::Instance>,
+) -> Result<M, Fault> {
+    if reply.encoded_len() <= DEFAULT_REPLY_BYTES {
+        return Ok(reply);
+    }
+    for observed in instances(&mut reply).into_iter().filter_map(|instance| instance.observed.as_mut()) {
+        observed.log_tail.clear();
+    }
+    if reply.encoded_len() <= crate::proto::STATUS_BYTES_MAX {
+        return Ok(reply);
+    }
+    Err(Fault::TooLarge("the response is too large: request one app or process at a time".into()))
+}
+
+/// The running deployment, else the last that ended.
+fn deployment_of<'a>(state: &'a ClusterState, app: &'a App) -> Option<&'a Arc<Deployment>> {
+    let running = app.deployment.and_then(|id| state.deployments.get(&(app.key.clone(), id)));
+    running.or_else(|| state.deployments_of(&app.key).last())
+}
+
+/// Where containers reach the app's TCP services.
+pub(in crate::api) fn tcp_names(app: &App, spec: &AppSpec) -> Vec<String> {
+    let name = |port| format!("{}.{}:{port}", app.key.app, internal::DOMAIN);
+    tcp_services(app, spec).into_keys().map(name).collect()
+}
+
+/// Where containers reach the app. `None` when none of its processes serves.
+fn internal(app: &App, spec: &AppSpec) -> Option<v1::InternalStatus> {
+    let main = main_process(spec)?;
+    let services: Vec<v1::InternalService> = tcp_services(app, spec)
+        .into_iter()
+        .map(|(port, process)| v1::InternalService { process: process.to_string(), port: port.into() })
+        .collect();
+    Some(v1::InternalStatus {
+        name: format!("{}.{}", app.key.app, internal::DOMAIN),
+        address: internal::address_of(app.number).to_string(),
+        // A process with a TCP service of its own is hardly one of HTTP's as well.
+        http: services.iter().all(|service| service.process != main.as_str()),
+        services,
+    })
+}
+
+fn processes(state: &ClusterState, app: &App, release: &Release) -> Vec<v1::ProcessStatus> {
+    let status = |(name, _): (&_, &_)| {
+        let ready = state.instances_of(&app.key).filter(|i| i.process == *name && state.serves(i)).count();
+        v1::ProcessStatus {
+            process: name.to_string(),
+            wanted: if app.stopped { 0 } else { explain::wanted(state, app, name) },
+            ready: u32::try_from(ready).unwrap_or(u32::MAX),
+            count_from: if app.scale.contains_key(name) { "scale" } else { "manifest" }.into(),
+        }
+    };
+    // What runs once has no count to be told.
+    release.spec.processes.iter().filter(|(_, spec)| !spec.once).map(status).collect()
+}
+
+fn problems(
+    state: &ClusterState,
+    app: &App,
+    release: Option<&Arc<Release>>,
+    deployment: Option<&Arc<Deployment>>,
+    instances: &[&Arc<Instance>],
+) -> Vec<String> {
+    let mut problems = Vec::new();
+    if !app.removing
+        && let Some(failed) =
+            deployment.filter(|d| matches!(d.status, DeploymentStatus::Failed | DeploymentStatus::Reverted))
+    {
+        let end = if failed.status == DeploymentStatus::Reverted { "was reverted" } else { "failed" };
+        problems.push(format!("the deployment of v{} {end}: {}", failed.release, failed.message));
+    }
+    problems.extend(instances.iter().filter_map(|instance| instance_problem(state, instance)));
+    if let Some(release) = release.filter(|_| !app.stopped && !app.removing && app.deployment.is_none()) {
+        for (name, spec) in &release.spec.processes {
+            let wanted = wanted(state, app, name, spec);
+            let placed = state
+                .instances_of(&app.key)
+                .filter(|i| i.process == *name && i.desired == Desired::Run)
+                .count();
+            let missing = (wanted as usize).saturating_sub(placed);
+            if missing > 0 {
+                let key = &app.key;
+                problems.push(format!(
+                    "{missing} of {wanted} {key}/{name} are not placed yet: see `nodectl why {key}/{name}`"
+                ));
+            }
+        }
+    }
+    problems
+}
+
+/// What is wrong with one instance, if anything is.
+fn instance_problem(state: &ClusterState, instance: &Instance) -> Option<String> {
+    let seen = &instance.observed;
+    let name = instance.name();
+    if let Some(node) = state.nodes.get(&instance.node).filter(|n| n.status == NodeStatus::Down) {
+        // One that was replaced matters to who waits for the app to be gone.
+        let matters =
+            instance.desired == Desired::Run || state.app(&instance.app).is_some_and(|app| app.removing);
+        return matters.then(|| format!("{name} is on {}, which is down", node.name));
+    }
+    if instance.desired == Desired::Stop {
+        return None;
+    }
+    // It ran to its end, as it should: only what runs once is left so.
+    if seen.phase == Phase::Stopped && seen.last_exit == Some(Exit::Code(0)) {
+        return None;
+    }
+    let reason = match (&seen.last_exit, seen.message.as_str()) {
+        (Some(exit), "") => exit.to_string(),
+        (Some(exit), message) if seen.phase == Phase::Backoff => format!("{exit} ({message})"),
+        (_, message) => message.to_owned(),
+    };
+    match seen.phase {
+        Phase::Backoff | Phase::Stopped => {
+            let times =
+                if seen.failures > 1 { format!(", {} times in a row", seen.failures) } else { String::new() };
+            Some(format!("{name} {reason}{times}: see `nodectl logs {name}`"))
+        }
+        Phase::Running if seen.message.is_empty() => None,
+        Phase::Running if seen.ready => Some(format!("{name} is serving, but {}", seen.message)),
+        Phase::Running => Some(format!("{name} is running but not ready: {}", seen.message)),
+        _ => None,
+    }
+}

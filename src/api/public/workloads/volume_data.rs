@@ -1,0 +1,167 @@
+//! Export, import and move of volumes. New content is staged on its node first and then committed
+//! with one command, so a failed copy changes nothing (see `runtime::volumes::staging`).
+
+use super::target;
+use super::volumes::{Wanted, find};
+use crate::api::public::cluster::nodes;
+use crate::api::stream::Reply;
+use crate::api::{Api, Fault, tenant};
+use crate::backup::pipe::Chunks;
+use crate::model::ClusterState;
+use crate::model::app::volume::{VolumeKey, VolumeRecord};
+use crate::model::cluster::Maintenance;
+use crate::model::cluster::features::LEVEL_2;
+use crate::model::cluster::node::{Node, NodeStatus};
+use crate::model::command::Action;
+use crate::model::ids::NodeId;
+use crate::model::instance::Desired;
+use crate::proto::v1;
+use bytes::Bytes;
+use futures_util::{StreamExt, TryStreamExt};
+use std::time::Duration;
+use tonic::{Request, Response, Status, Streaming};
+
+/// `nodectl stop` returns before the instance has ended; this covers ordinary grace periods.
+const STOP_WAIT: Duration = Duration::from_secs(60);
+
+#[tonic::async_trait]
+impl v1::volume_data_server::VolumeData for Api {
+    type ExportStream = Reply<v1::ArchiveChunk>;
+
+    async fn export(
+        &self,
+        request: Request<v1::VolumeRequest>,
+    ) -> Result<Response<Self::ExportStream>, Status> {
+        let state = self.view(false).await?.state;
+        let record = existing(&state, &request.get_ref().tenant, &request.get_ref().volume)?;
+        check_readable(&state, &record)?;
+        self.wait_for_stop(&record).await;
+        Ok(Response::new(to_reply(self.host.export_volume(&record).await.map_err(Fault::from)?)))
+    }
+
+    async fn import(
+        &self,
+        request: Request<Streaming<v1::ImportVolumeRequest>>,
+    ) -> Result<Response<v1::VolumeLocation>, Status> {
+        let mut messages = request.into_inner();
+        let first = messages.message().await?.unwrap_or_default();
+        let target =
+            first.target.ok_or_else(|| Fault::Invalid("the first message must name the volume".into()))?;
+        let state = self.view(false).await?.state;
+        let record = match existing(&state, &target.tenant, &target.volume) {
+            Err(fault @ Fault::NotFound(_)) => declared(&state, &target).ok_or(fault)?,
+            found => found?,
+        };
+        let home = state.nodes.get(&record.node);
+        if let Some(home) = home.filter(|_| !first.force) {
+            return Err(Fault::Conflict(format!(
+                "volume {} exists on {}: add --force to replace its data",
+                record.key, home.name
+            ))
+            .into());
+        }
+        let default = home.or_else(|| state.nodes.get(&self.node?)).filter(|_| target.node.is_empty());
+        let node = default.map_or_else(|| nodes::find(&state, &target.node), Ok)?;
+        let tar = to_chunks(messages, |message| message.data);
+        Ok(Response::new(self.replace_volume(&state, &record, node, async { Ok(tar) }).await?))
+    }
+
+    async fn r#move(
+        &self,
+        request: Request<v1::VolumeLocation>,
+    ) -> Result<Response<v1::VolumeLocation>, Status> {
+        let target = request.into_inner();
+        let state = self.view(false).await?.state;
+        let record = existing(&state, &target.tenant, &target.volume)?;
+        let node = nodes::find(&state, &target.node)?;
+        if node.id == record.node {
+            return Ok(Response::new(location(&record, node)));
+        }
+        check_readable(&state, &record)?;
+        let tar = async { Ok(self.host.export_volume(&record).await?) };
+        Ok(Response::new(self.replace_volume(&state, &record, node, tar).await?))
+    }
+}
+
+impl Api {
+    /// Makes `tar` the volume's content on `node`. `tar` is awaited only once the volume is unused.
+    async fn replace_volume(
+        &self,
+        state: &ClusterState,
+        old: &VolumeRecord,
+        node: &Node,
+        tar: impl Future<Output = Result<Chunks, Fault>>,
+    ) -> Result<v1::VolumeLocation, Fault> {
+        state.require_level(LEVEL_2, "copying a volume")?;
+        if node.status != NodeStatus::Up || node.witness {
+            let problem = if node.witness { "is a witness and runs nothing" } else { "is down" };
+            return Err(Fault::Conflict(format!("node {} {problem}: choose another node", node.name)));
+        }
+        self.wait_for_stop(old).await;
+        let state = self.store.view().state;
+        state.check_volume_unused(old)?;
+        let app_modified = state.app(&old.key.app).map_or(0, |app| app.modified);
+        // The creation time tells the new content from the old.
+        let created_at = self.store.now().max(old.created_at.saturating_add(Duration::from_millis(1)));
+        let record = VolumeRecord { node: node.id, created_at, ..old.clone() };
+        self.host.stage_volume(&record, tar.await?).await?;
+        self.store
+            .propose(&self.by(), Action::Maintain(Maintenance::BindVolume { record, app_modified }))
+            .await?;
+        Ok(location(old, node))
+    }
+
+    /// Waits for an instance that uses the volume, if it has been told to stop.
+    pub(in crate::api) async fn wait_for_stop(&self, record: &VolumeRecord) {
+        let is_stopping = |state: &ClusterState| {
+            let is_app_stopped = state.app(&record.key.app).is_some_and(|app| app.stopped);
+            check_readable(state, record).is_ok()
+                && state.user_of(record).is_some_and(|user| is_app_stopped || user.desired == Desired::Stop)
+        };
+        let mut watch = self.store.watch();
+        let stopped = async { while watch.changed().await.is_some_and(|view| is_stopping(&view.state)) {} };
+        let _ = tokio::time::timeout(STOP_WAIT, stopped).await;
+    }
+}
+
+fn location(record: &VolumeRecord, node: &Node) -> v1::VolumeLocation {
+    v1::VolumeLocation {
+        tenant: record.key.app.tenant.to_string(),
+        volume: record.key.to_string(),
+        node: node.name.to_string(),
+    }
+}
+
+fn existing(state: &ClusterState, tenant_name: &str, volume: &str) -> Result<VolumeRecord, Fault> {
+    match &find(state, &tenant(tenant_name)?, &Wanted::read(volume)?)?[..] {
+        [one] => Ok(VolumeRecord::clone(one)),
+        _ => Err(Fault::Invalid(format!("{volume} has several slots: name one, such as {volume}.1"))),
+    }
+}
+
+/// A record, on no node, for a volume that the app's manifest declares but no instance has used.
+fn declared(state: &ClusterState, location: &v1::VolumeLocation) -> Option<VolumeRecord> {
+    let wanted = Wanted::read(&location.volume).ok().filter(|wanted| wanted.slot != Some(0))?;
+    let app = target::app(state, &tenant(&location.tenant).ok()?, &wanted.app).ok()?;
+    let processes = &target::release_of(state, app)?.spec.processes;
+    let (process, _) = processes.iter().find(|(_, spec)| spec.volumes().any(|name| name == wanted.name))?;
+    let key = VolumeKey { app: app.key.clone(), name: wanted.name, slot: wanted.slot.unwrap_or(1) };
+    Some(VolumeRecord { key, process: process.clone(), node: NodeId(0), created_at: state.now, modified: 0 })
+}
+
+pub(in crate::api) fn check_readable(state: &ClusterState, record: &VolumeRecord) -> Result<(), Fault> {
+    let place = match state.nodes.get(&record.node) {
+        Some(node) if node.status == NodeStatus::Up => return Ok(()),
+        Some(node) => format!("{}, which is down", node.name),
+        None => "a node that left the cluster: see `nodectl help volume adopt`".to_owned(),
+    };
+    Err(Fault::Conflict(format!("volume {} is on {place}", record.key)))
+}
+
+pub(in crate::api) fn to_reply(tar: Chunks) -> Reply<v1::ArchiveChunk> {
+    tar.map_ok(|data| v1::ArchiveChunk { data }).map_err(|error| Status::internal(error.to_string())).boxed()
+}
+
+pub(in crate::api) fn to_chunks<M: Send + 'static>(messages: Streaming<M>, data: fn(M) -> Bytes) -> Chunks {
+    messages.map_ok(data).map_err(|status| std::io::Error::other(status.message().to_owned())).boxed()
+}

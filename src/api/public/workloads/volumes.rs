@@ -1,0 +1,162 @@
+//! The Volumes service: list, inspect and delete.
+
+use super::target;
+use crate::api::host::HostError;
+use crate::api::{Api, Fault, tenant};
+use crate::model::ClusterState;
+use crate::model::app::volume::{Source, VolumeRecord};
+use crate::model::cluster::node::NodeStatus;
+use crate::model::command::Action;
+use crate::model::ids::{AppKey, TenantName};
+use crate::model::syntax::suggest::nearest;
+use crate::proto::v1;
+use std::sync::Arc;
+use tonic::{Request, Response, Status};
+
+#[tonic::async_trait]
+impl v1::volumes_server::Volumes for Api {
+    async fn list(
+        &self,
+        request: Request<v1::ListVolumesRequest>,
+    ) -> Result<Response<v1::ListVolumesReply>, Status> {
+        let request = request.into_inner();
+        let tenant = tenant(&request.tenant)?;
+        let only = match request.app.as_str() {
+            "" => None,
+            name => Some(target::app_name(name)?),
+        };
+        let view = self.view(request.stale).await?;
+        let own = view.state.volumes.values().filter(|record| {
+            let app = &record.key.app;
+            app.tenant == tenant && only.as_ref().is_none_or(|only| *only == app.app)
+        });
+        let volumes = own.map(|record| shown(&view.state, record)).collect();
+        Ok(Response::new(v1::ListVolumesReply { volumes, index: view.state.index }))
+    }
+
+    async fn inspect(
+        &self,
+        request: Request<v1::VolumeRequest>,
+    ) -> Result<Response<v1::InspectVolumesReply>, Status> {
+        let request = request.into_inner();
+        let tenant = tenant(&request.tenant)?;
+        let view = self.view(false).await?;
+        let records = find(&view.state, &tenant, &Wanted::read(&request.volume)?)?;
+        let asked = records.iter().map(|record| async {
+            let mut view = shown(&view.state, record);
+            let down = || match view.node.as_str() {
+                "" => HostError::Unable("its node is no longer in the cluster".into()),
+                node => HostError::Unable(format!("node {node} is down")),
+            };
+            let usage = match view.node_is_up {
+                true => self.host.volume_usage(record).await,
+                false => Err(down()),
+            };
+            match usage {
+                Ok(usage) => {
+                    let usage = usage.unwrap_or_default();
+                    view.usage = Some(v1::VolumeUsage { bytes: usage.bytes, files: usage.files });
+                }
+                Err(error) => view.usage_unknown = error.to_string(),
+            }
+            view
+        });
+        let volumes = futures_util::future::join_all(asked).await;
+        Ok(Response::new(v1::InspectVolumesReply { volumes }))
+    }
+
+    async fn remove(&self, request: Request<v1::VolumeRequest>) -> Result<Response<v1::ChangeReply>, Status> {
+        let request = request.into_inner();
+        let tenant = tenant(&request.tenant)?;
+        let wanted = Wanted::read(&request.volume)?;
+        let view = self.view(false).await?;
+        find(&view.state, &tenant, &wanted)?;
+        let app = AppKey { tenant, app: wanted.app };
+        self.change(Action::RemoveVolume { app, name: wanted.name, slot: wanted.slot }).await
+    }
+}
+
+/// `shop/data`, `shop/data.2`.
+pub(in crate::api) struct Wanted {
+    pub app: crate::model::ids::AppName,
+    pub name: String,
+    pub slot: Option<u32>,
+}
+
+impl Wanted {
+    pub fn read(text: &str) -> Result<Self, Fault> {
+        let bad = || {
+            Fault::Invalid(format!(
+                "invalid volume {text:?}: use APP/NAME or APP/NAME.SLOT, such as shop/data.1"
+            ))
+        };
+        let (app, rest) = text.split_once('/').ok_or_else(bad)?;
+        let (name, slot) = match rest.rsplit_once('.') {
+            Some((name, slot)) => (name, Some(slot.parse().map_err(|_| bad())?)),
+            None => (rest, None),
+        };
+        if name.is_empty() || name.contains('/') {
+            return Err(bad());
+        }
+        Ok(Wanted { app: target::app_name(app)?, name: name.to_owned(), slot })
+    }
+}
+
+pub(in crate::api) fn find(
+    state: &ClusterState,
+    tenant: &TenantName,
+    wanted: &Wanted,
+) -> Result<Vec<Arc<VolumeRecord>>, Fault> {
+    let app = AppKey { tenant: tenant.clone(), app: wanted.app.clone() };
+    let of_app: Vec<_> = state.volumes_of(&app).cloned().collect();
+    let is_wanted = |record: &&Arc<VolumeRecord>| {
+        record.key.name == wanted.name && wanted.slot.is_none_or(|slot| slot == record.key.slot)
+    };
+    let found: Vec<_> = of_app.iter().filter(is_wanted).cloned().collect();
+    if !found.is_empty() {
+        return Ok(found);
+    }
+    // The data of an app that is gone may be here still.
+    if of_app.is_empty() && state.app(&app).is_none() {
+        return Err(target::no_app(state, tenant, &wanted.app));
+    }
+    let slots: Vec<String> = of_app
+        .iter()
+        .filter(|record| record.key.name == wanted.name)
+        .map(|record| record.key.slot.to_string())
+        .collect();
+    let slot = wanted.slot.map(|slot| format!(".{slot}")).unwrap_or_default();
+    let hint = match nearest(&wanted.name, of_app.iter().map(|record| record.key.name.as_str())) {
+        _ if !slots.is_empty() => format!("there is {}", slots.join(", ")),
+        Some(near) => format!("did you mean {app}/{near}?"),
+        None if of_app.is_empty() => "it has none".into(),
+        None => format!("see `nodectl volume ls {app}`"),
+    };
+    Err(Fault::NotFound(format!("app {app} has no volume {}{slot}: {hint}", wanted.name)))
+}
+
+fn shown(state: &ClusterState, record: &VolumeRecord) -> v1::VolumeView {
+    let node = state.nodes.get(&record.node);
+    let app = state.app(&record.key.app);
+    let spec = app.and_then(|app| {
+        let release = target::release_of(state, app)?;
+        release.spec.processes.get(&record.process)
+    });
+    let mount = spec
+        .and_then(|spec| spec.mounts.iter().find(|mount| mount.volume() == Some(record.key.name.as_str())));
+    let reserved_bytes = mount.and_then(|mount| match mount.source {
+        Source::Volume { size_bytes, .. } => size_bytes,
+        Source::Tmpfs { .. } | Source::Host { .. } => None,
+    });
+    v1::VolumeView {
+        record: Some(record.into()),
+        node: node.map(|node| node.name.to_string()).unwrap_or_default(),
+        zone: node.map(|node| node.zone.to_string()).unwrap_or_default(),
+        node_is_up: node.is_some_and(|node| node.status == NodeStatus::Up),
+        used_by: state.user_of(record).map(|user| user.name()).unwrap_or_default(),
+        path: mount.map(|mount| mount.path.clone()).unwrap_or_default(),
+        reserved_bytes,
+        usage: None,
+        usage_unknown: String::new(),
+    }
+}

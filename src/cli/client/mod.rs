@@ -1,0 +1,244 @@
+//! Connects to a node on first use, over a Unix socket or the mesh, and explains connection errors.
+
+pub(super) mod address;
+pub(super) mod follow;
+pub(super) mod resolve;
+pub(super) mod upload;
+
+use super::commands::nodes::login::Login;
+use super::failure::Failure;
+use crate::proto::v1::apps_client::AppsClient;
+use crate::proto::v1::cluster_client::ClusterClient;
+use crate::proto::v1::config_client::ConfigClient;
+use crate::proto::v1::events_client::EventsClient;
+use crate::proto::v1::images_client::ImagesClient;
+use crate::proto::v1::ingress_client::IngressClient;
+use crate::proto::v1::instances_client::InstancesClient;
+use crate::proto::v1::nodes_client::NodesClient;
+use crate::proto::v1::registry_client::RegistryClient;
+use crate::proto::v1::secrets_client::SecretsClient;
+use crate::proto::v1::ssh_keys_client::SshKeysClient;
+use crate::proto::v1::tokens_client::TokensClient;
+use crate::proto::v1::volumes_client::VolumesClient;
+use address::Address;
+use hyper_util::rt::TokioIo;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use tokio::net::UnixStream;
+use tonic::transport::{Channel, Endpoint};
+
+/// A request that only reads or changes the state. Long enough for an election in between.
+const ANSWER_WITHIN: Duration = Duration::from_secs(30);
+
+/// Every secret sealed anew: a command of half a megabyte at a time, each a round of the voters.
+pub const RESEAL_WITHIN: Duration = Duration::from_secs(15 * 60);
+
+/// Where to connect; cheap, connects when asked to.
+pub struct Client {
+    given: Option<String>,
+}
+
+impl Client {
+    pub fn new(given: Option<String>) -> Self {
+        Self { given }
+    }
+
+    /// Whether it is the cluster that answers, and not the node of this machine.
+    ///
+    /// # Errors
+    /// The address is none.
+    pub fn is_far(&self) -> anyhow::Result<bool> {
+        Ok(matches!(address::resolve(self.given.as_deref())?, Address::Mesh { .. }))
+    }
+
+    pub async fn apps(&self) -> anyhow::Result<AppsClient<Channel>> {
+        Ok(AppsClient::new(self.channel().await?).max_decoding_message_size(crate::proto::STATUS_BYTES_MAX))
+    }
+    pub async fn instances(&self) -> anyhow::Result<InstancesClient<Channel>> {
+        Ok(InstancesClient::new(self.channel().await?))
+    }
+    pub async fn images(&self) -> anyhow::Result<ImagesClient<Channel>> {
+        Ok(ImagesClient::new(self.channel().await?))
+    }
+    pub async fn registry(&self) -> anyhow::Result<RegistryClient<Channel>> {
+        Ok(RegistryClient::new(self.channel().await?))
+    }
+    pub async fn nodes(&self) -> anyhow::Result<NodesClient<Channel>> {
+        Ok(NodesClient::new(self.channel().await?))
+    }
+    pub async fn cluster(&self) -> anyhow::Result<ClusterClient<Channel>> {
+        Ok(ClusterClient::new(self.channel().await?))
+    }
+    pub async fn tokens(&self) -> anyhow::Result<TokensClient<Channel>> {
+        Ok(TokensClient::new(self.channel().await?))
+    }
+    pub async fn volumes(&self) -> anyhow::Result<VolumesClient<Channel>> {
+        Ok(VolumesClient::new(self.channel().await?))
+    }
+    pub async fn config(&self) -> anyhow::Result<ConfigClient<Channel>> {
+        Ok(ConfigClient::new(self.channel().await?))
+    }
+    pub async fn secrets(&self) -> anyhow::Result<SecretsClient<Channel>> {
+        Ok(SecretsClient::new(self.channel().await?))
+    }
+    pub async fn ingress(&self) -> anyhow::Result<IngressClient<Channel>> {
+        Ok(IngressClient::new(self.channel().await?))
+    }
+    pub async fn ssh_keys(&self) -> anyhow::Result<SshKeysClient<Channel>> {
+        Ok(SshKeysClient::new(self.channel().await?))
+    }
+    pub async fn events(&self) -> anyhow::Result<EventsClient<Channel>> {
+        Ok(EventsClient::new(self.channel().await?))
+    }
+
+    /// For what no node serves.
+    pub async fn any_channel(&self) -> anyhow::Result<Channel> {
+        self.channel().await
+    }
+
+    /// The address in words, for messages.
+    pub fn address(&self) -> anyhow::Result<Address> {
+        address::resolve(self.given.as_deref())
+    }
+
+    pub(super) async fn channel(&self) -> anyhow::Result<Channel> {
+        match self.address()? {
+            Address::Socket { socket, named } => by_socket(socket, named).await,
+            Address::Mesh { addresses, login } => by_mesh(addresses, &login).await,
+        }
+    }
+}
+
+async fn by_socket(socket: PathBuf, named: bool) -> anyhow::Result<Channel> {
+    // Connect once by hand: its error is exact, tonic's is "transport error".
+    let first = connect(&socket).await.map_err(|error| unreachable(&socket, named, &error))?;
+    let mut first = Some(first);
+    let connector = tower::service_fn(move |_| {
+        let first = first.take();
+        let socket = socket.clone();
+        async move {
+            let stream = match first {
+                Some(stream) => stream,
+                None => connect(&socket).await?,
+            };
+            Ok::<_, io::Error>(TokioIo::new(stream))
+        }
+    });
+    // The name is never looked up; HTTP/2 wants one.
+    let endpoint = Endpoint::from_static("http://nodectl.internal")
+        .http2_keep_alive_interval(Duration::from_secs(20))
+        .keep_alive_timeout(Duration::from_secs(20));
+    endpoint.connect_with_connector(connector).await.map_err(|error| {
+        Failure::new(format!("could not communicate with the node: {}", root_cause(&error))).into()
+    })
+}
+
+/// The first of the servers that answers; the login is renewed on the way, well before its end.
+async fn by_mesh(addresses: Vec<String>, login: &Login) -> anyhow::Result<Channel> {
+    let channel =
+        crate::mesh::channel_to_any(addresses.clone(), &login.credentials).await.map_err(|error| {
+            Failure::new(format!("could not reach any server: {error}")).hint(format!(
+                "tried {}; if they moved, or your login was revoked: nodectl login ADDR --token …",
+                addresses.join(", ")
+            ))
+        })?;
+    let now = super::output::units::now_ms();
+    let (from, until) = (login.credentials.not_before().unix_ms, login.credentials.not_after().unix_ms);
+    // Halfway through its life.
+    if now > from + until.saturating_sub(from) / 2 {
+        // One that cannot be renewed now may be the next time.
+        let _ = renew(&channel, login).await;
+    }
+    Ok(channel)
+}
+
+async fn renew(channel: &Channel, login: &Login) -> anyhow::Result<()> {
+    let fresh = crate::pki::Request::generate()?;
+    let message = crate::proto::v1::RenewRequest {
+        certificate_request: bytes::Bytes::copy_from_slice(fresh.der()),
+        proxy: false,
+    };
+    let mut client = crate::proto::v1::access_client::AccessClient::new(channel.clone());
+    let reply = client.renew(request(message)).await?.into_inner();
+    let root = login.credentials.roots()[0].clone();
+    login.renewed(&fresh.into_credentials(reply.certificate.to_vec().into(), root)?)
+}
+
+/// A request with the deadline of everything that is answered at once.
+pub fn request<T>(message: T) -> tonic::Request<T> {
+    request_within(message, ANSWER_WITHIN)
+}
+
+/// A request that may take longer.
+pub fn request_within<T>(message: T, deadline: Duration) -> tonic::Request<T> {
+    let mut request = tonic::Request::new(message);
+    request.set_timeout(deadline);
+    request
+}
+
+/// Connects to a socket, also where its path is longer than the 108 bytes of a socket address:
+/// then by way of its folder, opened, and the short path that the kernel gives every open file.
+async fn connect(socket: &Path) -> io::Result<UnixStream> {
+    const LONGEST: usize = 107;
+    if socket.as_os_str().len() <= LONGEST {
+        return UnixStream::connect(socket).await;
+    }
+    connect_far(socket).await
+}
+
+#[cfg(target_os = "linux")]
+async fn connect_far(socket: &Path) -> io::Result<UnixStream> {
+    use rustix::fs::{Mode, OFlags};
+    use std::os::fd::AsRawFd;
+    let (Some(parent), Some(name)) = (socket.parent(), socket.file_name()) else {
+        return Err(io::ErrorKind::InvalidInput.into());
+    };
+    let folder = rustix::fs::open(parent, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
+    let short = Path::new("/proc/self/fd").join(folder.as_raw_fd().to_string()).join(name);
+    UnixStream::connect(short).await
+}
+
+#[cfg(not(target_os = "linux"))]
+async fn connect_far(socket: &Path) -> io::Result<UnixStream> {
+    UnixStream::connect(socket).await
+}
+
+fn unreachable(socket: &Path, named: bool, error: &io::Error) -> anyhow::Error {
+    let at = socket.display();
+    match error.kind() {
+        io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused => {
+            let failure = Failure::new(format!("no node is listening at unix://{at}"));
+            if named {
+                failure.hint(
+                    "start a node in another terminal: `nodectl dev --data-dir DIR`\nor, \
+                     on a worker (workers have no socket): `nodectl login ADDR --token …`",
+                )
+            } else {
+                let mut hint = "start one in another terminal: `nodectl dev`\nor log in to a cluster \
+                 (required on a worker): `nodectl login ADDR --token …`\nor, if it uses another data \
+                 directory: NODECTL_ADDR=unix://DIR/api.sock"
+                    .to_owned();
+                if !rustix::process::geteuid().is_root() {
+                    hint.push_str("\nor, if root started it: run this with sudo");
+                }
+                failure.hint(hint)
+            }
+        }
+        io::ErrorKind::PermissionDenied => {
+            Failure::new(format!("permission denied on the node's socket unix://{at}"))
+                .hint("run as the user that started the node (with sudo, if that was root)")
+        }
+        _ => Failure::new(format!("could not connect to unix://{at}: {error}"))
+            .hint("check the path: the socket is api.sock in the node's data directory"),
+    }
+    .into()
+}
+
+fn root_cause(error: &(dyn std::error::Error + 'static)) -> String {
+    let mut cause = error;
+    while let Some(deeper) = cause.source() {
+        cause = deeper;
+    }
+    cause.to_string()
+}

@@ -1,0 +1,135 @@
+//! `nodectl app ls` and `app rm`.
+
+use crate::cli::args::{AppRmArguments, ReadArguments};
+use crate::cli::client::follow::{self, Backoff};
+use crate::cli::client::{Client, request};
+use crate::cli::commands::deployments::deploy_watch::INTERRUPTED;
+use crate::cli::failure::from_status;
+use crate::cli::output::{Out, Tone, say, shows_progress};
+use crate::cli::views;
+use crate::proto::v1::{AppRequest, ListAppsRequest, StatusRequest};
+use indicatif::{ProgressBar, ProgressStyle};
+use std::process::ExitCode;
+use std::time::Duration;
+use tonic::{Code, Status};
+
+pub async fn list(args: ReadArguments, client: Client) -> anyhow::Result<()> {
+    let out = Out::new(args.output);
+    out.note_age(args.stale);
+    let message = ListAppsRequest { stale: args.stale, ..ListAppsRequest::default() };
+    let reply = client.apps().await?.list(request(message)).await.map_err(from_status)?.into_inner();
+    if out.is_json() {
+        let nodes = views::node_names(&reply.nodes);
+        let apps = reply.apps.iter().map(|app| views::App::new(app, &nodes)).collect();
+        return out.json(&views::AppList { apps });
+    }
+    super::status::show_all(&out, &reply.apps)
+}
+
+/// Removes an app and, unless told otherwise, returns only when it is gone: what is said next
+/// finds its name free.
+pub async fn remove(args: AppRmArguments, client: Client) -> anyhow::Result<ExitCode> {
+    let out = Out::new(args.output);
+    let app = &args.app.or(args.app_flag).expect("clap requires one of them");
+    let message = AppRequest { app: app.clone(), volumes: args.volumes, ..Default::default() };
+    let reply = client.apps().await?.remove(request(message)).await.map_err(from_status)?.into_inner();
+    let change = views::Change { target: app.clone(), changed: reply.changed, index: reply.index };
+    if args.detach {
+        if out.is_json() {
+            out.json(&change)?;
+        } else if reply.changed {
+            out.line(format!("removing {app} once its instances have stopped"))?;
+            out.next(format!("nodectl status {app} --watch"));
+        } else {
+            out.line(format!("{app} is already being removed"))?;
+        }
+        return Ok(ExitCode::SUCCESS);
+    }
+    let bar = progress(&out);
+    let gone = tokio::select! {
+        gone = until_gone(app, &client, &bar) => Some(gone),
+        _ = tokio::signal::ctrl_c() => None,
+    };
+    bar.finish_and_clear();
+    let Some(gone) = gone else {
+        say(Tone::Warn, &format!("\nremoval of {app} continues in the background"));
+        return Ok(ExitCode::from(INTERRUPTED));
+    };
+    gone?;
+    if out.is_json() {
+        out.json(&change)?;
+    } else {
+        out.line(format!("removed {app}"))?;
+        let kept = super::volume::names_of(app, &client).await;
+        match kept.as_slice() {
+            [] => out.next("nodectl image gc"),
+            names => {
+                out.note(format!("volumes kept (reused if {app} is deployed again): {}", names.join(", ")));
+                out.next(format!("nodectl volume ls {app}, or nodectl image gc"));
+            }
+        }
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn progress(out: &Out) -> ProgressBar {
+    if !shows_progress(out) {
+        return ProgressBar::hidden();
+    }
+    let bar = ProgressBar::new_spinner();
+    bar.set_style(
+        ProgressStyle::with_template("{spinner} {wide_msg} {elapsed}")
+            .expect("the template is constant and good"),
+    );
+    bar.enable_steady_tick(Duration::from_millis(100));
+    bar
+}
+
+/// Returns when the app is not there any more, or one that was made anew has its name.
+async fn until_gone(app: &str, client: &Client, bar: &ProgressBar) -> anyhow::Result<()> {
+    // The removal itself was answered: from here on, a lost connection is waited out.
+    let mut backoff = if bar.is_hidden() { Backoff::default() } else { Backoff::quiet() };
+    backoff.succeeded();
+    loop {
+        let lost = match watch_once(app, client, bar, &mut backoff).await {
+            Ok(()) => return Ok(()),
+            Err(error) if is_not_found(&error) => return Ok(()),
+            Err(error) => error,
+        };
+        bar.set_message(follow::LOST);
+        backoff.wait(lost).await?;
+    }
+}
+
+async fn watch_once(
+    app: &str,
+    client: &Client,
+    bar: &ProgressBar,
+    backoff: &mut Backoff,
+) -> anyhow::Result<()> {
+    let message = StatusRequest { tenant: String::new(), target: app.to_owned(), follow: true, stale: false };
+    let mut stream = client.apps().await?.status(message).await?.into_inner();
+    // What keeps it, which may be a node that does not come back.
+    let mut told = Vec::new();
+    while let Some(reply) = stream.message().await? {
+        backoff.succeeded();
+        let Some(status) = reply.apps.first() else { return Ok(()) };
+        if !status.app.as_ref().is_some_and(|app| app.removing) {
+            return Ok(());
+        }
+        if told != status.problems {
+            told.clone_from(&status.problems);
+            told.iter().for_each(|problem| bar.suspend(|| say(Tone::Warn, &format!("waiting: {problem}"))));
+        }
+        bar.set_message(match status.instances.len() {
+            0 => format!("removing {app}"),
+            1 => format!("removing {app}: stopping 1 instance"),
+            count => format!("removing {app}: stopping {count} instances"),
+        });
+    }
+    Err(Status::unavailable("the watch ended early").into())
+}
+
+fn is_not_found(error: &anyhow::Error) -> bool {
+    error.downcast_ref::<Status>().is_some_and(|status| status.code() == Code::NotFound)
+}

@@ -1,0 +1,435 @@
+//! `nodectl config`: the variables of an app, and of sets that apps share.
+
+pub(in crate::cli) mod dotenv;
+mod values;
+
+use crate::cli::args::OutputArguments;
+use crate::cli::client::{Client, request};
+use crate::cli::commands::deployments::redeploy::{self, RollArguments, RolledView};
+use crate::cli::failure::{Failure, from_status};
+use crate::cli::output::units;
+use crate::cli::output::{Cell, Out, Table, Tone};
+use crate::cli::target::{choose_app, parse_app, parse_set};
+use crate::proto::v1::{
+    ChangeConfigReply, ChangeConfigRequest, ConfigChanged, ConfigKey, ListConfigSetsRequest,
+    RemoveConfigSetRequest, ShowConfigRequest, config_key::Owner,
+};
+use clap::{Args, Subcommand};
+use serde::Serialize;
+use std::collections::BTreeMap;
+use std::process::ExitCode;
+
+#[derive(Subcommand, Debug)]
+pub enum ConfigVerb {
+    /// Set variables in an app (and roll it out) or in a shared config set
+    #[command(
+        long_about = "Set variables in an app or in a shared config set.\n\nA change to an app is \
+         rolled out immediately, unless --no-deploy is given. A change to a config set lists the \
+         affected apps; --deploy rolls them out and --only selects among them.\n\nPrecedence, lowest \
+         first: config sets in manifest order, [env], the app's config, the process's env.",
+        after_help = "Examples:\n  nodectl config set LOG_LEVEL=debug\n  nodectl config set LOG_LEVEL=debug -a shop --no-deploy\n  \
+        nodectl config set --set common SENTRY=https://… --dry-run\n  \
+        nodectl config set --set common SENTRY=https://… --deploy --only shop"
+    )]
+    Set(SetArguments),
+    /// Set variables from a .env file
+    #[command(after_help = "Example:\n  nodectl config import .env.production -a shop")]
+    Import(values::ImportArguments),
+    /// Print the value of one variable
+    #[command(after_help = "Example:\n  nodectl config get DATABASE_URL -a shop")]
+    Get(values::GetArguments),
+    /// Unset variables in an app (and roll it out) or in a shared config set
+    #[command(after_help = "Example:\n  nodectl config unset LOG_LEVEL -a shop")]
+    Unset(UnsetArguments),
+    /// Show the variables of an app's next release or of a config set
+    #[command(after_help = "Examples:\n  nodectl config show --origin\n  nodectl config show --set common")]
+    Show(ShowArguments),
+    /// List recent changes, newest first
+    #[command(after_help = "Example:\n  nodectl config history --set common")]
+    History(WhoseOnly),
+    /// List config sets and the apps that use them
+    #[command(after_help = "Example:\n  nodectl config ls -o json")]
+    Ls(ListArguments),
+    /// Remove an unused config set
+    #[command(after_help = "Example:\n  nodectl config rm old-common")]
+    Rm(RemoveArguments),
+}
+
+/// Whose config: an app's, or a set's.
+#[derive(Args, Debug, Clone)]
+pub struct Whose {
+    /// App name [default: the app in ./nodectl.toml]
+    #[arg(short, long, value_parser = parse_app)]
+    app: Option<String>,
+    /// Shared config set, which apps use with `config = ["NAME"]` in their manifests
+    #[arg(long, value_name = "NAME", value_parser = parse_set, conflicts_with = "app")]
+    set: Option<String>,
+}
+
+#[derive(Args, Debug)]
+pub struct SetArguments {
+    /// Variables to set; omit to create an empty config set
+    #[arg(value_name = "KEY=VALUE", value_parser = parse_pair, required_unless_present = "set")]
+    pairs: Vec<(String, String)>,
+    #[command(flatten)]
+    common: ChangeArguments,
+}
+
+#[derive(Args, Debug)]
+pub struct UnsetArguments {
+    /// Variables to unset
+    #[arg(value_name = "KEY", required = true)]
+    variables: Vec<String>,
+    #[command(flatten)]
+    common: ChangeArguments,
+}
+
+#[derive(Args, Debug)]
+pub struct ChangeArguments {
+    #[command(flatten)]
+    whose: Whose,
+    #[command(flatten)]
+    roll: RollArguments,
+    /// Save an app's change for its next deploy without rolling it out
+    #[arg(long, conflicts_with_all = ["deploy", "set"])]
+    no_deploy: bool,
+    #[command(flatten)]
+    output: OutputArguments,
+}
+
+#[derive(Args, Debug)]
+pub struct ShowArguments {
+    #[command(flatten)]
+    whose: Whose,
+    /// Show the source of each variable
+    #[arg(long)]
+    origin: bool,
+    #[command(flatten)]
+    output: OutputArguments,
+}
+
+#[derive(Args, Debug)]
+pub struct WhoseOnly {
+    #[command(flatten)]
+    whose: Whose,
+    #[command(flatten)]
+    output: OutputArguments,
+}
+
+#[derive(Args, Debug)]
+pub struct ListArguments {
+    #[command(flatten)]
+    output: OutputArguments,
+}
+
+#[derive(Args, Debug)]
+pub struct RemoveArguments {
+    #[arg(value_name = "NAME", value_parser = parse_set)]
+    set: String,
+    #[command(flatten)]
+    output: OutputArguments,
+}
+
+fn parse_pair(text: &str) -> Result<(String, String), String> {
+    match text.split_once('=') {
+        Some((name, value)) if !name.is_empty() => Ok((name.to_owned(), value.to_owned())),
+        _ => Err("write KEY=VALUE, such as LOG_LEVEL=debug".to_owned()),
+    }
+}
+
+impl Whose {
+    /// Whose it is, and how it is named in a command.
+    fn choose(&self, out: &Out) -> anyhow::Result<(ConfigKey, String)> {
+        if let Some(set) = &self.set {
+            let key = ConfigKey { tenant: String::new(), owner: Some(Owner::Set(set.clone())) };
+            return Ok((key, format!("--set {set}")));
+        }
+        let chosen = choose_app(self.app.as_ref())?;
+        if let Some(note) = &chosen.note {
+            out.note(note);
+        }
+        let app = chosen.target.app;
+        let key = ConfigKey { tenant: String::new(), owner: Some(Owner::App(app.clone())) };
+        Ok((key, format!("-a {app}")))
+    }
+}
+
+pub async fn run(verb: ConfigVerb, client: Client) -> anyhow::Result<ExitCode> {
+    match verb {
+        ConfigVerb::Set(args) => {
+            let mut set = BTreeMap::new();
+            for (name, value) in args.pairs {
+                if set.insert(name.clone(), value).is_some() {
+                    return Err(Failure::usage(format!("{name} is set twice")).into());
+                }
+            }
+            return change(args.common, set, Vec::new(), client).await;
+        }
+        ConfigVerb::Unset(args) => {
+            return change(args.common, BTreeMap::new(), args.variables, client).await;
+        }
+        ConfigVerb::Import(args) => return values::import(args, client).await,
+        ConfigVerb::Get(args) => values::get(args, client).await?,
+        ConfigVerb::Show(args) => show(args, client).await?,
+        ConfigVerb::History(args) => history(args, client).await?,
+        ConfigVerb::Ls(args) => list(args, client).await?,
+        ConfigVerb::Rm(args) => remove(args, client).await?,
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+#[derive(Serialize)]
+struct ChangeView {
+    changed: bool,
+    variables: Vec<String>,
+    number: u64,
+    dry_run: bool,
+    apps: Vec<RolledView>,
+}
+
+async fn change(
+    args: ChangeArguments,
+    set: BTreeMap<String, String>,
+    unset: Vec<String>,
+    client: Client,
+) -> anyhow::Result<ExitCode> {
+    let out = Out::new(args.output).surviving_reader();
+    let (key, whose) = args.whose.choose(&out)?;
+    let mut asked = args.roll;
+    // As Heroku has it; a set's change may concern many apps, and asks first.
+    asked.deploy |= args.whose.set.is_none() && !args.no_deploy;
+    asked.check()?;
+    let message = ChangeConfigRequest { key: Some(key), set, unset, roll: Some(asked.request()) };
+    let reply = client.config().await?.change(request(message)).await.map_err(from_status)?.into_inner();
+    if out.is_json() {
+        out.json_line(&ChangeView {
+            changed: reply.changed,
+            variables: reply.changed_variables,
+            number: reply.number,
+            dry_run: asked.dry_run,
+            apps: reply.apps.iter().map(RolledView::new).collect(),
+        })?;
+        return redeploy::follow(&out, &client, &reply.apps, &asked).await;
+    }
+    say_changed(&out, &reply, asked.dry_run, &whose)?;
+    let how = match args.whose.set {
+        Some(_) => format!("run nodectl config set {whose} --deploy again, or deploy each app"),
+        None => "nodectl deploy".to_owned(),
+    };
+    let ended = redeploy::show(&out, &client, &reply.apps, &asked, &how).await?;
+    if args.whose.set.is_none() && reply.changed && ended == ExitCode::FAILURE {
+        out.note("the change is saved and applies to the next deploy");
+        out.next(format!("nodectl config history {whose} lists earlier changes"));
+    }
+    Ok(ended)
+}
+
+fn say_changed(out: &Out, reply: &ChangeConfigReply, dry_run: bool, whose: &str) -> anyhow::Result<()> {
+    let changed = match (&reply.changed_variables[..], dry_run) {
+        ([], false) if reply.number <= 1 && whose.starts_with("--set") => {
+            "the set has no variables yet".to_owned()
+        }
+        ([], _) => "already up to date".to_owned(),
+        (names, true) => format!("would change {}", names.join(", ")),
+        (names, false) => format!("changed {}", names.join(", ")),
+    };
+    out.line(changed)?;
+    if reply.apps.is_empty() {
+        out.note(match whose.strip_prefix("--set ") {
+            Some(set) => format!("no app uses it yet: add config = [\"{set}\"] to a manifest"),
+            None => "the app does not exist yet; this applies to its first deploy".to_owned(),
+        });
+    }
+    reply.notes.iter().for_each(|note| out.note(note));
+    Ok(())
+}
+
+#[derive(Serialize)]
+struct ShowView {
+    release: Option<u64>,
+    used_by: Vec<String>,
+    variables: Vec<VariableView>,
+    notes: Vec<String>,
+}
+
+#[derive(Serialize)]
+struct VariableView {
+    variable: String,
+    value: String,
+    origin: String,
+    pending: bool,
+}
+
+async fn show(args: ShowArguments, client: Client) -> anyhow::Result<()> {
+    let out = Out::new(args.output);
+    let (key, whose) = args.whose.choose(&out)?;
+    let message = ShowConfigRequest { key: Some(key) };
+    let reply = client.config().await?.show(request(message)).await.map_err(from_status)?.into_inner();
+    if out.is_json() {
+        let variables = reply.values.into_iter().map(|value| VariableView {
+            variable: value.variable,
+            value: value.value,
+            origin: value.origin,
+            pending: value.pending,
+        });
+        return out.json(&ShowView {
+            release: reply.release,
+            used_by: reply.used_by,
+            variables: variables.collect(),
+            notes: reply.notes,
+        });
+    }
+    if reply.values.is_empty() {
+        out.line("no variables")?;
+    }
+    if args.origin {
+        let mut table = Table::new(&["VARIABLE", "ORIGIN", "VALUE"]);
+        for value in &reply.values {
+            table.row(vec![
+                Cell::toned(value.variable.clone(), Tone::Bold),
+                value.origin.clone().into(),
+                value.value.clone().into(),
+            ]);
+        }
+        if !reply.values.is_empty() {
+            out.table(&table)?;
+        }
+        reply.notes.iter().for_each(|note| out.note(note));
+    } else {
+        for value in &reply.values {
+            out.line(format!("{}={}", value.variable, crate::cli::output::plain(&value.value)))?;
+        }
+    }
+    let pending: Vec<&str> =
+        reply.values.iter().filter(|value| value.pending).map(|value| value.variable.as_str()).collect();
+    if let (Some(release), false) = (reply.release, pending.is_empty()) {
+        out.note(format!("not in v{release}, pending for the next release: {}", pending.join(", ")));
+    }
+    match (whose.starts_with("--set"), reply.used_by.is_empty()) {
+        (true, true) => out.note("no app uses it"),
+        (true, false) => out.note(format!("used by {}", reply.used_by.join(", "))),
+        (false, _) => {}
+    }
+    Ok(())
+}
+
+#[derive(Serialize)]
+struct HistoryView {
+    changes: Vec<HistoryChange>,
+}
+
+#[derive(Serialize)]
+struct HistoryChange {
+    number: u64,
+    at: String,
+    by: String,
+    variables: BTreeMap<String, ChangedView>,
+}
+
+#[derive(Serialize)]
+struct ChangedView {
+    before: Option<String>,
+    after: Option<String>,
+}
+
+async fn history(args: WhoseOnly, client: Client) -> anyhow::Result<()> {
+    let out = Out::new(args.output);
+    let (key, _) = args.whose.choose(&out)?;
+    let message = ShowConfigRequest { key: Some(key) };
+    let reply = client.config().await?.history(request(message)).await.map_err(from_status)?.into_inner();
+    if out.is_json() {
+        let view = |(name, changed): (String, ConfigChanged)| {
+            (name, ChangedView { before: changed.before, after: changed.after })
+        };
+        let changes = reply.changes.into_iter().map(|change| HistoryChange {
+            number: change.number,
+            at: units::rfc3339(change.at_ms),
+            by: change.by,
+            variables: change.changes.into_iter().map(view).collect(),
+        });
+        return out.json(&HistoryView { changes: changes.collect() });
+    }
+    if reply.changes.is_empty() {
+        return out.line("no changes");
+    }
+    let mut table = Table::new(&["CHANGE", "BY", "AGE", "WHAT"]);
+    for change in &reply.changes {
+        for (at, (name, changed)) in change.changes.iter().enumerate() {
+            let what = match (&changed.before, &changed.after) {
+                (None, Some(after)) => format!("+ {name}={after}"),
+                (Some(before), None) => format!("- {name}={before}"),
+                (Some(before), Some(after)) => format!("~ {name}={before} → {after}"),
+                (None, None) => continue,
+            };
+            let first = |text: String| if at == 0 { text } else { String::new() };
+            table.row(vec![
+                Cell::toned(first(change.number.to_string()), Tone::Bold),
+                first(change.by.clone()).into(),
+                first(units::age(change.at_ms)).into(),
+                what.into(),
+            ]);
+        }
+    }
+    out.table(&table)
+}
+
+#[derive(Serialize)]
+struct SetsView {
+    sets: Vec<SetView>,
+}
+
+#[derive(Serialize)]
+struct SetView {
+    set: String,
+    variables: u32,
+    used_by: Vec<String>,
+    changed_at: String,
+    changed_by: String,
+}
+
+async fn list(args: ListArguments, client: Client) -> anyhow::Result<()> {
+    let out = Out::new(args.output);
+    let message = ListConfigSetsRequest::default();
+    let reply = client.config().await?.list_sets(request(message)).await.map_err(from_status)?.into_inner();
+    if out.is_json() {
+        let sets = reply.sets.into_iter().map(|set| SetView {
+            set: set.name,
+            variables: set.variables,
+            used_by: set.used_by,
+            changed_at: units::rfc3339(set.changed_at_ms),
+            changed_by: set.changed_by,
+        });
+        return out.json(&SetsView { sets: sets.collect() });
+    }
+    if reply.sets.is_empty() {
+        out.line("no config sets")?;
+        out.next("nodectl config set --set NAME KEY=VALUE");
+        return Ok(());
+    }
+    let mut table = Table::new(&["SET", "VARIABLES", "CHANGED BY", "AGE", "USED BY"]);
+    for set in reply.sets {
+        table.row(vec![
+            Cell::toned(set.name, Tone::Bold),
+            set.variables.to_string().into(),
+            set.changed_by.into(),
+            units::age(set.changed_at_ms).into(),
+            set.used_by.join(", ").into(),
+        ]);
+    }
+    out.table(&table)
+}
+
+#[derive(Serialize)]
+struct RemovedView {
+    removed: String,
+}
+
+async fn remove(args: RemoveArguments, client: Client) -> anyhow::Result<()> {
+    let out = Out::new(args.output);
+    let message = RemoveConfigSetRequest { tenant: String::new(), set: args.set.clone() };
+    client.config().await?.remove_set(request(message)).await.map_err(from_status)?;
+    if out.is_json() {
+        return out.json(&RemovedView { removed: args.set });
+    }
+    out.line(format!("removed config set {}", args.set))
+}

@@ -1,0 +1,97 @@
+//! `restart`, `stop`, `start`, `abort`, `promote`, `pause`, `resume`: one request each.
+
+use crate::cli::args::TargetOnly;
+use crate::cli::client::{Client, request};
+use crate::cli::failure::{Failure, from_status};
+use crate::cli::output::Out;
+use crate::cli::target::{self, Target};
+use crate::cli::views;
+use crate::proto::v1::{AppRequest, ChangeReply, RestartRequest};
+
+pub async fn restart(args: TargetOnly, client: Client) -> anyhow::Result<()> {
+    let (out, target) = begin(&args)?;
+    let message = RestartRequest { tenant: String::new(), target: target.to_string() };
+    let reply = client.apps().await?.restart(request(message)).await.map_err(from_status)?.into_inner();
+    end(&out, &target, &reply, "restarting", "has nothing to restart")
+}
+
+pub async fn stop(args: TargetOnly, client: Client) -> anyhow::Result<()> {
+    let (out, target) = begin(&args)?;
+    let message = whole_app(&target, "stop", "`nodectl scale PROCESS=0` stops one process")?;
+    let reply = client.apps().await?.stop(request(message)).await.map_err(from_status)?.into_inner();
+    end(&out, &target, &reply, "stopping", "is already stopped")
+}
+
+pub async fn start(args: TargetOnly, client: Client) -> anyhow::Result<()> {
+    let (out, target) = begin(&args)?;
+    let message = whole_app(&target, "start", "`nodectl scale PROCESS=N` starts one process")?;
+    let reply = client.apps().await?.start(request(message)).await.map_err(from_status)?.into_inner();
+    end(&out, &target, &reply, "starting", "was not stopped")
+}
+
+pub async fn abort(args: TargetOnly, client: Client) -> anyhow::Result<()> {
+    let (out, target) = begin(&args)?;
+    let message = whole_app(&target, "abort", "a rollout applies to the whole app")?;
+    let reply =
+        client.apps().await?.cancel_deployment(request(message)).await.map_err(from_status)?.into_inner();
+    end(&out, &target, &reply, "cancelling the rollout of", "has no running rollout")
+}
+
+pub async fn promote(args: TargetOnly, client: Client) -> anyhow::Result<()> {
+    let (out, target) = begin(&args)?;
+    let message = whole_app(&target, "promote", "a rollout applies to the whole app")?;
+    let reply = client.apps().await?.promote(request(message)).await.map_err(from_status)?.into_inner();
+    end(&out, &target, &reply, "promoting the new release of", "is already promoted")
+}
+
+pub async fn pause(args: TargetOnly, client: Client) -> anyhow::Result<()> {
+    let (out, target) = begin(&args)?;
+    let message = whole_app(&target, "pause", "a rollout applies to the whole app")?;
+    let reply = client.apps().await?.pause(request(message)).await.map_err(from_status)?.into_inner();
+    if reply.changed && !out.is_json() {
+        out.line(format!("paused the rollout of {target}"))?;
+        out.next(format!("nodectl resume {0}, or nodectl abort {0}", target.app));
+        return Ok(());
+    }
+    end(&out, &target, &reply, "pausing the rollout of", "is already paused")
+}
+
+pub async fn resume(args: TargetOnly, client: Client) -> anyhow::Result<()> {
+    let (out, target) = begin(&args)?;
+    let message = whole_app(&target, "resume", "a rollout applies to the whole app")?;
+    let reply = client.apps().await?.resume(request(message)).await.map_err(from_status)?.into_inner();
+    end(&out, &target, &reply, "resuming the rollout of", "was not paused")
+}
+
+fn begin(args: &TargetOnly) -> anyhow::Result<(Out, Target)> {
+    let out = Out::new(args.output);
+    let chosen = target::choose(&args.target)?;
+    if let Some(note) = &chosen.note {
+        out.note(note);
+    }
+    Ok((out, chosen.target))
+}
+
+fn whole_app(target: &Target, verb: &str, instead: &str) -> Result<AppRequest, Failure> {
+    if target.process.is_some() {
+        return Err(Failure::usage(format!("{verb} applies to a whole app, not to {target}"))
+            .hint(format!("nodectl {verb} {}; {instead}", target.app)));
+    }
+    Ok(AppRequest { app: target.app.clone(), ..Default::default() })
+}
+
+fn end(out: &Out, target: &Target, reply: &ChangeReply, doing: &str, already: &str) -> anyhow::Result<()> {
+    if out.is_json() {
+        return out.json(&views::Change {
+            target: target.to_string(),
+            changed: reply.changed,
+            index: reply.index,
+        });
+    }
+    if !reply.changed {
+        return out.line(format!("{target} {already}"));
+    }
+    out.line(format!("{doing} {target}"))?;
+    out.next(format!("nodectl status {} --watch", target.app));
+    Ok(())
+}

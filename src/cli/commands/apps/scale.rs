@@ -1,0 +1,83 @@
+//! `nodectl scale web=5`: how many instances of each process run.
+
+use crate::cli::args::ScaleArguments;
+use crate::cli::client::{Client, request};
+use crate::cli::failure::{Failure, from_status};
+use crate::cli::output::Out;
+use crate::cli::{target, views};
+use crate::proto::v1::ScaleRequest;
+use std::collections::BTreeMap;
+
+/// `web=5`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Count {
+    process: String,
+    count: u32,
+}
+
+/// Reads `PROCESS=COUNT`.
+///
+/// # Errors
+/// It is none.
+pub fn parse_count(text: &str) -> Result<Count, String> {
+    let Some((process, count)) = text.split_once('=') else {
+        return Err("expected PROCESS=COUNT, such as web=5".to_owned());
+    };
+    if let Some((app, process)) = process.split_once('/') {
+        return Err(format!("name the app with -a: {process}={count} -a {app}"));
+    }
+    let process = target::parse_process(process)?;
+    let count =
+        count.parse().map_err(|_| format!("invalid count {count:?}: use a number, such as {process}=5"))?;
+    Ok(Count { process, count })
+}
+
+pub async fn run(args: ScaleArguments, client: Client) -> anyhow::Result<()> {
+    let out = Out::new(args.output);
+    let mut counts = BTreeMap::new();
+    for Count { process, count } in args.counts {
+        if counts.insert(process.clone(), count).is_some_and(|before| before != count) {
+            return Err(Failure::usage(format!("{process} is specified twice")).into());
+        }
+    }
+    let chosen = target::choose_app(args.app.as_ref())?;
+    if let Some(note) = &chosen.note {
+        out.note(note);
+    }
+    let app = chosen.target.app;
+    let message =
+        ScaleRequest { tenant: String::new(), app: app.clone(), counts: counts.clone(), waits: args.yes };
+    let reply = client.apps().await?.scale(request(message)).await.map_err(from_status)?.into_inner();
+    if out.is_json() {
+        return out.json(&views::Scaled { app, counts, changed: reply.changed, index: reply.index });
+    }
+    reply.notes.iter().for_each(|note| out.note(note));
+    let texts: Vec<_> = counts.iter().map(|(process, count)| format!("{process}={count}")).collect();
+    let texts = texts.join(" ");
+    if !reply.changed {
+        return out.line(format!("{app} is already scaled to {texts}"));
+    }
+    out.line(format!("scaling {app} to {texts}"))?;
+    out.next(format!("nodectl status {app} --watch"));
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn counts_name_a_process_and_a_number() {
+        assert_eq!(parse_count("web=5"), Ok(Count { process: "web".into(), count: 5 }));
+        for (text, part) in [
+            ("web", "PROCESS=COUNT"),
+            ("web=", "invalid count"),
+            ("web=-1", "invalid count"),
+            ("Web=1", "a-z"),
+            ("shop/web=5", "web=5 -a shop"),
+        ] {
+            let error = parse_count(text).expect_err(text);
+            assert!(error.contains(part), "{text}: {error}");
+        }
+    }
+}

@@ -1,0 +1,286 @@
+//! `nodectl secret`: manages secrets. Values come from standard input or a hidden prompt.
+
+use crate::cli::args::OutputArguments;
+use crate::cli::client::{Client, RESEAL_WITHIN, request, request_within};
+use crate::cli::commands::deployments::redeploy::{self, RollArguments, RolledView};
+use crate::cli::failure::{Failure, from_status};
+use crate::cli::output::units;
+use crate::cli::output::{Cell, Out, Table, Tone};
+use crate::cli::target::parse_secret;
+use crate::cli::terminal;
+use crate::proto::v1::{
+    ListSecretsRequest, RemoveSecretRequest, RotateKeyRequest, SecretView, SetSecretRequest,
+};
+use clap::{Args, Subcommand};
+use serde::Serialize;
+use std::ffi::OsString;
+use std::io::{IsTerminal, Read};
+use std::process::ExitCode;
+
+/// More than any secret may have, so that the server says so.
+const READ_BYTES_MAX: u64 = 1 << 20;
+
+#[derive(Subcommand, Debug)]
+pub enum SecretVerb {
+    /// Set a secret from standard input or a prompt
+    #[command(
+        long_about = "Set a secret. The value is read from standard input or a hidden prompt, never \
+         from an argument, which other users of the machine could see. One trailing newline is removed \
+         unless --exact is given.\n\nExisting releases keep their value. The apps that use the secret \
+         are listed; --deploy rolls out the new value to them.",
+        after_help = "Examples:\n  nodectl secret set db-password\n  pass show db | nodectl secret set db-password --deploy\n  \
+        nodectl secret set tls-key --exact < key.pem\n\n\
+        In a manifest:  [env]            DB_PASSWORD = { secret = \"db-password\" }\n                \
+        [process.web]    secrets = [\"tls-key\"]     the file /run/secrets/tls-key"
+    )]
+    Set(SetArguments),
+    /// List secrets, their versions and the apps that use them
+    #[command(after_help = "Example:\n  nodectl secret ls")]
+    Ls(ListArguments),
+    /// Remove a secret that no app uses
+    #[command(after_help = "Example:\n  nodectl secret rm old-password")]
+    Rm(RemoveArguments),
+    /// Re-encrypt all secrets with a new key
+    #[command(
+        long_about = "Re-encrypt all secrets with a new key, without downtime or new releases. If \
+         interrupted, it is safe to run again.",
+        after_help = "Example:\n  nodectl secret rotate-key"
+    )]
+    RotateKey(ListArguments),
+}
+
+#[derive(Args, Debug)]
+pub struct SetArguments {
+    // Read by hand: what is wrong here may be a value, and clap would show it.
+    #[arg(value_name = "NAME")]
+    name: OsString,
+    // What may be a value: taken, so that nothing shows it.
+    #[arg(hide = true, allow_hyphen_values = true, num_args = 0..)]
+    values: Vec<OsString>,
+    /// Keep a trailing newline
+    #[arg(long)]
+    exact: bool,
+    #[command(flatten)]
+    roll: RollArguments,
+    #[command(flatten)]
+    output: OutputArguments,
+}
+
+#[derive(Args, Debug)]
+pub struct ListArguments {
+    #[command(flatten)]
+    output: OutputArguments,
+}
+
+#[derive(Args, Debug)]
+pub struct RemoveArguments {
+    #[arg(value_name = "NAME", value_parser = parse_secret)]
+    name: String,
+    #[command(flatten)]
+    output: OutputArguments,
+}
+
+pub async fn run(verb: SecretVerb, client: Client) -> anyhow::Result<ExitCode> {
+    match verb {
+        SecretVerb::Set(args) => return set(args, client).await,
+        SecretVerb::Ls(args) => list(args, client).await?,
+        SecretVerb::Rm(args) => remove(args, client).await?,
+        SecretVerb::RotateKey(args) => rotate(args, client).await?,
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+#[derive(Serialize)]
+struct SetView {
+    secret: String,
+    version: u64,
+    changed: bool,
+    dry_run: bool,
+    apps: Vec<RolledView>,
+}
+
+async fn set(args: SetArguments, client: Client) -> anyhow::Result<ExitCode> {
+    let out = Out::new(args.output).surviving_reader();
+    let name = name_alone(&args)?;
+    args.roll.check()?;
+    let value = read_value(&name, args.exact)?;
+    let message = SetSecretRequest {
+        tenant: String::new(),
+        name: name.clone(),
+        value,
+        roll: Some(args.roll.request()),
+    };
+    let reply = client.secrets().await?.set(request(message)).await.map_err(from_status)?.into_inner();
+    if out.is_json() {
+        out.json_line(&SetView {
+            secret: name,
+            version: reply.version,
+            changed: reply.changed,
+            dry_run: args.roll.dry_run,
+            apps: reply.apps.iter().map(RolledView::new).collect(),
+        })?;
+        return redeploy::follow(&out, &client, &reply.apps, &args.roll).await;
+    }
+    let version = reply.version;
+    out.line(match (reply.changed, args.roll.dry_run) {
+        (false, _) => format!("secret {name} is unchanged (version {version})"),
+        (true, true) => format!("would set secret {name} (version {version})"),
+        (true, false) => format!("set secret {name} (version {version})"),
+    })?;
+    if reply.apps.is_empty() && !args.roll.dry_run {
+        out.note(format!("no app uses it yet: in a manifest, DB_PASSWORD = {{ secret = \"{name}\" }}"));
+    }
+    let how = "nodectl deploy, or repeat this command with --deploy";
+    redeploy::show(&out, &client, &reply.apps, &args.roll, how).await
+}
+
+/// The name, where nothing else was written. What was is not repeated: it may be a value.
+fn name_alone(args: &SetArguments) -> Result<String, Failure> {
+    let name = args.name.to_str().and_then(|name| parse_secret(name).ok());
+    match name {
+        Some(name) if args.values.is_empty() => Ok(name),
+        Some(name) => Err(Failure::usage(
+            "a secret value cannot be passed as an argument: other users of the machine could see it",
+        )
+        .hint(format!(
+            "nodectl secret set {name}, and type it; or pass show db | nodectl secret set {name}"
+        ))),
+        None => Err(Failure::usage("invalid secret name: use a-z, 0-9 and hyphens, at most 40 characters")
+            .hint("run nodectl secret set NAME and type the value at the prompt")),
+    }
+}
+
+fn read_value(name: &str, exact: bool) -> anyhow::Result<Vec<u8>> {
+    if std::io::stdin().is_terminal() {
+        // One for both: between two, what is typed ahead would be shown.
+        let mut hidden = terminal::Hidden::enter()?;
+        let value = hidden.read(&format!("value of {name} (not shown): "))?;
+        let again = hidden.read("confirm: ")?;
+        drop(hidden);
+        if value != again {
+            return Err(Failure::new("the values do not match: nothing was changed").into());
+        }
+        return Ok(value);
+    }
+    let mut value = Vec::new();
+    std::io::stdin().lock().take(READ_BYTES_MAX + 1).read_to_end(&mut value)?;
+    if value.len() as u64 > READ_BYTES_MAX {
+        return Err(Failure::usage(format!("standard input has more than {READ_BYTES_MAX} bytes")).into());
+    }
+    if !exact && value.ends_with(b"\n") {
+        value.pop();
+        if value.ends_with(b"\r") {
+            value.pop();
+        }
+    }
+    if value.is_empty() {
+        return Err(Failure::usage("standard input is empty")
+            .hint(format!("pass show db | nodectl secret set {name}"))
+            .into());
+    }
+    Ok(value)
+}
+
+#[derive(Serialize)]
+struct SecretList {
+    secrets: Vec<Secret>,
+}
+
+#[derive(Serialize)]
+struct Secret {
+    secret: String,
+    version: u64,
+    set_at: String,
+    set_by: String,
+    used_by: Vec<User>,
+}
+
+#[derive(Serialize)]
+struct User {
+    app: String,
+    version: u64,
+}
+
+impl Secret {
+    fn new(view: SecretView) -> Self {
+        let user = |user: crate::proto::v1::SecretUser| User { app: user.app, version: user.version };
+        Self {
+            secret: view.name,
+            version: view.version,
+            set_at: units::rfc3339(view.set_at_ms),
+            set_by: view.set_by,
+            used_by: view.used_by.into_iter().map(user).collect(),
+        }
+    }
+}
+
+async fn list(args: ListArguments, client: Client) -> anyhow::Result<()> {
+    let out = Out::new(args.output);
+    let message = ListSecretsRequest::default();
+    let reply = client.secrets().await?.list(request(message)).await.map_err(from_status)?.into_inner();
+    if out.is_json() {
+        return out.json(&SecretList { secrets: reply.secrets.into_iter().map(Secret::new).collect() });
+    }
+    if reply.secrets.is_empty() {
+        out.line("no secrets")?;
+        out.next("nodectl secret set NAME");
+        return Ok(());
+    }
+    let mut table = Table::new(&["SECRET", "VERSION", "SET BY", "AGE", "USED BY"]);
+    let mut is_behind = false;
+    for view in reply.secrets {
+        let user = |user: &crate::proto::v1::SecretUser| match user.version == view.version {
+            true => user.app.clone(),
+            false => format!("{} (version {})", user.app, user.version),
+        };
+        is_behind |= view.used_by.iter().any(|user| user.version != view.version);
+        let users: Vec<String> = view.used_by.iter().map(user).collect();
+        table.row(vec![
+            Cell::toned(view.name, Tone::Bold),
+            view.version.to_string().into(),
+            view.set_by.into(),
+            units::age(view.set_at_ms).into(),
+            users.join(", ").into(),
+        ]);
+    }
+    out.table(&table)?;
+    if is_behind {
+        out.note("apps on an older version get the latest on their next deploy");
+    }
+    Ok(())
+}
+
+#[derive(Serialize)]
+struct Removed {
+    removed: String,
+}
+
+async fn remove(args: RemoveArguments, client: Client) -> anyhow::Result<()> {
+    let out = Out::new(args.output);
+    let message = RemoveSecretRequest { tenant: String::new(), name: args.name.clone() };
+    client.secrets().await?.remove(request(message)).await.map_err(from_status)?;
+    if out.is_json() {
+        return out.json(&Removed { removed: args.name });
+    }
+    out.line(format!("removed secret {}", args.name))?;
+    out.note("you can no longer roll back to releases that used it");
+    Ok(())
+}
+
+#[derive(Serialize)]
+struct Rotated {
+    values: u64,
+}
+
+async fn rotate(args: ListArguments, client: Client) -> anyhow::Result<()> {
+    let out = Out::new(args.output);
+    let message = request_within(RotateKeyRequest::default(), RESEAL_WITHIN);
+    let reply = client.secrets().await?.rotate_key(message).await.map_err(from_status)?.into_inner();
+    if out.is_json() {
+        return out.json(&Rotated { values: reply.values });
+    }
+    let values = if reply.values == 1 { "value" } else { "values" };
+    out.line(format!("re-encrypted {} {values} with a new key", reply.values))?;
+    out.note("earlier backups and snapshots still use the old key");
+    Ok(())
+}

@@ -1,0 +1,122 @@
+//! `nodectl volume`: lists, inspects and deletes volumes.
+
+use crate::cli::args::{VolumeArguments, VolumeLsArguments};
+use crate::cli::client::{Client, request};
+use crate::cli::failure::from_status;
+use crate::cli::output::units;
+use crate::cli::output::{Cell, Out, Table, Tone};
+use crate::cli::views;
+use crate::proto::v1::{ListVolumesRequest, VolumeRequest, VolumeView};
+use std::collections::BTreeSet;
+
+pub async fn list(args: VolumeLsArguments, client: Client) -> anyhow::Result<()> {
+    let out = Out::new(args.output);
+    let only = args.app.or(args.app_flag);
+    let app = only.clone().unwrap_or_default();
+    out.note_age(args.stale);
+    let message = ListVolumesRequest { tenant: String::new(), app, stale: args.stale };
+    let reply = client.volumes().await?.list(request(message)).await.map_err(from_status)?.into_inner();
+    if out.is_json() {
+        let volumes = reply.volumes.iter().map(views::Volume::new).collect();
+        return out.json(&views::VolumeList { volumes });
+    }
+    if reply.volumes.is_empty() {
+        return out.line(match &only {
+            Some(app) => format!("{app} has no volumes"),
+            None => "no volumes yet: add `volumes` to a process in the manifest".to_owned(),
+        });
+    }
+    let mut table = Table::new(&["VOLUME", "NODE", "ZONE", "USED BY", "PATH", "RESERVED", "AGE"]);
+    for view in &reply.volumes {
+        let volume = views::Volume::new(view);
+        let reserved = view.reserved_bytes.map(units::bytes).unwrap_or_default();
+        let age = units::age(view.record.as_ref().map_or(0, |record| record.created_at_ms));
+        table.row(vec![
+            Cell::toned(volume.volume, Tone::Bold),
+            node(view),
+            view.zone.clone().into(),
+            view.used_by.clone().into(),
+            view.path.clone().into(),
+            reserved.into(),
+            age.into(),
+        ]);
+    }
+    out.table(&table)
+}
+
+fn node(view: &VolumeView) -> Cell {
+    match (view.node.as_str(), view.node_is_up) {
+        ("", _) => Cell::toned("(removed)", Tone::Bad),
+        (name, true) => name.to_owned().into(),
+        (name, false) => Cell::toned(format!("{name} (down)"), Tone::Bad),
+    }
+}
+
+pub async fn inspect(args: VolumeArguments, client: Client) -> anyhow::Result<()> {
+    let out = Out::new(args.output);
+    let message = VolumeRequest { tenant: String::new(), volume: args.qualified() };
+    let reply = client.volumes().await?.inspect(request(message)).await.map_err(from_status)?.into_inner();
+    if out.is_json() {
+        let volumes = reply.volumes.iter().map(views::Volume::new).collect();
+        return out.json(&views::VolumeList { volumes });
+    }
+    for (at, view) in reply.volumes.iter().enumerate() {
+        if at > 0 {
+            out.line("")?;
+        }
+        show(&out, view)?;
+    }
+    Ok(())
+}
+
+fn show(out: &Out, view: &VolumeView) -> anyhow::Result<()> {
+    let volume = views::Volume::new(view);
+    let or = |text: Option<String>, none: &str| text.unwrap_or_else(|| none.to_owned());
+    let node = match (view.node.as_str(), view.node_is_up) {
+        ("", _) => format!("{} (no longer in the cluster)", volume.node_id),
+        (name, true) => format!("{name} in {}", view.zone),
+        (name, false) => format!("{name} in {} (down: the data is unavailable until it returns)", view.zone),
+    };
+    let used = match &view.usage {
+        Some(usage) => format!("{} in {} files", units::bytes(usage.bytes), usage.files),
+        None => format!("unknown: {}", view.usage_unknown),
+    };
+    out.line(out.paint.paint(Tone::Bold, &volume.volume))?;
+    for (what, text) in [
+        ("process", format!("{}/{}", volume.app, volume.process)),
+        ("slot", volume.slot.to_string()),
+        ("path", or(volume.path, "no longer mounted by the app")),
+        ("node", node),
+        ("used by", or(volume.used_by, "nothing now")),
+        ("on disk", used),
+        ("reserved", or(view.reserved_bytes.map(units::bytes), "nothing")),
+        ("created", volume.created_at),
+    ] {
+        out.line(format!("  {what:<10}{text}"))?;
+    }
+    Ok(())
+}
+
+pub async fn remove(args: VolumeArguments, client: Client) -> anyhow::Result<()> {
+    let out = Out::new(args.output);
+    let mut volumes = client.volumes().await?;
+    let message = VolumeRequest { tenant: String::new(), volume: args.qualified() };
+    let reply = volumes.remove(request(message)).await.map_err(from_status)?.into_inner();
+    if out.is_json() {
+        let (changed, index) = (reply.changed, reply.index);
+        return out.json(&views::Change { target: args.qualified(), changed, index });
+    }
+    out.line(format!("removed volume {}; its node deletes the data", args.qualified()))?;
+    out.next("nodectl volume ls");
+    Ok(())
+}
+
+/// What volumes the app has, for a hint: none where they can't be had.
+pub async fn names_of(app: &str, client: &Client) -> Vec<String> {
+    let message = ListVolumesRequest { app: app.to_owned(), ..Default::default() };
+    let Ok(mut volumes) = client.volumes().await else { return Vec::new() };
+    let Ok(reply) = volumes.list(request(message)).await else { return Vec::new() };
+    let names: BTreeSet<String> =
+        reply.into_inner().volumes.iter().map(|view| views::Volume::new(view).volume).collect();
+    names.into_iter().collect()
+}

@@ -1,0 +1,189 @@
+//! `nodectl volume export`, `import`, `move` and `adopt`.
+
+use crate::backup::archive;
+use crate::backup::pipe::{self, Chunks};
+use crate::cli::args::OutputArguments;
+use crate::cli::client::Client;
+use crate::cli::failure::{Failure, from_status};
+use crate::cli::output::Out;
+use crate::cli::output::units;
+use crate::proto::v1;
+use crate::proto::v1::volume_data_client::VolumeDataClient;
+use anyhow::Context;
+use clap::{Args, Subcommand, ValueHint};
+use futures_util::{StreamExt, stream};
+use std::fs::File;
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+
+#[derive(Subcommand, Debug)]
+pub enum VolumeDataVerb {
+    /// Write a volume's files to a tar archive; stop the app first for a consistent copy
+    #[command(
+        after_help = "Examples:\n  nodectl volume export db/data.1 data.tar\n  nodectl volume export db/data.1 - | gzip > data.tar.gz"
+    )]
+    Export {
+        #[command(flatten)]
+        volume: Volume,
+        /// The archive; `-` is standard output
+        #[arg(default_value = "-", value_hint = ValueHint::FilePath)]
+        file: PathBuf,
+        /// Replace an existing file
+        #[arg(long)]
+        force: bool,
+    },
+    /// Fill a volume that is not in use from a tar archive, which may be gzipped
+    #[command(after_help = "Example:\n  nodectl stop db && nodectl volume import db/data.1 data.tar --force")]
+    Import {
+        #[command(flatten)]
+        target: Target,
+        /// The archive; `-` is standard input
+        #[arg(value_hint = ValueHint::FilePath)]
+        file: PathBuf,
+    },
+    /// Move a volume that is not in use to another node
+    #[command(
+        after_help = "Example:\n  nodectl stop db && nodectl volume move db/data.1 node-2 && nodectl start db"
+    )]
+    Move {
+        #[command(flatten)]
+        volume: Volume,
+        /// The destination's name or id
+        node: String,
+    },
+    /// Reattach a volume by copying it from a former node's data directory on this machine
+    #[command(
+        after_help = "Example, after a restore:\n  nodectl volume adopt db/data.1 --from /var/lib/nodectl.old"
+    )]
+    Adopt {
+        #[command(flatten)]
+        target: Target,
+        /// The former data directory, or the volume's own directory in it
+        #[arg(long, value_name = "DIR", value_hint = ValueHint::DirPath)]
+        from: PathBuf,
+    },
+}
+
+#[derive(Args, Debug)]
+pub struct Volume {
+    /// APP/NAME.SLOT, or APP/NAME if it has one slot
+    #[arg(value_name = "VOLUME")]
+    name: String,
+    #[command(flatten)]
+    output: OutputArguments,
+}
+
+#[derive(Args, Debug)]
+pub struct Target {
+    #[command(flatten)]
+    volume: Volume,
+    /// The node to hold it [default: its current node, or else the server that answers]
+    #[arg(long)]
+    node: Option<String>,
+    /// Replace the data that the volume has now
+    #[arg(long)]
+    force: bool,
+}
+
+type Service = VolumeDataClient<tonic::transport::Channel>;
+
+/// These calls have no deadline, because their duration depends on the volume's size.
+pub async fn run(verb: VolumeDataVerb, client: Client) -> anyhow::Result<()> {
+    let mut service = Service::new(client.any_channel().await?);
+    match verb {
+        VolumeDataVerb::Export { volume, file, force } => export(service, volume, &file, force).await,
+        VolumeDataVerb::Import { target, file } => {
+            let mut from: Box<dyn io::Read + Send> = match file.to_str() {
+                Some("-") => Box::new(io::stdin()),
+                _ => {
+                    Box::new(File::open(&file).with_context(|| format!("could not open {}", file.display()))?)
+                }
+            };
+            import(service, target, pipe::produce(move |out| io::copy(&mut from, out).map(drop))).await
+        }
+        VolumeDataVerb::Adopt { target, from } => {
+            let content = former_content(&from, &target.volume.name)?;
+            import(service, target, pipe::produce(move |out| archive::pack(&content, out))).await
+        }
+        VolumeDataVerb::Move { volume, node } => {
+            let moved =
+                service.r#move(v1::VolumeLocation { tenant: String::new(), volume: volume.name, node }).await;
+            print_location(volume.output, moved.map_err(from_status)?.get_ref())
+        }
+    }
+}
+
+async fn export(mut service: Service, volume: Volume, file: &Path, force: bool) -> anyhow::Result<()> {
+    let out = Out::new(volume.output);
+    let is_stdout = file == Path::new("-");
+    if is_stdout && out.is_terminal {
+        return Err(Failure::usage("an archive is not text: name a file, or redirect the output").into());
+    }
+    if !is_stdout && file.exists() && !(force && file.is_file()) {
+        return Err(Failure::new(format!("{} already exists", file.display()))
+            .hint("name another file; --force replaces a regular one")
+            .into());
+    }
+    let request = v1::VolumeRequest { tenant: String::new(), volume: volume.name.clone() };
+    let chunks = service.export(request).await.map_err(from_status)?.into_inner();
+    if is_stdout {
+        return receive(chunks, io::stdout()).await;
+    }
+    let failed = || format!("could not write {}", file.display());
+    let partial = tempfile::NamedTempFile::new_in(file.parent().unwrap_or(file)).with_context(failed)?;
+    receive(chunks, partial.as_file()).await?;
+    partial.as_file().sync_all().with_context(failed)?;
+    let size_bytes = partial.persist(file).with_context(failed)?.metadata()?.len();
+    if out.is_json() {
+        return out.json(&serde_json::json!({ "volume": volume.name, "file": file.display().to_string(), "size_bytes": size_bytes }));
+    }
+    out.line(format!("exported {} to {} ({})", volume.name, file.display(), units::bytes(size_bytes)))
+}
+
+async fn receive(mut chunks: tonic::Streaming<v1::ArchiveChunk>, mut to: impl Write) -> anyhow::Result<()> {
+    while let Some(chunk) = chunks.message().await.map_err(from_status)? {
+        to.write_all(&chunk.data)?;
+    }
+    Ok(to.flush()?)
+}
+
+async fn import(mut service: Service, target: Target, tar: Chunks) -> anyhow::Result<()> {
+    let location = v1::VolumeLocation {
+        tenant: String::new(),
+        volume: target.volume.name,
+        node: target.node.unwrap_or_default(),
+    };
+    let first = v1::ImportVolumeRequest { target: Some(location), force: target.force, ..Default::default() };
+    let (data, failure) = pipe::split_error(tar);
+    let messages =
+        stream::iter([first]).chain(data.map(|data| v1::ImportVolumeRequest { data, ..Default::default() }));
+    tokio::select! {
+        error = failure => Err(error).context("could not read the volume's data"),
+        reply = service.import(messages) => print_location(target.volume.output, reply.map_err(from_status)?.get_ref()),
+    }
+}
+
+/// Opens a volume's files under a data folder, or under the volume's own folder.
+fn former_content(from: &Path, volume: &str) -> anyhow::Result<File> {
+    let slot = if volume.contains('.') { "" } else { ".1" };
+    let folder = if from.join("record").is_file() {
+        from.to_owned()
+    } else {
+        from.join(format!("volumes/default/{volume}{slot}"))
+    };
+    let content = folder.join("data");
+    File::open(&content).with_context(|| format!("could not find volume {volume} at {}", content.display()))
+}
+
+fn print_location(output: OutputArguments, location: &v1::VolumeLocation) -> anyhow::Result<()> {
+    let out = Out::new(output);
+    if out.is_json() {
+        return out.json(&serde_json::json!({ "volume": location.volume, "node": location.node }));
+    }
+    out.line(format!("volume {} is on {}", location.volume, location.node))?;
+    out.next(format!(
+        "nodectl start {}, if it is stopped",
+        location.volume.split('/').next().unwrap_or_default()
+    ));
+    Ok(())
+}

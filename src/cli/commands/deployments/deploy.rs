@@ -1,0 +1,397 @@
+//! `nodectl deploy`: resolves the source, previews the changes (`deploy_plan.rs`), uploads and
+//! starts the rollout. `deploy_watch.rs` follows it. The server interprets the manifest.
+
+use super::deploy_plan;
+use super::deploy_watch::{self, Rollout};
+use super::site::{Choice, Folder};
+use crate::cli::args::{DeployArguments, WhatArguments};
+use crate::cli::client::upload::{TransferBar, spawn_upload};
+use crate::cli::client::{Client, request, request_within};
+use crate::cli::commands::images::build::{self, Checkout, Project};
+use crate::cli::commands::images::image::watch_load;
+use crate::cli::failure::{Failure, from_status};
+use crate::cli::output::units;
+use crate::cli::output::{Out, Tone};
+use crate::cli::target::{MANIFEST, label_from, parse_app};
+use crate::cli::views;
+use crate::proto::v1::{self, BuildChunk, DeployRequest, ImageSource, ManifestSource};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use tokio_stream::StreamExt;
+
+/// The server first copies the image to the app's nodes, which takes minutes for a large one.
+const DEPLOY_WITHIN: std::time::Duration = std::time::Duration::from_secs(30 * 60);
+
+/// What is to be deployed, as it was found.
+#[derive(Debug)]
+enum Source {
+    Manifest { file_name: String, text: String, folder: PathBuf },
+    Site { folder: PathBuf },
+    Code { folder: PathBuf },
+    Image { image: String },
+}
+
+/// `leaves_on_interrupt`: Ctrl-C ends the following and leaves the rollout; else it is for
+/// somebody else to handle.
+pub async fn run(
+    args: DeployArguments,
+    client: Client,
+    leaves_on_interrupt: bool,
+) -> anyhow::Result<ExitCode> {
+    let out = Out::new(args.output).surviving_reader();
+    let mut notes = Vec::new();
+    let message = request_of(&args.what, &client, &out, &mut notes).await?;
+    let message = DeployRequest { force: args.force, ..message };
+    // What is refused is refused here, before anything changes.
+    let plan = client.apps().await?.plan(request(message.clone())).await.map_err(from_status)?.into_inner();
+    let has_overrides = !message.env.is_empty() || !message.volumes.is_empty();
+    if has_overrides && !plan.supports_overrides {
+        return Err(Failure::new("the node is too old for --env and --volume")
+            .hint("upgrade it, or use a manifest")
+            .into());
+    }
+    notes.extend(plan.notes.iter().cloned());
+    deploy_plan::show(&out, &plan, &notes)?;
+    if !args.yes {
+        deploy_plan::confirm(&out, &plan)?;
+    }
+    let reply = client
+        .apps()
+        .await?
+        .deploy(request_within(message, DEPLOY_WITHIN))
+        .await
+        .map_err(from_status)?
+        .into_inner();
+    // Told with the plan; what is new is what somebody has changed since.
+    let news: Vec<String> = reply.notes.iter().filter(|note| !notes.contains(note)).cloned().collect();
+    follow_started(&out, &client, reply, &news, "deploying", args.detach, leaves_on_interrupt).await
+}
+
+/// What there is to say of a rollout from its start on; to its end, unless it is detached.
+pub(in crate::cli) async fn follow_started(
+    out: &Out,
+    client: &Client,
+    reply: v1::DeployReply,
+    notes: &[String],
+    doing: &str,
+    detach: bool,
+    leaves_on_interrupt: bool,
+) -> anyhow::Result<ExitCode> {
+    show_started(out, &reply, notes, doing)?;
+    let rollout = Rollout {
+        app: reply.app,
+        release: reply.release,
+        deployment: reply.deployment,
+        urls: reply.urls,
+        inside: reply.inside,
+    };
+    if detach {
+        return show_detached(out, &rollout);
+    }
+    deploy_watch::follow(out, client, &rollout, leaves_on_interrupt).await
+}
+
+/// What was asked for, as a request; folders are built first.
+pub(in crate::cli) async fn request_of(
+    args: &WhatArguments,
+    client: &Client,
+    out: &Out,
+    notes: &mut Vec<String>,
+) -> anyhow::Result<DeployRequest> {
+    let args = &mut args.clone();
+    let checkout = Checkout::apply(&mut args.build, &mut args.dir)?;
+    if let Some((checkout, file)) = checkout.as_ref().zip(args.file.as_mut()) {
+        *file = crate::build::source::confine(&checkout.root, &file)?;
+    }
+    let source = find(args, notes)?;
+    if args.port.is_some() && !matches!(source, Source::Image { .. } | Source::Code { .. }) {
+        return Err(Failure::usage("--port is for --image and for builds without a manifest").into());
+    }
+    if let (Source::Manifest { file_name, .. }, Some(_)) = (&source, &args.name) {
+        return Err(Failure::usage(format!(
+            "--name cannot be used with a manifest: {file_name} sets the app name"
+        ))
+        .into());
+    }
+    let message = prepare(args, source, client, out, notes).await?;
+    notes.extend(
+        crate::cli::commands::images::image_transfer::pull_for_deploy(&message, args.build.pull, client, out)
+            .await?,
+    );
+    Ok(message)
+}
+
+fn find(args: &WhatArguments, notes: &mut Vec<String>) -> anyhow::Result<Source> {
+    if let Some(image) = &args.image {
+        return Ok(Source::Image { image: image.clone() });
+    }
+    if let Some(file) = &args.file {
+        return manifest(file);
+    }
+    let folder = match &args.dir {
+        Some(folder) => folder.clone(),
+        None => PathBuf::from("."),
+    };
+    if args.build.selects_method() && folder.is_dir() && !folder.join(MANIFEST).exists() {
+        return Ok(Source::Code { folder });
+    }
+    let by_default = args.dir.is_none();
+    let instead =
+        "specify a directory, a manifest (-f FILE) or an image (--image NAME; see `nodectl image ls`)";
+    match check_folder(&folder, instead)? {
+        Holds::Manifest if by_default => {
+            notes.push(format!("manifest ./{MANIFEST}"));
+            manifest(Path::new(MANIFEST))
+        }
+        Holds::Manifest => manifest(&folder.join(MANIFEST)),
+        Holds::Code => Ok(Source::Code { folder }),
+        Holds::Page => {
+            if build::is_buildable(&folder) {
+                notes.push("served as a static site; --dockerfile or --buildpack builds it instead".into());
+            }
+            if by_default {
+                notes.push("this directory (found index.html)".to_owned());
+            }
+            Ok(Source::Site { folder })
+        }
+    }
+}
+
+/// What a folder is deployed by.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Holds {
+    Manifest,
+    Page,
+    /// A Dockerfile, or source that a buildpack recognizes.
+    Code,
+}
+
+/// What a folder can be deployed by; a manifest goes first. `instead`: what to try otherwise.
+///
+/// # Errors
+/// There is no such folder, or neither is in it.
+pub fn check_folder(folder: &Path, instead: &str) -> anyhow::Result<Holds> {
+    let shown =
+        if folder == Path::new(".") { "this directory".to_owned() } else { folder.display().to_string() };
+    if folder.is_file() {
+        return Err(Failure::usage(format!("{shown} is a file"))
+            .hint(format!(
+                "for a manifest: nodectl deploy -f {shown}\nfor an image archive: nodectl image load {shown}"
+            ))
+            .into());
+    }
+    if folder.join(MANIFEST).exists() {
+        return Ok(Holds::Manifest);
+    }
+    if folder.join("index.html").is_file() {
+        return Ok(Holds::Page);
+    }
+    if build::is_buildable(folder) {
+        return Ok(Holds::Code);
+    }
+    if !folder.exists() {
+        return Err(Failure::usage(format!("directory {shown} not found")).into());
+    }
+    Err(Failure::usage(format!(
+        "nothing to deploy: {shown} has no {MANIFEST}, index.html, Dockerfile or Procfile"
+    ))
+    .hint(instead)
+    .into())
+}
+
+fn manifest(file: &Path) -> anyhow::Result<Source> {
+    let text = std::fs::read_to_string(file)
+        .map_err(|error| Failure::new(format!("could not read {}: {error}", file.display())))?;
+    let folder = match file.parent() {
+        Some(parent) if parent != Path::new("") => parent.to_owned(),
+        _ => PathBuf::from("."),
+    };
+    Ok(Source::Manifest { file_name: file.display().to_string(), text, folder })
+}
+
+/// Builds what has to be built and makes the request.
+async fn prepare(
+    args: &WhatArguments,
+    source: Source,
+    client: &Client,
+    out: &Out,
+    notes: &mut Vec<String>,
+) -> anyhow::Result<DeployRequest> {
+    let mut message = DeployRequest {
+        reset_scale: args.reset_scale,
+        env: crate::cli::commands::apps::exec::environment(&args.env)?,
+        volumes: args.volume.clone(),
+        ..DeployRequest::default()
+    };
+    message.source = Some(match source {
+        Source::Image { image } => v1::deploy_request::Source::Image(ImageSource {
+            image,
+            app: args.name.clone().unwrap_or_default(),
+            port: args.port.map(u32::from),
+        }),
+        Source::Code { folder } => {
+            let app = args.name.clone().map_or_else(|| app_of(&folder, notes), Ok)?;
+            let image = build::for_deploy(client, &Project::new(&folder), &args.build, &app).await?;
+            v1::deploy_request::Source::Image(ImageSource { image, app, port: args.port.map(u32::from) })
+        }
+        Source::Site { folder } => {
+            let app = match &args.name {
+                Some(name) => name.clone(),
+                None => app_of(&folder, notes)?,
+            };
+            let image = build_site(client, out, &folder, &app, notes).await?;
+            v1::deploy_request::Source::Image(ImageSource { image, app, port: None })
+        }
+        Source::Manifest { file_name, text, folder } => {
+            // An invalid manifest is sent as it is, and the server reports its errors.
+            let project = Project::new(&folder).with_manifest(&file_name, &text).ok();
+            if let Some(project) =
+                project.filter(|project| project.needs_build() || args.build.selects_method())
+            {
+                let app = project.app().unwrap_or_default();
+                message.image_override = Some(build::for_deploy(client, &project, &args.build, &app).await?);
+            } else if let Some((app, public)) = static_build(&text) {
+                let public = folder.join(public);
+                if !public.join("index.html").is_file() {
+                    return Err(Failure::new(format!(
+                        "{file_name}: [build] static: {} has no index.html",
+                        public.display()
+                    ))
+                    .into());
+                }
+                message.image_override = Some(build_site(client, out, &public, &app, notes).await?);
+            }
+            v1::deploy_request::Source::Manifest(ManifestSource { file_name, text })
+        }
+    });
+    Ok(message)
+}
+
+/// The app's name and the folder, if the manifest asks for a static site. What is wrong with a
+/// manifest is the server's to say, so that every client gets the same errors: then `None`.
+fn static_build(text: &str) -> Option<(String, PathBuf)> {
+    let table: toml::Table = toml::from_str(text).ok()?;
+    let folder = table.get("build")?.get("static")?.as_str()?;
+    let app = parse_app(table.get("app")?.as_str()?).ok()?;
+    Some((app, PathBuf::from(folder)))
+}
+
+/// The folder's own name as an app.
+fn app_of(folder: &Path, notes: &mut Vec<String>) -> anyhow::Result<String> {
+    let real = std::fs::canonicalize(folder)
+        .map_err(|error| Failure::new(format!("could not read {}: {error}", folder.display())))?;
+    let name = real.file_name().and_then(|name| label_from(&name.to_string_lossy()));
+    let Some(name) = name else {
+        return Err(Failure::usage(format!("cannot derive an app name from {}", real.display()))
+            .hint("set one with --name APP")
+            .into());
+    };
+    notes.push(format!("app {name} (from the directory name; override with --name)"));
+    Ok(name)
+}
+
+/// Sends a folder and returns the image that serves it: by digest, so that a build that somebody
+/// else finishes under the same name meanwhile is not taken for this one.
+async fn build_site(
+    client: &Client,
+    out: &Out,
+    folder: &Path,
+    app: &str,
+    notes: &mut Vec<String>,
+) -> anyhow::Result<String> {
+    let mut images = client.images().await?;
+    let site = Folder::scan(folder, Choice::Site)?;
+    if !site.left_out.is_empty() {
+        notes.push(format!("skipped {}", some_of(&site.left_out)));
+    }
+    let bar = TransferBar::new(out, Some(site.total_bytes));
+    let (chunks, sending) = spawn_upload(move |writer| site.write_tar(writer)).split();
+    let counting = bar.clone();
+    let mut name = Some(app.to_owned());
+    let chunks = chunks.map(move |data| {
+        counting.sent(data.len());
+        BuildChunk { tenant: String::new(), data, name: name.take().unwrap_or_default() }
+    });
+    let call = async {
+        let stream = images.build_static(chunks).await.map_err(from_status)?.into_inner();
+        watch_load(stream, &bar).await
+    };
+    let result = sending.drive(call).await;
+    bar.clear();
+    let built = result?;
+    notes.extend(built.notes);
+    match built.images.into_iter().next() {
+        Some(image) => Ok(image.digest),
+        None => Err(Failure::new("the node did not build an image from the directory").into()),
+    }
+}
+
+/// The first few of a list that may be long.
+fn some_of(names: &[String]) -> String {
+    const SHOWN: usize = 5;
+    let mut text = names.iter().take(SHOWN).cloned().collect::<Vec<_>>().join(", ");
+    if names.len() > SHOWN {
+        text.push_str(&format!(" and {} more", names.len() - SHOWN));
+    }
+    text
+}
+
+fn show_started(out: &Out, reply: &v1::DeployReply, notes: &[String], doing: &str) -> anyhow::Result<()> {
+    if out.is_json() {
+        return out.json_line(&views::DeployLine::Started {
+            app: reply.app.clone(),
+            release: reply.release,
+            deployment: reply.deployment,
+            reused: reply.reused,
+            notes: notes.to_vec(),
+            urls: reply.urls.clone(),
+            inside: reply.inside.clone(),
+        });
+    }
+    for note in notes {
+        out.note(note);
+    }
+    let (app, release) = (out.paint.paint(Tone::Bold, &reply.app), reply.release);
+    out.line(match (doing, reply.reused) {
+        ("rolling back", _) => format!("rolling {app} back to v{release}"),
+        (_, true) => format!("{doing} {app} v{release} again (the same image and settings)"),
+        (_, false) => format!("{doing} {app} v{release}"),
+    })
+}
+
+fn show_detached(out: &Out, rollout: &Rollout) -> anyhow::Result<ExitCode> {
+    if out.is_json() {
+        let running = rollout.result_line("running", None, String::new(), None, Vec::new());
+        out.json_line(&running)?;
+    } else {
+        rollout.show_places(out)?;
+        out.next(format!("nodectl status {} --watch", rollout.app));
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// How long a rollout took, if it is over.
+pub fn took_ms(deployment: &v1::Deployment) -> Option<u64> {
+    deployment.finished_at_ms.map(|end| end.saturating_sub(deployment.started_at_ms))
+}
+
+/// `in 3.2 s`, or nothing if that is not known.
+pub fn took_text(deployment: &v1::Deployment) -> String {
+    took_ms(deployment).map(|ms| format!(" in {}", units::duration(ms))).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_static_build_is_read_from_a_good_manifest_and_left_to_the_server_in_a_bad_one() {
+        let build = static_build("app = \"shop\"\n[build]\nstatic = \"public\"\n");
+        assert_eq!(build, Some(("shop".to_owned(), PathBuf::from("public"))));
+        for text in
+            ["app = ", "app = \"Shop\"\n[build]\nstatic = \"x\"", "[build]\nstatic = \"x\"", "app = \"x\""]
+        {
+            assert_eq!(static_build(text), None, "{text}");
+        }
+    }
+}

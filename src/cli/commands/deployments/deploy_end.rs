@@ -1,0 +1,131 @@
+//! Prints a rollout's result: the serving release, or the reason the new one failed.
+
+use super::deploy::{took_ms, took_text};
+use super::deploy_watch::Rollout;
+use crate::cli::failure::Failure;
+use crate::cli::output::states;
+use crate::cli::output::{Out, Tone, plain};
+use crate::proto::v1::{Deployment, DeploymentProgress, DeploymentStatus, Desired, Instance};
+use std::collections::BTreeSet;
+use std::process::ExitCode;
+
+/// Instances of the release that served when the rollout was first looked at.
+#[derive(Default)]
+pub struct Old(Option<BTreeSet<u64>>);
+
+impl Old {
+    pub fn look(&mut self, progress: &DeploymentProgress) {
+        self.0.get_or_insert_with(|| Old::running(progress));
+    }
+
+    fn running(progress: &DeploymentProgress) -> BTreeSet<u64> {
+        let previous = progress.deployment.as_ref().and_then(|deployment| deployment.previous);
+        let runs = |i: &&Instance| Some(i.release) == previous && i.desired == Desired::Run as i32;
+        progress.instances.iter().filter(runs).map(|instance| instance.id).collect()
+    }
+
+    /// None of them had to go.
+    fn are_untouched(&self, last: &DeploymentProgress) -> bool {
+        let now = Old::running(last);
+        !now.is_empty() && self.0.as_ref().is_none_or(|first| first.is_subset(&now))
+    }
+
+    /// Some answer requests now: those of a recreate are only on their way back.
+    fn serve(last: &DeploymentProgress) -> bool {
+        let now = Old::running(last);
+        let is_ready = |i: &Instance| i.observed.as_ref().is_some_and(|observed| observed.ready);
+        last.instances.iter().any(|i| now.contains(&i.id) && is_ready(i))
+    }
+}
+
+pub fn finish(
+    out: &Out,
+    rollout: &Rollout,
+    progress: &DeploymentProgress,
+    old: &Old,
+) -> anyhow::Result<ExitCode> {
+    let deployment = progress.deployment.clone().unwrap_or_default();
+    let done = deployment.status == DeploymentStatus::Done as i32;
+    let failed = if done { None } else { failed_instance(rollout, &progress.instances) };
+    let log_tail = failed
+        .and_then(|instance| instance.observed.as_ref())
+        .map(|o| o.log_tail.clone())
+        .unwrap_or_default();
+    if out.is_json() {
+        let serving = if done { Some(deployment.release) } else { deployment.previous };
+        let status = states::deployment_status(deployment.status);
+        let message = deployment.message.clone();
+        out.json_line(&rollout.result_line(status, serving, message, took_ms(&deployment), log_tail))?;
+        return Ok(if done { ExitCode::SUCCESS } else { ExitCode::FAILURE });
+    }
+    if !done {
+        let before = match (old.are_untouched(progress), Old::serve(progress)) {
+            (true, _) => "untouched",
+            (false, true) => "is serving again",
+            (false, false) => "is restarting",
+        };
+        return Err(failure(rollout, &deployment, failed, &log_tail, before).into());
+    }
+    let word = out.paint.paint(Tone::Good, "done");
+    out.line(format!("{word}{}: v{} serves", took_text(&deployment), deployment.release))?;
+    rollout.show_places(out)?;
+    out.next(format!("nodectl logs -f {}", rollout.app));
+    Ok(ExitCode::SUCCESS)
+}
+
+/// The instance of the new release that says most about why it failed.
+fn failed_instance<'a>(rollout: &Rollout, instances: &'a [Instance]) -> Option<&'a Instance> {
+    let own = instances.iter().filter(|instance| instance.release == rollout.release);
+    let evidence = |instance: &&Instance| {
+        let observed = instance.observed.as_ref();
+        let failures = observed.map_or(0, |observed| observed.failures);
+        (observed.is_some_and(|o| !o.ready), observed.is_some_and(|o| !o.log_tail.is_empty()), failures)
+    };
+    own.max_by_key(evidence)
+}
+
+fn failure(
+    rollout: &Rollout,
+    deployment: &Deployment,
+    instance: Option<&Instance>,
+    log_tail: &[String],
+    before: &str,
+) -> Failure {
+    /// What a node writes between the reason and the instance's last lines.
+    const LAST_LINES: &str = "; its last lines:\n";
+    /// What still fits beside the reason on a small screen.
+    const SHOWN: usize = 12;
+    let status = DeploymentStatus::try_from(deployment.status);
+    // What served before is the newer rollout's business then.
+    if status == Ok(DeploymentStatus::Cancelled) && deployment.message.starts_with("superseded") {
+        return Failure::new(format!("v{} was {}", deployment.release, plain(&deployment.message)))
+            .hint(format!("that rollout continues: nodectl status {} --watch", rollout.app));
+    }
+    let outcome = if status == Ok(DeploymentStatus::Cancelled) { "cancelled" } else { "failed" };
+    let serves = match deployment.previous {
+        // Without a way back the new release stays, such as it is.
+        Some(previous) if before == "untouched" || status != Ok(DeploymentStatus::Failed) => {
+            format!(", v{previous} {before}")
+        }
+        _ => String::new(),
+    };
+    let reason = if deployment.message.is_empty() {
+        String::new()
+    } else {
+        // Its lines follow in the hint, one below the other.
+        let (said, _) = deployment.message.split_once(LAST_LINES).unwrap_or((&deployment.message, ""));
+        let said = if log_tail.is_empty() { &deployment.message } else { said };
+        format!(": {}", plain(said))
+    };
+    let mut hint = String::new();
+    if let (Some(instance), false) = (instance, log_tail.is_empty()) {
+        hint.push_str(&format!("the last lines of {}:\n", states::instance_label(instance)));
+        for line in log_tail.iter().skip(log_tail.len().saturating_sub(SHOWN)) {
+            hint.push_str(&format!("  | {}\n", plain(line)));
+        }
+    }
+    if status != Ok(DeploymentStatus::Cancelled) {
+        hint.push_str(&format!("more: nodectl why {0}, nodectl logs {0} --previous", rollout.app));
+    }
+    Failure::new(format!("{outcome}{serves}{reason}")).hint(hint)
+}

@@ -1,0 +1,83 @@
+//! Previews a deploy's changes and asks for confirmation when needed.
+
+use super::plan::{headline, show_differences};
+use crate::cli::failure::Failure;
+use crate::cli::output::{Out, Tone, plain, say};
+use crate::cli::views::{DeployLine, Plan};
+use crate::proto::v1::PlanReply;
+use std::collections::BTreeSet;
+use std::io::{self, IsTerminal, Write};
+
+/// The plan, with what was found out on the way here.
+pub fn show(out: &Out, plan: &PlanReply, notes: &[String]) -> anyhow::Result<()> {
+    if out.is_json() {
+        let plan = Plan { notes: notes.to_vec(), ..Plan::new(plan) };
+        return out.json_line(&DeployLine::Plan(plan));
+    }
+    notes.iter().for_each(|note| out.note(note));
+    out.line(headline(plan))?;
+    show_differences(out, &plan.differences)
+}
+
+/// Returns if it may go on. Asked is whoever sits at a terminal, and only about what is likely not meant: that
+/// something goes which was there, or that something has no place. A script means what it says; but
+/// a rollout that waits for a place, and fails at its deadline, is not begun without `--yes` there either.
+///
+/// # Errors
+/// It may not: nothing was changed.
+pub fn confirm(out: &Out, plan: &PlanReply) -> anyhow::Result<()> {
+    let gone = taken_away(plan);
+    if gone.is_empty() && plan.unplaced.is_empty() {
+        return Ok(());
+    }
+    let is_person = !out.is_json() && io::stdin().is_terminal() && io::stderr().is_terminal();
+    if !is_person {
+        return match &plan.unplaced[..] {
+            [] => Ok(()),
+            unplaced => Err(Failure::new(format!("not deployed: {}", plain(&unplaced.join("; "))))
+                .hint(
+                    "nothing was changed; request fewer resources or add capacity \
+                     (`nodectl why`, `nodectl node ls`).\n--yes deploys anyway and waits for capacity \
+                     until the deadline",
+                )
+                .into()),
+        };
+    }
+    for line in &plan.unplaced {
+        say(Tone::Bad, &format!("unschedulable: {}", plain(line)));
+    }
+    if !gone.is_empty() {
+        say(Tone::Warn, &format!("this removes {}", plain(&gone.join(", "))));
+    }
+    if ask("deploy anyway? [y/N] ")? {
+        return Ok(());
+    }
+    Err(Failure::new("nothing was changed").into())
+}
+
+/// Processes and routes that the new release does not have any more.
+fn taken_away(plan: &PlanReply) -> Vec<String> {
+    let lost =
+        plan.differences.iter().filter(|change| change.after.is_none()).map(|change| change.key.as_str());
+    let mut gone = BTreeSet::new();
+    for key in lost {
+        if let Some(route) = key.strip_prefix("route.") {
+            gone.insert(format!("the route {route}"));
+        // Each process has a command, be it the image's.
+        } else if let Some(process) =
+            key.strip_prefix("process.").and_then(|key| key.strip_suffix(".command"))
+        {
+            gone.insert(format!("the process {process}"));
+        }
+    }
+    gone.into_iter().collect()
+}
+
+fn ask(question: &str) -> io::Result<bool> {
+    let mut stderr = io::stderr().lock();
+    write!(stderr, "{question}")?;
+    stderr.flush()?;
+    let mut answer = String::new();
+    io::stdin().read_line(&mut answer)?;
+    Ok(matches!(answer.trim().to_ascii_lowercase().as_str(), "y" | "yes"))
+}

@@ -1,0 +1,319 @@
+//! Displays rollout progress: redrawn in place on a terminal, one line per event elsewhere.
+
+use crate::cli::output::states;
+use crate::cli::output::{Out, Tone, plain, say, shows_progress};
+use crate::proto::v1::exit::Exit;
+use crate::proto::v1::{Deployment, DeploymentProgress, Instance, Phase, Stage};
+use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// What `release_command` runs as.
+const RELEASE: &str = "release";
+
+pub enum Screen {
+    Drawn(Drawn),
+    Told(RefCell<Told>),
+    /// The progress is for a program.
+    Silent,
+}
+
+impl Screen {
+    pub fn new(out: &Out) -> Self {
+        match () {
+            () if out.is_json() => Screen::Silent,
+            () if shows_progress(out) => Screen::Drawn(Drawn::new()),
+            () => Screen::Told(RefCell::default()),
+        }
+    }
+
+    /// Whether it says by itself when the node is lost.
+    pub fn is_drawn(&self) -> bool {
+        matches!(self, Screen::Drawn(_))
+    }
+
+    pub fn show(&self, progress: &DeploymentProgress) {
+        match self {
+            Screen::Drawn(drawn) => drawn.draw(progress),
+            Screen::Told(told) => {
+                told.borrow_mut().tell(progress).iter().for_each(|line| say(Tone::Plain, line))
+            }
+            Screen::Silent => {}
+        }
+    }
+
+    /// Logs the reason for a long wait. A terminal shows it all the time.
+    pub fn show_stall(&self, reason: &str) {
+        if let Screen::Told(told) = self
+            && !reason.is_empty()
+            && told.borrow().asked != reason
+        {
+            say(Tone::Plain, &format!("  waiting: {}", plain(reason)));
+            reason.clone_into(&mut told.borrow_mut().asked);
+        }
+    }
+
+    /// What there is to know beside the rollout itself.
+    pub fn notice(&self, text: &'static str) {
+        if let Screen::Drawn(drawn) = self {
+            drawn.head.set_message(text);
+        }
+    }
+
+    pub fn clear(&self) {
+        if let Screen::Drawn(drawn) = self {
+            drawn.instances.borrow().values().for_each(ProgressBar::finish_and_clear);
+            drawn.zones.finish_and_clear();
+            drawn.head.finish_and_clear();
+        }
+    }
+}
+
+/// What is waited for, how the zones are, then a line for each instance.
+pub struct Drawn {
+    bars: MultiProgress,
+    head: ProgressBar,
+    zones: ProgressBar,
+    instances: RefCell<BTreeMap<u64, ProgressBar>>,
+}
+
+impl Drawn {
+    fn new() -> Self {
+        let bars = MultiProgress::new();
+        let head = bars.add(ProgressBar::new_spinner());
+        // Wrapped, not truncated: the message often ends in a command to copy.
+        head.set_style(style("{spinner} {msg} {elapsed}"));
+        head.enable_steady_tick(Duration::from_millis(100));
+        Self { bars, head, zones: ProgressBar::hidden(), instances: RefCell::default() }
+    }
+
+    fn draw(&self, progress: &DeploymentProgress) {
+        let deployment = progress.deployment.clone().unwrap_or_default();
+        let waiting_for = if progress.waiting_for.is_empty() { "rolling out" } else { &progress.waiting_for };
+        self.head.set_message(match Stage::try_from(deployment.stage) {
+            Ok(Stage::Preparing | Stage::Trial) => {
+                format!("{}: {}", states::stage(deployment.stage), plain(waiting_for))
+            }
+            _ => plain(waiting_for),
+        });
+        let zones = zones(progress);
+        if zones.len() > 1 {
+            if self.zones.is_hidden() {
+                self.bars.insert_after(&self.head, self.zones.clone());
+                self.zones.set_style(style("  {wide_msg}"));
+            }
+            let told = zones.iter().map(|(zone, (ready, all))| format!("{zone} {ready}/{all} ready"));
+            self.zones.set_message(plain(&told.collect::<Vec<_>>().join("  ")));
+            self.zones.tick();
+        }
+        let mut shown = self.instances.borrow_mut();
+        shown.retain(|id, bar| {
+            let stays = progress.instances.iter().any(|instance| instance.id == *id);
+            if !stays {
+                bar.finish_and_clear();
+                self.bars.remove(bar);
+            }
+            stays
+        });
+        for instance in &progress.instances {
+            let bar = shown.entry(instance.id).or_insert_with(|| {
+                let bar = self.bars.add(ProgressBar::new_spinner());
+                bar.set_style(style("  {wide_msg}"));
+                bar
+            });
+            bar.set_message(instance_line(instance, &place(progress, instance)));
+            bar.tick();
+        }
+    }
+}
+
+fn instance_line(instance: &Instance, place: &str) -> String {
+    let (state, _) = states::instance_state(instance);
+    let state = if instance.process == RELEASE && state == "not ready" { "running" } else { state };
+    let (label, release) = (states::instance_label(instance), format!("v{}", instance.release));
+    let line =
+        format!("{label:<10} {release:<5} {state:<10} {place:<10} {}", states::instance_note(instance));
+    plain(line.trim_end())
+}
+
+fn style(template: &str) -> ProgressStyle {
+    ProgressStyle::with_template(template).expect("the template is constant and good")
+}
+
+/// What was said already.
+#[derive(Default)]
+pub struct Told {
+    stage: Option<String>,
+    asked: String,
+    instances: BTreeMap<u64, String>,
+}
+
+impl Told {
+    /// What is new.
+    fn tell(&mut self, progress: &DeploymentProgress) -> Vec<String> {
+        let deployment = progress.deployment.clone().unwrap_or_default();
+        let mut lines = Vec::new();
+        let stage = stage_text(&deployment).filter(|_| !progress.over);
+        if stage.is_some() && stage != self.stage {
+            lines.extend(stage.clone());
+            self.stage = stage;
+        }
+        // What a person is to do for it to go on; what it waits for by itself is told when it has come.
+        if progress.waiting_for.contains("`nodectl ") && progress.waiting_for != self.asked {
+            lines.push(format!("  {}", plain(&progress.waiting_for)));
+            self.asked.clone_from(&progress.waiting_for);
+        }
+        for instance in progress.instances.iter().filter(|instance| instance.release == deployment.release) {
+            let Some(news) = news_of(instance, &place(progress, instance)) else { continue };
+            if self.instances.get(&instance.id) != Some(&news) {
+                lines.push(plain(&news));
+                self.instances.insert(instance.id, news);
+            }
+        }
+        lines
+    }
+}
+
+/// What is worth a line in a log: how it came out, not how it went.
+fn news_of(instance: &Instance, place: &str) -> Option<String> {
+    let seen = instance.observed.as_ref()?;
+    let name = match instance.process.as_str() {
+        RELEASE => "the release command".to_owned(),
+        _ => states::instance_label(instance),
+    };
+    let exit = seen.last_exit.as_ref().and_then(|exit| exit.exit.as_ref());
+    match Phase::try_from(seen.phase).ok()? {
+        _ if seen.ready => Some(format!("  {name} is ready on {place}")),
+        Phase::Stopped if instance.process == RELEASE && exit == Some(&Exit::Code(0)) => {
+            Some(format!("  {name} is done"))
+        }
+        // Its attempt, so that the same end is told again when it comes again.
+        Phase::Backoff | Phase::Stopped => {
+            let exit = states::exit_text(exit?);
+            Some(format!("  {name} on {place} {exit} (attempt {})", seen.attempt))
+        }
+        _ => None,
+    }
+}
+
+/// `node-2 (zone-b)`; the zone only where there are several.
+fn place(progress: &DeploymentProgress, instance: &Instance) -> String {
+    let zones: BTreeSet<&str> = progress.nodes.iter().map(|node| node.zone.as_str()).collect();
+    match progress.nodes.iter().find(|node| node.id == instance.node_id) {
+        Some(node) if zones.len() > 1 => format!("{} ({})", node.name, node.zone),
+        Some(node) => node.name.clone(),
+        None => String::new(),
+    }
+}
+
+/// Of the new release: how many are ready, and how many there are, by zone.
+pub fn zones(progress: &DeploymentProgress) -> BTreeMap<String, (u32, u32)> {
+    let release = progress.deployment.as_ref().map(|deployment| deployment.release);
+    let zone_of: BTreeMap<&str, &str> =
+        progress.nodes.iter().map(|node| (node.id.as_str(), node.zone.as_str())).collect();
+    // All zones, so that one which got nothing yet is seen.
+    let mut zones: BTreeMap<String, (u32, u32)> =
+        zone_of.values().map(|zone| ((*zone).to_owned(), (0, 0))).collect();
+    for instance in progress.instances.iter().filter(|i| Some(i.release) == release && i.process != RELEASE) {
+        let Some(zone) = zone_of.get(instance.node_id.as_str()) else { continue };
+        let (ready, all) = zones.entry((*zone).to_owned()).or_default();
+        *ready += u32::from(instance.observed.as_ref().is_some_and(|seen| seen.ready));
+        *all += 1;
+    }
+    zones
+}
+
+/// Where a deployment is that does more than to take one's place by the other.
+fn stage_text(deployment: &Deployment) -> Option<String> {
+    let release = deployment.release;
+    let judged = deployment.judgement.as_ref().map(|judgement| judgement.reason.as_str());
+    let judged = judged.filter(|reason| !reason.is_empty()).map(|reason| format!(" ({})", plain(reason)));
+    match (Stage::try_from(deployment.stage), deployment.previous) {
+        (Ok(Stage::Preparing), _) => deployment.command.map(|_| "running the release command".to_owned()),
+        (Ok(Stage::Trial), Some(previous)) => Some(format!("evaluating v{release} alongside v{previous}")),
+        (Ok(Stage::Trial), None) => Some(format!("evaluating v{release}")),
+        // Only what was tried was judged.
+        (Ok(Stage::Rollout), _) => judged.map(|judged| format!("v{release} has passed{judged}")),
+        (Err(_), _) => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::proto::v1::{Judgement, Node, Observed};
+
+    fn progress(stage: Stage, instances: Vec<Instance>) -> DeploymentProgress {
+        let node = |id: &str, zone: &str| Node {
+            id: id.into(),
+            name: format!("node-{id}"),
+            zone: zone.into(),
+            ..Node::default()
+        };
+        let deployment = Deployment {
+            release: 3,
+            previous: Some(2),
+            stage: stage as i32,
+            command: (stage == Stage::Preparing).then_some(1),
+            ..Deployment::default()
+        };
+        DeploymentProgress {
+            deployment: Some(deployment),
+            instances,
+            nodes: vec![node("1", "zone-a"), node("2", "zone-b")],
+            ..Default::default()
+        }
+    }
+
+    fn instance(id: u64, process: &str, phase: Phase, ready: bool, exit: Option<i32>) -> Instance {
+        let last_exit = exit.map(|code| crate::proto::v1::Exit { exit: Some(Exit::Code(code)) });
+        let seen = Observed { phase: phase as i32, ready, last_exit, attempt: 1, ..Observed::default() };
+        let node_id = if id % 2 == 1 { "1" } else { "2" }.to_owned();
+        Instance {
+            id,
+            process: process.into(),
+            slot: 1,
+            release: 3,
+            node_id,
+            observed: Some(seen),
+            ..Default::default()
+        }
+    }
+
+    #[test]
+    fn a_log_has_a_line_for_each_thing_that_came_out() {
+        let mut told = Told::default();
+        let release = |phase, exit| vec![instance(1, "release", phase, false, exit)];
+        let first = progress(Stage::Preparing, release(Phase::Running, None));
+        assert_eq!(told.tell(&first), ["running the release command"]);
+        assert!(told.tell(&first).is_empty());
+        let done = progress(Stage::Preparing, release(Phase::Stopped, Some(0)));
+        assert_eq!(told.tell(&done), ["  the release command is done"]);
+        let trial = |phase, ready, exit| progress(Stage::Trial, vec![instance(2, "web", phase, ready, exit)]);
+        assert_eq!(told.tell(&trial(Phase::Starting, false, None)), ["evaluating v3 alongside v2"]);
+        let ended = "  web.1 on node-2 (zone-b) exited with status 7 (attempt 1)";
+        assert_eq!(told.tell(&trial(Phase::Backoff, false, Some(7))), [ended]);
+        assert_eq!(told.tell(&trial(Phase::Running, true, Some(7))), ["  web.1 is ready on node-2 (zone-b)"]);
+        let mut asks = trial(Phase::Running, true, Some(7));
+        asks.waiting_for = "v3 is ready: `nodectl promote shop` gives it all requests".into();
+        assert_eq!(told.tell(&asks), [format!("  {}", asks.waiting_for)]);
+        assert!(told.tell(&asks).is_empty());
+        let mut last = progress(Stage::Rollout, vec![instance(2, "web", Phase::Running, true, None)]);
+        last.deployment.as_mut().expect("there").judgement =
+            Some(Judgement { passed: true, reason: "0 of 90 requests failed".into(), ..Default::default() });
+        assert_eq!(told.tell(&last), ["v3 has passed (0 of 90 requests failed)"]);
+    }
+
+    #[test]
+    fn zones_are_counted_without_the_release_command() {
+        let instances = vec![
+            instance(1, "web", Phase::Running, true, None),
+            instance(2, "web", Phase::Starting, false, None),
+            instance(3, "web", Phase::Starting, false, None),
+            instance(4, "release", Phase::Stopped, false, Some(0)),
+        ];
+        let zones = zones(&progress(Stage::Rollout, instances));
+        assert_eq!(zones, [("zone-a".to_owned(), (1, 2)), ("zone-b".to_owned(), (0, 1))].into());
+    }
+}

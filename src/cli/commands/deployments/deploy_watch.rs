@@ -1,0 +1,185 @@
+//! Follows a rollout across reconnects, printing progress (`deploy_screen.rs`) or NDJSON, then the
+//! result (`deploy_end.rs`). Disconnecting does not stop the rollout.
+
+use super::deploy_end::{Old, finish};
+use super::deploy_screen::{Screen, zones};
+use crate::cli::client::Client;
+use crate::cli::client::follow::{self, Backoff};
+use crate::cli::failure::Failure;
+use crate::cli::output::{Out, Tone, say};
+use crate::cli::output::{states, units};
+use crate::cli::views::{self, DeployLine};
+use crate::proto::v1::{DeploymentProgress, WatchDeploymentRequest};
+use std::process::ExitCode;
+use std::time::Duration;
+use tonic::Status;
+
+pub struct Rollout {
+    pub app: String,
+    pub release: u64,
+    pub deployment: u64,
+    pub urls: Vec<String>,
+    /// Its TCP services, as containers know them.
+    pub inside: Vec<String>,
+}
+
+/// What a shell reports for a program that Ctrl-C ended.
+pub const INTERRUPTED: u8 = 130;
+
+/// A rollout without news for this long prints its reason; shorter waits are normal.
+const STALLED_AFTER: Duration = Duration::from_secs(10);
+
+/// Follows the rollout until it is over or, if `leaves_on_interrupt`, Ctrl-C.
+pub async fn follow(
+    out: &Out,
+    client: &Client,
+    rollout: &Rollout,
+    leaves_on_interrupt: bool,
+) -> anyhow::Result<ExitCode> {
+    let mut watch = Watch::new(out, client, rollout);
+    let result = tokio::select! {
+        result = watch.until_over() => Some(result),
+        _ = tokio::signal::ctrl_c(), if leaves_on_interrupt => None,
+    };
+    watch.screen.clear();
+    match result {
+        Some(progress) => finish(out, rollout, &progress?, &watch.old),
+        None => {
+            let app = &rollout.app;
+            say(
+                Tone::Warn,
+                &format!("\nthe rollout of {app} v{} continues in the background", rollout.release),
+            );
+            say(
+                Tone::Plain,
+                &format!("  follow it: nodectl status {app} --watch\n  cancel it: nodectl abort {app}"),
+            );
+            Ok(ExitCode::from(INTERRUPTED))
+        }
+    }
+}
+
+struct Watch<'a> {
+    out: &'a Out,
+    client: &'a Client,
+    rollout: &'a Rollout,
+    screen: Screen,
+    old: Old,
+    backoff: Backoff,
+    give_up_at_ms: u64,
+}
+
+impl<'a> Watch<'a> {
+    fn new(out: &'a Out, client: &'a Client, rollout: &'a Rollout) -> Self {
+        let screen = Screen::new(out);
+        let mut backoff = if screen.is_drawn() { Backoff::quiet() } else { Backoff::default() };
+        // The deploy itself was answered: from here on, a lost connection is waited out.
+        backoff.succeeded();
+        // Past its deadline and a minute, a rollout is over: then the silence is something else.
+        let give_up_at_ms = units::now_ms() + 15 * 60_000;
+        Self { out, client, rollout, screen, old: Old::default(), backoff, give_up_at_ms }
+    }
+
+    /// The last state of the rollout.
+    async fn until_over(&mut self) -> anyhow::Result<DeploymentProgress> {
+        loop {
+            let lost = match self.once().await {
+                Ok(Some(last)) => return Ok(last),
+                // Without a last word: as if the node had gone away.
+                Ok(None) => Status::unavailable("the watch ended early").into(),
+                Err(error) => error,
+            };
+            if units::now_ms() > self.give_up_at_ms {
+                return Err(Failure::new(format!(
+                    "could not keep watching the rollout of {}",
+                    self.rollout.app
+                ))
+                .hint(format!("nodectl status {}", self.rollout.app))
+                .into());
+            }
+            self.screen.notice(follow::LOST);
+            self.backoff.wait(lost).await?;
+        }
+    }
+
+    async fn once(&mut self) -> anyhow::Result<Option<DeploymentProgress>> {
+        let request = WatchDeploymentRequest {
+            tenant: String::new(),
+            app: self.rollout.app.clone(),
+            deployment: self.rollout.deployment,
+        };
+        let mut stream = self.client.apps().await?.watch_deployment(request).await?.into_inner();
+        let mut waiting_for = String::new();
+        loop {
+            let Ok(next) = tokio::time::timeout(STALLED_AFTER, stream.message()).await else {
+                self.screen.show_stall(&waiting_for);
+                continue;
+            };
+            let Some(progress) = next? else { return Ok(None) };
+            waiting_for.clone_from(&progress.waiting_for);
+            self.backoff.succeeded();
+            self.old.look(&progress);
+            if let Some(deployment) = &progress.deployment {
+                self.give_up_at_ms = deployment.deadline_at_ms.max(units::now_ms()) + 60_000;
+            }
+            self.screen.show(&progress);
+            if progress.over {
+                return Ok(Some(progress));
+            }
+            if self.out.is_json() {
+                self.out.json_line(&progress_line(&progress))?;
+            }
+        }
+    }
+}
+
+fn progress_line(progress: &DeploymentProgress) -> DeployLine {
+    let nodes = views::node_names(&progress.nodes);
+    let deployment = progress.deployment.clone().unwrap_or_default();
+    let zone = |(zone, (ready, instances))| (zone, views::ZoneProgress { ready, instances });
+    DeployLine::Progress {
+        app: deployment.app.clone().unwrap_or_default().app,
+        release: deployment.release,
+        status: states::deployment_status(deployment.status),
+        stage: states::stage(deployment.stage),
+        paused: deployment.paused_at_ms.is_some(),
+        waiting_for: progress.waiting_for.clone(),
+        zones: zones(progress).into_iter().map(zone).collect(),
+        instances: progress.instances.iter().map(|instance| views::Instance::new(instance, &nodes)).collect(),
+    }
+}
+
+impl Rollout {
+    /// Where it answers.
+    pub fn show_places(&self, out: &Out) -> anyhow::Result<()> {
+        for url in &self.urls {
+            out.line(format!("  {url}"))?;
+        }
+        for name in &self.inside {
+            out.line(format!("  {name} (inside containers)"))?;
+        }
+        Ok(())
+    }
+
+    pub fn result_line(
+        &self,
+        status: &'static str,
+        serving: Option<u64>,
+        message: String,
+        duration_ms: Option<u64>,
+        log_tail: Vec<String>,
+    ) -> DeployLine {
+        DeployLine::Result {
+            app: self.app.clone(),
+            release: self.release,
+            deployment: self.deployment,
+            status,
+            serving,
+            message,
+            duration_ms,
+            urls: self.urls.clone(),
+            inside: self.inside.clone(),
+            log_tail,
+        }
+    }
+}

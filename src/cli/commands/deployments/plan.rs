@@ -1,0 +1,167 @@
+//! `nodectl plan`: previews a deploy's changes and placements.
+
+use super::deploy::request_of;
+use super::releases::parse_release;
+use crate::cli::args::{OutputArguments, WhatArguments};
+use crate::cli::client::{Client, request};
+use crate::cli::failure::{Failure, from_status};
+use crate::cli::output::{Out, Tone};
+use crate::cli::target::choose_app;
+use crate::cli::views;
+use crate::proto::v1::{CompareRequest, DeployRequest, PlanDifference, PlanReply};
+use clap::Args;
+use serde::Serialize;
+use std::collections::BTreeMap;
+
+#[derive(Args, Debug, Default)]
+pub struct PlanArguments {
+    #[command(flatten)]
+    pub what: WhatArguments,
+    /// Second release to compare, as in `plan v3 v5`; a single one is compared with the current release
+    #[arg(value_parser = parse_release, value_name = "vB", requires = "dir", conflicts_with_all = ["file", "image"])]
+    pub to: Option<u64>,
+    /// Show the values of changed variables; secrets stay hidden
+    #[arg(long)]
+    pub values: bool,
+    #[command(flatten)]
+    pub output: OutputArguments,
+}
+
+impl PlanArguments {
+    /// What was typed as DIR, where it names a release. A folder of such a name is `./v3`.
+    fn first_release(&self) -> Option<u64> {
+        let text = self.what.dir.as_ref()?.to_str().filter(|text| text.starts_with('v'))?;
+        parse_release(text).ok()
+    }
+}
+
+/// What `-o json` prints of two releases.
+#[derive(Serialize)]
+struct Comparison {
+    app: String,
+    from: u64,
+    to: u64,
+    differences: Vec<views::Difference>,
+}
+
+pub async fn run(args: PlanArguments, client: Client) -> anyhow::Result<()> {
+    let out = Out::new(args.output);
+    match (args.first_release(), args.to) {
+        (Some(to), None) => return compare(&out, &args, None, to, client).await,
+        (Some(from), Some(to)) => return compare(&out, &args, Some(from), to, client).await,
+        (None, Some(_)) => {
+            let first = args.what.dir.as_ref().map(|dir| dir.display().to_string()).unwrap_or_default();
+            return Err(Failure::usage(format!(
+                "invalid release {first}: compare two releases with `plan v3 v5`"
+            ))
+            .into());
+        }
+        (None, None) => {}
+    }
+    let mut notes = Vec::new();
+    let message = request_of(&args.what, &client, &out, &mut notes).await?;
+    let message = DeployRequest { values: args.values, ..message };
+    let reply = client.apps().await?.plan(request(message)).await.map_err(from_status)?.into_inner();
+    notes.extend(reply.notes.iter().cloned());
+    if out.is_json() {
+        return out.json(&views::Plan::new(&reply));
+    }
+    notes.iter().for_each(|note| out.note(note));
+    show(&out, &reply)
+}
+
+/// What becomes of the app, in a line.
+pub fn headline(reply: &PlanReply) -> String {
+    let PlanReply { app, release, reused, compared_with, .. } = reply;
+    match (compared_with, reused) {
+        (None, false) => format!("{app}: a new app, v{release}"),
+        (Some(current), true) if current == release => {
+            format!("{app}: no changes, v{release} is current")
+        }
+        (Some(current), true) => format!("{app}: v{release} again, replacing v{current}"),
+        (Some(current), false) => format!("{app}: v{release}, replacing v{current}"),
+        (None, true) => format!("{app}: v{release} again"),
+    }
+}
+
+fn show(out: &Out, reply: &PlanReply) -> anyhow::Result<()> {
+    out.line(headline(reply))?;
+    show_differences(out, &reply.differences)?;
+    let mut by_node: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for place in &reply.places {
+        by_node.entry(&place.node).or_default().push(&place.instance);
+    }
+    if !by_node.is_empty() {
+        out.line("placement after the rollout")?;
+    }
+    for (node, instances) in &by_node {
+        out.line(format!("  {node}: {}", instances.join(", ")))?;
+    }
+    for moved in &reply.moves {
+        out.line(format!("  {} would move to {}", moved.instance, moved.node))?;
+    }
+    for line in &reply.unplaced {
+        out.line(out.paint.paint(Tone::Bad, &format!("unschedulable: {line}")))?;
+    }
+    if reply.stopped > 0 {
+        out.note(format!("{} of the running instances would be stopped", reply.stopped));
+    }
+    if !reply.settles {
+        out.note("the simulation did not converge; these results are partial");
+    }
+    if reply.unplaced.is_empty() {
+        out.next("nodectl deploy, with the same arguments");
+    }
+    Ok(())
+}
+
+async fn compare(
+    out: &Out,
+    args: &PlanArguments,
+    from: Option<u64>,
+    to: u64,
+    client: Client,
+) -> anyhow::Result<()> {
+    let chosen = choose_app(args.what.name.as_ref())?;
+    if let Some(note) = &chosen.note {
+        out.note(note);
+    }
+    let message = CompareRequest {
+        app: chosen.target.app.clone(),
+        from,
+        to,
+        values: args.values,
+        ..CompareRequest::default()
+    };
+    let reply = client.apps().await?.compare(request(message)).await.map_err(from_status)?.into_inner();
+    if out.is_json() {
+        let differences = reply.differences.iter().map(views::Difference::new).collect();
+        let (app, from, to) = (reply.app, reply.from, reply.to);
+        return out.json(&Comparison { app, from, to, differences });
+    }
+    let (app, from, to) = (&reply.app, reply.from, reply.to);
+    if reply.differences.is_empty() {
+        return out.line(format!("{app}: v{from} and v{to} are identical"));
+    }
+    out.line(format!("{app}: from v{from} to v{to}"))?;
+    show_differences(out, &reply.differences)?;
+    Ok(())
+}
+
+pub fn show_differences(out: &Out, differences: &[PlanDifference]) -> anyhow::Result<()> {
+    for change in differences {
+        let (tone, text) = match (&change.before, &change.after) {
+            (None, Some(after)) => (Tone::Good, format!("+ {} = {after}", change.key)),
+            (Some(before), None) => (Tone::Bad, format!("- {} = {before}", change.key)),
+            (Some(before), Some(after)) => (Tone::Warn, format!("~ {} = {before} → {after}", change.key)),
+            (None, None) => continue,
+        };
+        let origin = match (&change.before_origin, &change.after_origin) {
+            (Some(before), Some(after)) if before != after => format!("  ({before} → {after})"),
+            (_, Some(origin)) | (Some(origin), None) => format!("  ({origin})"),
+            (None, None) => String::new(),
+        };
+        out.line(format!("  {}{origin}", out.paint.paint(tone, &text)))?;
+    }
+    Ok(())
+}

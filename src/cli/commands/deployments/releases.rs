@@ -1,0 +1,182 @@
+//! `nodectl releases` and `nodectl rollback`.
+
+use super::deploy::follow_started;
+use crate::cli::args::OutputArguments;
+use crate::cli::client::{Client, request};
+use crate::cli::failure::from_status;
+use crate::cli::output::units;
+use crate::cli::output::{Cell, Out, Table, Tone};
+use crate::cli::target::{choose_app, parse_app};
+use crate::proto::v1::{AppRequest, ReleaseView, RollbackRequest};
+use clap::Args;
+use serde::Serialize;
+use std::process::ExitCode;
+
+#[derive(Args, Debug)]
+pub struct ReleasesArguments {
+    /// App name [default: the app in ./nodectl.toml]
+    #[arg(value_parser = parse_app)]
+    pub app: Option<String>,
+    /// App name (alternative to the positional argument)
+    #[arg(short, long = "app", value_name = "APP", value_parser = parse_app, conflicts_with = "app")]
+    pub named: Option<String>,
+    #[command(flatten)]
+    pub output: OutputArguments,
+}
+
+#[derive(Args, Debug)]
+pub struct RollbackArguments {
+    /// Release, such as v3 or 3 [default: the previous release]
+    #[arg(value_parser = parse_release, value_name = "vN")]
+    pub release: Option<u64>,
+    /// App name [default: the app in ./nodectl.toml]
+    #[arg(short, long, value_parser = parse_app)]
+    pub app: Option<String>,
+    /// Return once the rollout has started
+    #[arg(long)]
+    pub detach: bool,
+    /// Supersede a rollout in progress
+    #[arg(long)]
+    pub force: bool,
+    #[command(flatten)]
+    pub output: OutputArguments,
+}
+
+/// `v3`, or the number alone.
+///
+/// # Errors
+/// It is neither.
+pub fn parse_release(text: &str) -> Result<u64, String> {
+    let number = text.strip_prefix('v').unwrap_or(text).parse().ok().filter(|number| *number > 0);
+    number
+        .ok_or_else(|| format!("invalid release {text:?}: use a version such as v3, and -a APP for the app"))
+}
+
+/// What `-o json` prints.
+#[derive(Serialize)]
+struct Releases {
+    app: String,
+    releases: Vec<Release>,
+}
+
+#[derive(Serialize)]
+struct Release {
+    release: u64,
+    hash: String,
+    image: String,
+    image_digest: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    revision: String,
+    created_at: String,
+    created_by: String,
+    state: Option<String>,
+    message: String,
+}
+
+impl Release {
+    fn new(view: &ReleaseView) -> Self {
+        Self {
+            release: view.number,
+            hash: view.hash.clone(),
+            image: view.image_name.clone(),
+            revision: view.revision.clone(),
+            image_digest: view.image_digest.clone(),
+            created_at: units::rfc3339(view.created_at_ms),
+            created_by: view.created_by.clone(),
+            state: (!view.state.is_empty()).then(|| view.state.clone()),
+            message: view.message.clone(),
+        }
+    }
+}
+
+pub async fn list(args: ReleasesArguments, client: Client) -> anyhow::Result<()> {
+    let out = Out::new(args.output);
+    let chosen = choose_app(args.app.as_ref().or(args.named.as_ref()))?;
+    if let Some(note) = &chosen.note {
+        out.note(note);
+    }
+    let message = AppRequest { app: chosen.target.app.clone(), ..AppRequest::default() };
+    let reply = client.apps().await?.releases(request(message)).await.map_err(from_status)?.into_inner();
+    if out.is_json() {
+        let releases = reply.releases.iter().map(Release::new).collect();
+        return out.json(&Releases { app: reply.app, releases });
+    }
+    let mut table = Table::new(&["RELEASE", "STATE", "HASH", "IMAGE", "DIGEST", "BY", "AGE"]);
+    for view in &reply.releases {
+        table.row(vec![
+            Cell::toned(format!("v{}", view.number), Tone::Bold),
+            state(view),
+            short(&view.hash).into(),
+            match view.revision.as_str() {
+                "" => view.image_name.clone().into(),
+                revision => format!(
+                    "{} ({})",
+                    view.image_name,
+                    crate::cli::commands::apps::task::short_revision(revision)
+                )
+                .into(),
+            },
+            short(view.image_digest.trim_start_matches("sha256:")).into(),
+            view.created_by.clone().into(),
+            units::age(view.created_at_ms).into(),
+        ]);
+    }
+    out.table(&table)?;
+    let mut numbers: Vec<u64> = reply.releases.iter().map(|view| view.number).collect();
+    numbers.sort_unstable();
+    if let [.., before, last] = numbers[..] {
+        let has = |state: &str, number: Option<u64>| {
+            reply.releases.iter().any(|view| view.state == state && number.is_none_or(|n| n == view.number))
+        };
+        // After a deploy that was taken back it would lead to what is older than what serves.
+        let back = match has("serving", Some(last)) && has("served", None) {
+            true => format!(", or nodectl rollback -a {}", reply.app),
+            false => String::new(),
+        };
+        out.next(format!("nodectl plan v{before} v{last} -a {}{back}", reply.app));
+    }
+    Ok(())
+}
+
+fn state(view: &ReleaseView) -> Cell {
+    let tone = match view.state.as_str() {
+        "serving" => Tone::Good,
+        "deploying" => Tone::Warn,
+        "failed" | "reverted" => Tone::Bad,
+        _ => Tone::Plain,
+    };
+    Cell::toned(view.state.clone(), tone)
+}
+
+/// Twelve hex digits tell fifty releases apart; `-o json` has all.
+fn short(hash: &str) -> &str {
+    hash.get(..12).unwrap_or(hash)
+}
+
+pub async fn rollback(args: RollbackArguments, client: Client) -> anyhow::Result<ExitCode> {
+    let out = Out::new(args.output).surviving_reader();
+    let chosen = choose_app(args.app.as_ref())?;
+    let mut notes: Vec<String> = chosen.note.into_iter().collect();
+    let message = RollbackRequest {
+        app: chosen.target.app.clone(),
+        release: args.release,
+        force: args.force,
+        ..RollbackRequest::default()
+    };
+    let reply = client.apps().await?.rollback(request(message)).await.map_err(from_status)?.into_inner();
+    notes.extend(reply.notes.iter().cloned());
+    follow_started(&out, &client, reply, &notes, "rolling back", args.detach, true).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_release_is_named_with_or_without_its_letter() {
+        assert_eq!((parse_release("v3"), parse_release("12")), (Ok(3), Ok(12)));
+        for text in ["", "v", "shop", "v0", "v-1", "vv3"] {
+            assert!(parse_release(text).expect_err(text).contains("-a APP"), "{text}");
+        }
+    }
+}

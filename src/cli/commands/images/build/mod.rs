@@ -1,0 +1,197 @@
+//! `nodectl build`, and the build step of `nodectl deploy`.
+
+mod project;
+mod repository;
+
+pub(in crate::cli) use project::{Project, is_buildable};
+pub(in crate::cli) use repository::Checkout;
+
+use crate::build::source;
+use crate::cli::args::OutputArguments;
+use crate::cli::client::Client;
+use crate::cli::client::upload::spawn_upload;
+use crate::cli::commands::apps::task::{self, LimitArguments, TaskVerb};
+use crate::cli::failure::{Failure, from_status, is_broken_pipe};
+use crate::cli::output::units;
+use crate::cli::output::{Out, Tone, say};
+use crate::cli::target::{MANIFEST, label_from};
+use crate::proto::v1::{self, exec_input::Input, task_start::Work};
+use clap::{Args, Subcommand, ValueHint};
+use std::path::{Path, PathBuf};
+use tokio_stream::StreamExt;
+
+#[derive(Args, Debug)]
+#[command(args_conflicts_with_subcommands = true)]
+pub struct BuildArguments {
+    #[command(subcommand)]
+    verb: Option<BuildVerb>,
+    /// The source directory [default: .]
+    #[arg(value_hint = ValueHint::DirPath)]
+    dir: Option<PathBuf>,
+    /// Name for the image (repeatable) [default: APP:nodectl-build]
+    #[arg(short, long, value_name = "NAME[:TAG]")]
+    tag: Vec<String>,
+    /// Same as --dockerfile
+    #[arg(short, long, conflicts_with_all = ["dockerfile", "buildpack", "stack", "builder"])]
+    file: Option<PathBuf>,
+    #[command(flatten)]
+    output: OutputArguments,
+    #[command(flatten)]
+    options: BuildOptions,
+    #[command(flatten)]
+    limits: LimitArguments,
+}
+
+#[derive(Subcommand, Debug)]
+enum BuildVerb {
+    #[command(flatten)]
+    Task(TaskVerb),
+    /// Empty the build cache on every server
+    Prune,
+}
+
+const HEADING: &str = "Build options";
+
+// The flags that `build` and `deploy` share. They override the manifest's `[build]` table.
+#[derive(Args, Clone, Debug, Default)]
+pub struct BuildOptions {
+    /// Clone this Git repository, or with hg+URL a Mercurial one; paths are then relative to it
+    #[arg(long, value_name = "URL", help_heading = HEADING)]
+    repo: Option<String>,
+    /// Branch, tag or commit of --repo [default: its default branch]
+    #[arg(long = "ref", value_name = "REF", requires = "repo", help_heading = HEADING)]
+    reference: Option<String>,
+    /// The Dockerfile; - reads standard input [default: DIR/Dockerfile]
+    #[arg(long, value_name = "FILE", help_heading = HEADING)]
+    dockerfile: Option<PathBuf>,
+    /// Build this stage of the Dockerfile [default: the last]
+    #[arg(long, value_name = "STAGE", help_heading = HEADING)]
+    target: Option<String>,
+    /// Set a build argument; NAME alone copies it from this shell (repeatable)
+    #[arg(long, value_name = "NAME=VALUE", help_heading = HEADING)]
+    build_arg: Vec<String>,
+    /// Pass a secret to the build: id=ID,src=FILE or id=ID,env=VARIABLE (repeatable)
+    #[arg(long, value_name = "SPEC", help_heading = HEADING)]
+    secret: Vec<String>,
+    /// Build with this buildpack: a name, URL or path (repeatable)
+    #[arg(long, conflicts_with_all = ["dockerfile", "target"], help_heading = HEADING)]
+    buildpack: Vec<String>,
+    /// The image that buildpacks run on [default: heroku/heroku:24-build]
+    #[arg(long, value_name = "IMAGE", conflicts_with_all = ["dockerfile", "target"], help_heading = HEADING)]
+    stack: Option<String>,
+    /// Build with this Cloud Native Buildpacks builder (experimental)
+    #[arg(long, value_name = "IMAGE", conflicts_with_all = ["dockerfile", "target", "buildpack", "stack"], help_heading = HEADING)]
+    builder: Option<String>,
+    /// Run every step, even if it is cached
+    #[arg(long, help_heading = HEADING)]
+    no_cache: bool,
+    /// Pull images even if the cluster has ones of the same name
+    #[arg(long)]
+    pub pull: bool,
+    /// Record DIR as a clean checkout of this revision [default: ask Git]
+    #[arg(long, value_name = "ID", help_heading = HEADING)]
+    revision: Option<String>,
+}
+
+impl BuildOptions {
+    /// Whether the flags choose how to build, whatever the directory contains.
+    pub(in crate::cli) fn selects_method(&self) -> bool {
+        self.dockerfile.is_some() || self.target.is_some() || self.selects_buildpack()
+    }
+
+    fn selects_buildpack(&self) -> bool {
+        !self.buildpack.is_empty() || self.stack.is_some() || self.builder.is_some()
+    }
+}
+
+pub async fn run(mut args: BuildArguments, client: Client) -> anyhow::Result<()> {
+    let out = Out::new(args.output);
+    match args.verb {
+        Some(BuildVerb::Task(verb)) => return task::manage(verb, "build", client).await,
+        Some(BuildVerb::Prune) => return prune(&out, &client).await,
+        None => {}
+    }
+    args.options.dockerfile = args.options.dockerfile.or(args.file);
+    let _checkout = Checkout::apply(&mut args.options, &mut args.dir)?;
+    let directory = args.dir.as_deref().unwrap_or(Path::new("."));
+    if !directory.is_dir() {
+        return Err(Failure::usage(format!("{} is not a directory", directory.display())).into());
+    }
+    let mut project = Project::new(directory);
+    if directory.join(MANIFEST).exists() {
+        let file = source::confine(directory, MANIFEST)?;
+        project = project.with_manifest(&file.display().to_string(), &source::read_text(&file)?)?;
+    }
+    if args.tag.is_empty() {
+        let name = project
+            .app()
+            .or_else(|| label_from(&directory.canonicalize().ok()?.file_name()?.to_string_lossy()));
+        args.tag.push(
+            name.as_deref().map(default_name).ok_or_else(|| Failure::usage("name the image with -t NAME"))?,
+        );
+    }
+    let task = submit(&client, &project, &args.options, &args.tag, args.limits).await?;
+    if out.is_json() {
+        return out.json(&task::to_json(&task));
+    }
+    out.line(format!("built {} ({}) in {}", args.tag.join(", "), task.image, task::duration(&task)))?;
+    out.next(format!("nodectl deploy --image {}", args.tag[0]));
+    Ok(())
+}
+
+/// Builds the image of an app, and returns its digest.
+pub(in crate::cli) async fn for_deploy(
+    client: &Client,
+    project: &Project,
+    options: &BuildOptions,
+    app: &str,
+) -> anyhow::Result<String> {
+    Ok(submit(client, project, options, &[default_name(app)], LimitArguments::default()).await?.image)
+}
+
+/// Local names take precedence over registries, so with `:latest` an app named `nginx` would
+/// replace the public image, even in its own `FROM`.
+fn default_name(app: &str) -> String {
+    format!("{app}:nodectl-build")
+}
+
+/// Uploads the source and follows the build on standard error. Ending this process cancels it.
+async fn submit(
+    client: &Client,
+    project: &Project,
+    options: &BuildOptions,
+    tags: &[String],
+    limits: LimitArguments,
+) -> anyhow::Result<v1::Task> {
+    let (spec, context) = project.request(options, tags)?;
+    let size = units::bytes(context.size_bytes);
+    let (chunks, sending) = spawn_upload(move |writer| Ok(context.write_tar(writer)?)).split();
+    let input = chunks.map(Input::Stdin).chain(tokio_stream::once(Input::Eof(v1::ExecEof {})));
+    let input = input.map(|input| v1::ExecInput { input: Some(input) });
+    let build = sending.drive(async {
+        let (task, events) = task::start(client, Work::Build(spec), project.limits(limits), input).await?;
+        say(Tone::Dim, &format!("build {} on {}: sending {size}", task.id, task.node));
+        task::finish(events, &mut std::io::stderr()).await
+    });
+    match build.await {
+        Ok(task) if task.state != "succeeded" => {
+            Err(Failure::new(format!("build failed: {}", task.message)).into())
+        }
+        // Elsewhere a closed pipe counts as success, but here it has cancelled the build.
+        Err(error) if is_broken_pipe(&error) => {
+            Err(Failure::new("build cancelled: its output was closed").into())
+        }
+        result => result,
+    }
+}
+
+async fn prune(out: &Out, client: &Client) -> anyhow::Result<()> {
+    let reply = task::connect(client)
+        .await?
+        .prune_cache(v1::PruneCacheRequest {})
+        .await
+        .map_err(from_status)?
+        .into_inner();
+    reply.missed.iter().for_each(|reason| out.note(reason));
+    out.line(format!("freed {}", units::bytes(reply.freed_bytes)))
+}

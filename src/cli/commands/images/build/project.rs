@@ -1,0 +1,172 @@
+//! Combines a source directory, its manifest and the command line into a build request.
+
+use super::{BuildOptions, repository};
+use crate::build::source::{self, Context};
+use crate::cli::commands::apps::task::LimitArguments;
+use crate::cli::failure::Failure;
+use crate::model::manifest::{self, Manifest, SourceBuild};
+use crate::proto::v1::{self, build_spec::Method};
+use anyhow::Context as _;
+use std::os::unix::ffi::OsStringExt;
+use std::path::{Path, PathBuf};
+
+const SECRET_BYTES_MAX: usize = 500 << 10;
+
+pub struct Project {
+    directory: PathBuf,
+    manifest: Option<(Manifest, v1::ManifestSource)>,
+    settings: SourceBuild,
+}
+
+/// Whether a directory has a Dockerfile or files that a buildpack recognizes.
+pub fn is_buildable(directory: &Path) -> bool {
+    source::find_dockerfile(directory).is_some() || source::suits_buildpack(directory)
+}
+
+impl Project {
+    pub fn new(directory: &Path) -> Self {
+        Self { directory: directory.to_owned(), manifest: None, settings: SourceBuild::default() }
+    }
+
+    /// Validates the whole manifest, so that a typo is reported before the build rather than after it.
+    pub fn with_manifest(self, file_name: &str, text: &str) -> Result<Self, Failure> {
+        let manifest = manifest::parse(file_name, text).map_err(|errors| {
+            Failure::new(errors.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n"))
+        })?;
+        let source = v1::ManifestSource { file_name: file_name.to_owned(), text: text.to_owned() };
+        Ok(Self {
+            settings: manifest.source_build.clone().unwrap_or_default(),
+            manifest: Some((manifest, source)),
+            ..self
+        })
+    }
+
+    pub fn app(&self) -> Option<String> {
+        self.manifest.as_ref().map(|(manifest, _)| manifest.app.to_string())
+    }
+
+    /// Whether the manifest's image has to be built from source.
+    pub fn needs_build(&self) -> bool {
+        self.manifest.as_ref().is_some_and(|(manifest, _)| {
+            manifest.image.is_none()
+                && manifest.build.is_none()
+                && (manifest.source_build.is_some() || is_buildable(&self.directory))
+        })
+    }
+
+    pub(super) fn limits(&self, flags: LimitArguments) -> LimitArguments {
+        let SourceBuild { cpu, memory, disk, timeout, .. } = self.settings.clone();
+        LimitArguments {
+            cpu: flags.cpu.or(cpu),
+            memory: flags.memory.or(memory),
+            disk: flags.disk.or(disk),
+            timeout: flags.timeout.or(timeout),
+        }
+    }
+
+    pub(super) fn request(
+        &self,
+        options: &BuildOptions,
+        tags: &[String],
+    ) -> anyhow::Result<(v1::BuildSpec, Context)> {
+        let root = source::confine(&self.directory, self.settings.context.as_deref().unwrap_or("."))?;
+        let (method, context) = match self.dockerfile(&root, options)? {
+            Some(file) => (self.dockerfile_method(&file, options)?, Context::for_dockerfile(&root, &file)?),
+            None => {
+                (self.buildpack_method(options), Context::for_buildpack(&root, options.revision.is_some())?)
+            }
+        };
+        let given = options.build_arg.iter().filter_map(|text| match text.split_once('=') {
+            Some((name, value)) => Some((name.to_owned(), value.to_owned())),
+            None => Some((text.clone(), std::env::var(text).ok()?)),
+        });
+        let spec = v1::BuildSpec {
+            tags: tags.to_vec(),
+            method: Some(method),
+            args: self.settings.args.clone().into_iter().chain(given).collect(),
+            secrets: options.secret.iter().map(|text| read_secret(text)).collect::<Result<_, _>>()?,
+            stored_secrets: self.settings.secrets.clone(),
+            no_cache: options.no_cache,
+            pull: options.pull,
+            revision: options
+                .revision
+                .clone()
+                .or_else(|| repository::working_revision(&root))
+                .unwrap_or_default(),
+        };
+        Ok((spec, context))
+    }
+
+    /// Chooses the Dockerfile; `None` selects buildpacks.
+    fn dockerfile(&self, root: &Path, options: &BuildOptions) -> anyhow::Result<Option<PathBuf>> {
+        let settings = &self.settings;
+        if options.dockerfile.is_some() || options.selects_buildpack() {
+            return Ok(options.dockerfile.clone());
+        }
+        if let Some(file) = &settings.dockerfile {
+            return Ok(Some(source::confine(
+                &self.directory,
+                Path::new(settings.context.as_deref().unwrap_or(".")).join(file),
+            )?));
+        }
+        let has_target = options.target.is_some() || settings.target.is_some();
+        let wants_buildpack = settings.buildpacks.is_some()
+            || settings.stack.is_some()
+            || settings.builder.is_some()
+            || settings.run_image.is_some();
+        match source::find_dockerfile(root) {
+            _ if wants_buildpack && !has_target => Ok(None),
+            Some(name) => Ok(Some(source::confine(root, name)?)),
+            None if source::suits_buildpack(root) && !has_target => Ok(None),
+            None => Err(Failure::usage(format!("nothing to build: {} has no Dockerfile", root.display()))
+                .hint("name one with --dockerfile FILE, or add a Procfile to build with a buildpack")
+                .into()),
+        }
+    }
+
+    fn dockerfile_method(&self, file: &Path, options: &BuildOptions) -> anyhow::Result<Method> {
+        let (name, text) = match file == Path::new("-") {
+            true => (Path::new("stdin"), std::io::read_to_string(std::io::stdin())?),
+            false => (file.strip_prefix(&self.directory).unwrap_or(file), source::read_text(file)?),
+        };
+        let target = options.target.clone().or(self.settings.target.clone()).unwrap_or_default();
+        Ok(Method::Dockerfile(v1::DockerfileBuild { file_name: name.display().to_string(), text, target }))
+    }
+
+    fn buildpack_method(&self, options: &BuildOptions) -> Method {
+        let settings = self.settings.clone();
+        let given = Some(options.buildpack.clone()).filter(|list| !list.is_empty());
+        Method::Buildpack(v1::BuildpackBuild {
+            buildpacks: given.or(settings.buildpacks).unwrap_or_default(),
+            stack: options.stack.clone().or(settings.stack).unwrap_or_default(),
+            builder: if options.selects_buildpack() { options.builder.clone() } else { settings.builder }
+                .unwrap_or_default(),
+            run_image: settings.run_image.unwrap_or_default(),
+            manifest: self.manifest.as_ref().map(|(_, source)| source.clone()),
+        })
+    }
+}
+
+/// Reads the value that a `--secret` flag refers to. Errors never quote the flag: it may hold the value.
+fn read_secret(text: &str) -> anyhow::Result<(String, bytes::Bytes)> {
+    let usage = || Failure::usage("--secret expects id=ID,src=FILE or id=ID,env=VARIABLE");
+    let (mut id, mut source, mut is_variable) = (None, None, false);
+    for option in text.split(',') {
+        match option.split_once('=').ok_or_else(usage)? {
+            ("id", value) => id = Some(value),
+            ("src" | "source", value) => source = Some(value),
+            ("env", value) => (source, is_variable) = (Some(value), true),
+            ("type", kind @ ("env" | "file")) => is_variable = kind == "env",
+            _ => return Err(usage().into()),
+        }
+    }
+    let id = id.ok_or_else(usage)?;
+    let name = source.unwrap_or(id);
+    let value = match std::env::var_os(name) {
+        Some(value) if is_variable || source.is_none() => value.into_vec(),
+        None if is_variable => anyhow::bail!("secret {id}: the variable {name} is not set"),
+        _ => std::fs::read(name).with_context(|| format!("secret {id}: could not read {name}"))?,
+    };
+    anyhow::ensure!(value.len() <= SECRET_BYTES_MAX, "secret {id} is larger than 500 KiB");
+    Ok((id.to_owned(), value.into()))
+}

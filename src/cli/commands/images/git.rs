@@ -1,0 +1,169 @@
+//! `nodectl key` and `nodectl git remote`: set up deploys by `git push`.
+
+use crate::cli::args::{OutputArguments, OutputOnly};
+use crate::cli::client::address::Address;
+use crate::cli::client::{Client, request};
+use crate::cli::commands::routing::cert::read_pem;
+use crate::cli::failure::{Failure, from_status};
+use crate::cli::output::{Out, Table};
+use crate::cli::target::{MANIFEST, choose_app, label_from, parse_app};
+use crate::proto::v1;
+use anyhow::Context;
+use clap::{Args, Subcommand, ValueHint};
+use serde_json::json;
+use std::path::{Path, PathBuf};
+
+#[derive(Subcommand, Debug)]
+pub enum KeyVerb {
+    /// Allow SSH public keys to deploy any app
+    #[command(after_help = "Example:\n  nodectl key add ~/.ssh/id_ed25519.pub")]
+    Add {
+        /// Public keys, one per line; - reads standard input
+        #[arg(value_hint = ValueHint::FilePath)]
+        file: PathBuf,
+        /// The name to list them under [default: each key's comment]
+        #[arg(long)]
+        name: Option<String>,
+        #[command(flatten)]
+        output: OutputArguments,
+    },
+    /// List the keys
+    #[command(after_help = "Example:\n  nodectl key ls")]
+    Ls(OutputOnly),
+    /// Remove a key
+    #[command(after_help = "Example:\n  nodectl key rm ada@laptop")]
+    Rm {
+        /// A fingerprint, or a name to remove all keys that have it
+        key: String,
+        #[command(flatten)]
+        output: OutputArguments,
+    },
+}
+
+#[derive(Subcommand, Debug)]
+pub enum GitVerb {
+    /// Add the cluster as a remote of the repository in this directory
+    #[command(
+        after_help = "Examples:\n  nodectl git remote && git push nodectl main\n  nodectl git remote -a shop-dev --remote dev"
+    )]
+    Remote(RemoteArguments),
+}
+
+#[derive(Args, Debug)]
+pub struct RemoteArguments {
+    /// The app to deploy [default: from ./nodectl.toml, else the repository's directory]
+    #[arg(short, long, value_parser = parse_app)]
+    app: Option<String>,
+    /// The name of the remote
+    #[arg(short, long, default_value = "nodectl", value_name = "NAME")]
+    remote: String,
+    /// Push over HTTPS with a token instead of SSH
+    #[arg(long)]
+    https: bool,
+    #[command(flatten)]
+    output: OutputArguments,
+}
+
+pub async fn key(verb: KeyVerb, client: Client) -> anyhow::Result<()> {
+    let mut keys = client.ssh_keys().await?;
+    let (output, outcome, reply) = match verb {
+        KeyVerb::Add { file, name, output } => {
+            let message = v1::AddSshKeysRequest {
+                public_keys: read_public_keys(&file)?,
+                name: name.unwrap_or_default(),
+            };
+            (output, Some("added"), keys.add(request(message)).await)
+        }
+        KeyVerb::Ls(args) => (args.output, None, keys.list(request(v1::ListSshKeysRequest {})).await),
+        KeyVerb::Rm { key, output } => {
+            (output, Some("removed"), keys.remove(request(v1::RemoveSshKeysRequest { key })).await)
+        }
+    };
+    let (out, list) = (Out::new(output), reply.map_err(from_status)?.into_inner());
+    if out.is_json() {
+        let keys: Vec<_> =
+            list.keys.iter().map(|key| json!({ "name": key.name, "fingerprint": key.fingerprint })).collect();
+        return out.json(&json!({ "keys": keys, "host_key": list.host_key }));
+    }
+    if let Some(outcome) = outcome {
+        return list
+            .keys
+            .iter()
+            .try_for_each(|key| out.line(format!("key {} ({}) {outcome}", key.name, key.fingerprint)));
+    }
+    if list.keys.is_empty() {
+        return out.line("no keys yet: add one with `nodectl key add ~/.ssh/id_ed25519.pub`");
+    }
+    let mut table = Table::new(&["NAME", "FINGERPRINT"]);
+    list.keys.into_iter().for_each(|key| table.row(vec![key.name.into(), key.fingerprint.into()]));
+    out.table(&table)
+}
+
+fn read_public_keys(file: &Path) -> anyhow::Result<String> {
+    let bytes = read_pem(if file == Path::new("-") { Path::new("/dev/stdin") } else { file })?;
+    let text = String::from_utf8_lossy(&bytes).into_owned();
+    if text.contains("PRIVATE KEY") {
+        return Err(Failure::usage("this is a private key").hint("use the file that ends in .pub").into());
+    }
+    Ok(text)
+}
+
+pub async fn run(GitVerb::Remote(args): GitVerb, client: Client) -> anyhow::Result<()> {
+    let out = Out::new(args.output);
+    let top = git(&["rev-parse", "--show-toplevel"])?;
+    let app = match top.rsplit('/').next().and_then(label_from) {
+        Some(name) if args.app.is_none() && !Path::new(MANIFEST).exists() => name,
+        _ => choose_app(args.app.as_ref())?.target.app,
+    };
+    let cluster = client
+        .ssh_keys()
+        .await?
+        .list(request(v1::ListSshKeysRequest {}))
+        .await
+        .map_err(from_status)?
+        .into_inner();
+    let address = match client.address()? {
+        Address::Mesh { addresses, .. } => addresses.into_iter().next().unwrap_or_default(),
+        Address::Socket { .. } => cluster.api_address,
+    };
+    let url = match (args.https, address.rsplit_once(':')) {
+        (true, None) => return Err(Failure::usage("a single `dev` node accepts pushes only over SSH").into()),
+        (true, Some(_)) => format!("https://git@{address}/git/{app}.git"),
+        (false, host) => {
+            format!("ssh://git@{}:{}/{app}.git", host.map_or("127.0.0.1", |(host, _)| host), cluster.ssh_port)
+        }
+    };
+    let exists = git(&["remote"])?.lines().any(|name| name == args.remote);
+    git(&["remote", if exists { "set-url" } else { "add" }, "--", &args.remote, &url])?;
+    if args.https {
+        trust_cluster(&url, &cluster.authority_pem)?;
+    }
+    if out.is_json() {
+        return out.json(&json!({ "remote": args.remote, "url": url, "host_key": cluster.host_key }));
+    }
+    out.line(format!("remote {} is {url}", args.remote))?;
+    out.note(match (args.https, cluster.keys.is_empty()) {
+        (true, _) => "the password is a token from `nodectl token create --kind push`".to_owned(),
+        (false, true) => "no SSH key may push yet: run `nodectl key add ~/.ssh/id_ed25519.pub`".to_owned(),
+        (false, false) => format!("the host key is {}", cluster.host_key),
+    });
+    out.next(format!("git push {} main", args.remote));
+    Ok(())
+}
+
+/// Makes this repository trust the cluster's CA, for `url` only.
+fn trust_cluster(url: &str, authority_pem: &str) -> anyhow::Result<()> {
+    let digest = blake3::hash(authority_pem.as_bytes()).to_string();
+    let file = format!("{}/nodectl-ca-{}.pem", git(&["rev-parse", "--absolute-git-dir"])?, &digest[..8]);
+    std::fs::write(&file, authority_pem).with_context(|| format!("could not write {file}"))?;
+    git(&["config", &format!("http.{}.sslCAInfo", url.replacen("git@", "", 1)), &file]).map(drop)
+}
+
+fn git(arguments: &[&str]) -> anyhow::Result<String> {
+    let output = std::process::Command::new("git")
+        .args(arguments)
+        .output()
+        .context("could not run git; is it installed?")?;
+    anyhow::ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).trim());
+    Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
+}

@@ -1,0 +1,318 @@
+//! The disaster recovery commands: `backup`, `restore` and `recover`.
+
+use super::enrol::{How, MemberOptions, member};
+use crate::backup::{RecoveryKey, Sealed};
+use crate::cli::args::{MemberArguments, OutputArguments};
+use crate::cli::client::{Client, request};
+use crate::cli::failure::{Failure, from_status};
+use crate::cli::output::Out;
+use crate::cli::output::units;
+use crate::cli::views;
+use crate::proto::v1;
+use anyhow::Context;
+use clap::{Args, ValueHint};
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+#[derive(Args, Debug)]
+pub struct BackupArguments {
+    /// Output file, or - for standard output
+    #[arg(value_hint = ValueHint::FilePath, required_unless_present = "new_key")]
+    pub file: Option<PathBuf>,
+    /// Overwrite an existing file
+    #[arg(long)]
+    pub force: bool,
+    /// Include named images and those of current releases
+    #[arg(long, conflicts_with = "new_key")]
+    pub with_images: bool,
+    /// Include the files of all volumes; stop an app first for a consistent copy of its data
+    #[arg(long, conflicts_with = "new_key")]
+    pub with_volumes: bool,
+    /// Generate and print a new recovery key for future backups, without taking a backup
+    #[arg(long, conflicts_with_all = ["file", "force"])]
+    pub new_key: bool,
+    #[command(flatten)]
+    pub output: OutputArguments,
+}
+
+#[derive(Args, Debug)]
+pub struct RestoreArguments {
+    /// File from `nodectl backup`, or from `backups` in a server's data directory
+    #[arg(value_hint = ValueHint::FilePath)]
+    pub file: PathBuf,
+    /// File containing the recovery key from `nodectl init`, or - for standard input
+    #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
+    pub recovery_key_file: PathBuf,
+    #[command(flatten)]
+    pub member: MemberArguments,
+}
+
+#[derive(Args, Debug)]
+pub struct RecoverArguments {
+    /// Data directory of the surviving server [default: same as `nodectl init`]
+    #[arg(long, value_name = "DIR", value_hint = ValueHint::DirPath)]
+    pub data_dir: Option<PathBuf>,
+    /// Perform the recovery instead of a dry run
+    #[arg(long)]
+    pub yes: bool,
+    #[command(flatten)]
+    pub output: OutputArguments,
+}
+
+pub async fn run(args: BackupArguments, client: Client) -> anyhow::Result<()> {
+    let out = Out::new(args.output);
+    let contents = v1::BackupRequest { with_images: args.with_images, with_volumes: args.with_volumes };
+    match args.file {
+        None => new_key(&out, client).await,
+        Some(file) => backup(&out, &file, args.force, contents, client).await,
+    }
+}
+
+async fn new_key(out: &Out, client: Client) -> anyhow::Result<()> {
+    // Made here: the secret half never travels. Shown when the cluster has the other half; whoever
+    // hears no answer runs it again.
+    let key = RecoveryKey::generate();
+    let message = v1::SetRecoveryKeyRequest { key: key.recipient().0.to_vec().into() };
+    let reply = client.cluster().await?.set_recovery_key(request(message)).await.map_err(from_status)?;
+    let replaced = reply.into_inner().replaced;
+    if out.is_json() {
+        return out.json(&views::RecoveryKey { recovery_key: key.to_text(), replaced });
+    }
+    out.line(key.to_text())?;
+    out.note(
+        "this key is shown only once and is required to restore new backups; store it outside the cluster",
+    );
+    if replaced {
+        out.note("earlier backups still need the previous key");
+    }
+    Ok(())
+}
+
+async fn backup(
+    out: &Out,
+    file: &Path,
+    force: bool,
+    contents: v1::BackupRequest,
+    client: Client,
+) -> anyhow::Result<()> {
+    let is_stdout = file == Path::new("-");
+    if is_stdout && out.is_terminal {
+        return Err(Failure::usage(
+            "cannot write a backup to a terminal: specify a file or redirect the output",
+        )
+        .into());
+    }
+    if !is_stdout && !force && file.exists() {
+        let what = format!("{} already exists", file.display());
+        return Err(Failure::new(what).hint("choose another file, or overwrite it with --force").into());
+    }
+    let mut pieces =
+        client.cluster().await?.backup(request(contents)).await.map_err(from_status)?.into_inner();
+    if is_stdout {
+        let mut stdout = io::stdout().lock();
+        while let Some(piece) = pieces.message().await.map_err(from_status)? {
+            stdout.write_all(&piece.data)?;
+        }
+        return Ok(stdout.flush()?);
+    }
+    let mut temporary = file.as_os_str().to_owned();
+    temporary.push(".new");
+    let temporary = PathBuf::from(temporary);
+    let doing = || format!("could not write {}", file.display());
+    let mut to = OpenOptions::new()
+        .create(true)
+        .truncate(true)
+        .write(true)
+        .mode(0o600)
+        .open(&temporary)
+        .with_context(doing)?;
+    let written = async {
+        while let Some(piece) = pieces.message().await.map_err(from_status)? {
+            to.write_all(&piece.data).with_context(doing)?;
+        }
+        to.sync_all().with_context(doing)?;
+        // What was written is what can be read again, as far as this can be told without the key.
+        let header = Sealed::read(File::open(&temporary).with_context(doing)?)?.header;
+        let has_contents =
+            (header.with_images, header.with_volumes) == (contents.with_images, contents.with_volumes);
+        anyhow::ensure!(has_contents, "the server is too old to include images or volumes: upgrade it");
+        fs::rename(&temporary, file).with_context(doing)?;
+        anyhow::Ok(header)
+    };
+    let header = match written.await {
+        Ok(header) => header,
+        Err(error) => {
+            let _ = fs::remove_file(&temporary);
+            return Err(error);
+        }
+    };
+    let size_bytes = fs::metadata(file).with_context(doing)?.len();
+    if out.is_json() {
+        return out.json(&views::Backup {
+            file: file.display().to_string(),
+            size_bytes,
+            cluster_id: header.cluster_id,
+            index: header.index,
+            incarnation: header.incarnation,
+            nodes: header.nodes,
+            apps: header.apps,
+        });
+    }
+    out.line(format!(
+        "{}: {}, with {} and {} as of index {}",
+        file.display(),
+        units::bytes(size_bytes),
+        counted(header.apps, "app"),
+        counted(header.nodes, "node"),
+        header.index
+    ))?;
+    out.note(match (header.with_images, header.with_volumes) {
+        (false, false) => "the backup does not include images or volume data",
+        (true, false) => "it includes images, but not the data of volumes",
+        (false, true) => "it includes the data of volumes, but not images",
+        (true, true) => "it includes images and the data of volumes",
+    });
+    out.next(format!(
+        "to restore, run nodectl restore {} --recovery-key-file FILE on an empty machine",
+        file.display()
+    ));
+    Ok(())
+}
+
+fn counted(count: u32, what: &str) -> String {
+    format!("{count} {what}{}", if count == 1 { "" } else { "s" })
+}
+
+pub fn restore(args: RestoreArguments) -> anyhow::Result<MemberOptions> {
+    // Never an argument: everybody on the machine may read those, for as long as the node runs.
+    let text = match args.recovery_key_file.to_str() {
+        Some("-") => io::read_to_string(io::stdin())?,
+        _ => fs::read_to_string(&args.recovery_key_file)
+            .with_context(|| format!("could not read {}", args.recovery_key_file.display()))?,
+    };
+    let key = text.parse::<RecoveryKey>().map_err(|error| Failure::usage(error.to_string()))?;
+    let file = std::path::absolute(args.file)?;
+    member(args.member, How::Restore { file, key: Arc::new(key) })
+}
+
+/// What `recover` was asked for.
+#[derive(Debug, Clone, Copy)]
+pub struct RecoverOptions {
+    pub yes: bool,
+    output: OutputArguments,
+}
+
+/// Where, and how.
+pub fn recover(args: RecoverArguments) -> anyhow::Result<(PathBuf, RecoverOptions)> {
+    let data_dir = match args.data_dir {
+        Some(data_dir) => data_dir,
+        None => crate::cli::client::address::default_data_dir()?,
+    };
+    Ok((std::path::absolute(data_dir)?, RecoverOptions { yes: args.yes, output: args.output }))
+}
+
+/// The contents of a stopped server's store.
+#[derive(Debug)]
+pub struct RecoveryReport {
+    pub node: String,
+    pub last_index: u64,
+    pub last_term: u64,
+    pub committed_index: u64,
+    pub as_of_ms: u64,
+    pub apps: usize,
+    pub instances: usize,
+    /// Name, address, and whether it is this one.
+    pub voters: Vec<(String, String, bool)>,
+    /// Volumes whose data is on a node that is out, or would be; and that node.
+    pub volumes_out: Vec<(String, String)>,
+}
+
+/// Says what the server has, what may be lost, and what was done or is to be done.
+///
+/// # Errors
+/// Nobody reads it.
+pub fn held(options: RecoverOptions, data_dir: &Path, held: &RecoveryReport) -> anyhow::Result<()> {
+    let out = Out::new(options.output);
+    if out.is_json() {
+        return out.json(&views::Recovery {
+            node: held.node.clone(),
+            last_index: held.last_index,
+            last_term: held.last_term,
+            committed_index: held.committed_index,
+            as_of: units::rfc3339(held.as_of_ms),
+            apps: held.apps,
+            instances: held.instances,
+            voters: held
+                .voters
+                .iter()
+                .map(|(name, address, is_here)| views::Voter {
+                    name: name.clone(),
+                    address: address.clone(),
+                    is_here: *is_here,
+                })
+                .collect(),
+            volumes_out: held
+                .volumes_out
+                .iter()
+                .map(|(volume, node)| views::VolumeOut { volume: volume.clone(), node: node.clone() })
+                .collect(),
+            recovered: options.yes,
+        });
+    }
+    let line = |label: &str, text: String| out.line(format!("{label:<11}{text}"));
+    line("server", format!("{} (term {}, index {})", held.node, held.last_term, held.last_index))?;
+    line("as of", units::rfc3339(held.as_of_ms))?;
+    let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
+    let holds = [counted(count(held.apps), "app"), counted(count(held.instances), "instance")];
+    line("holds", holds.join(", "))?;
+    let others: Vec<String> = held
+        .voters
+        .iter()
+        .filter(|(_, _, is_here)| !is_here)
+        .map(|(name, address, _)| format!("{name} ({address})"))
+        .collect();
+    line("others", if others.is_empty() { "none".to_owned() } else { others.join(", ") })?;
+    out.line("")?;
+    let open = held.last_index.saturating_sub(held.committed_index);
+    if open > 0 {
+        out.line(format!(
+            "keeping the last {open} log entries, which are not known to be committed and \
+             may never have been acknowledged"
+        ))?;
+    }
+    if others.is_empty() {
+        out.line("this server is the only voter and needs no recovery; start it with `nodectl node run`")?;
+        return Ok(());
+    }
+    let lost = if options.yes { "lost" } else { "would be lost" };
+    out.line(format!(
+        "{lost}: any writes that the other servers acknowledged after index {}",
+        held.last_index
+    ))?;
+    if !held.volumes_out.is_empty() {
+        let out_there = if options.yes { "out" } else { "would be removed" };
+        out.line(format!("{out_there}: the data of these volumes, along with their nodes"))?;
+        for (volume, node) in &held.volumes_out {
+            out.line(format!("  {volume} on {node}"))?;
+        }
+    }
+    if options.yes {
+        out.line(format!("{} is now the only server; its old store is kept next to the new one", held.node))?;
+        out.next(format!("nodectl node run --data-dir {}", data_dir.display()));
+        out.note(
+            "the other servers and their instances were removed: move their data \
+             directories away and join them again",
+        );
+    } else {
+        out.note(
+            "dry run: nothing was written. Run this on every surviving server and recover the \
+         one with the highest term, then the highest index",
+        );
+        out.note("stop the other servers first, or they could regain quorum and run as a second cluster");
+        out.next(format!("nodectl recover --data-dir {} --yes", data_dir.display()));
+    }
+    Ok(())
+}

@@ -1,0 +1,208 @@
+//! `nodectl cluster status`.
+
+use super::node;
+use crate::cli::args::{MetricsArguments, OutputArguments, OutputOnly, SimulateArguments};
+use crate::cli::client::{Client, request};
+use crate::cli::failure::{Failure, from_status};
+use crate::cli::output::units;
+use crate::cli::output::{Cell, Out, Table, Tone};
+use crate::cli::views;
+use crate::proto::v1::{
+    AddNodes, ClusterCondition, ClusterStatusRequest, MetricsRequest, Resources, SimulateRequest, Survival,
+};
+
+pub async fn status(args: OutputOnly, client: Client) -> anyhow::Result<()> {
+    let out = Out::new(args.output);
+    let message = ClusterStatusRequest {};
+    let reply = client.cluster().await?.status(request(message)).await.map_err(from_status)?.into_inner();
+    let leads = !reply.leader.is_empty() && reply.unconfirmed.is_empty();
+    let leader = leads.then(|| reply.leader.clone());
+    if out.is_json() {
+        return out.json(&views::Cluster {
+            leader,
+            nodes: reply.nodes.iter().map(views::Node::new).collect(),
+            conditions: reply.conditions.into_iter().map(Into::into).collect(),
+            cluster_id: reply.cluster_id,
+            term: reply.term,
+            index: reply.index,
+            version: reply.version,
+            apps: reply.apps,
+            instances: reply.instances,
+            instances_ready: reply.instances_ready,
+            answered_by: reply.answered_by,
+            any_node: reply.any_node.as_ref().map(views::Survival::new),
+            any_zone: reply.any_zone.as_ref().map(views::Survival::new),
+            unconfirmed: (!reply.unconfirmed.is_empty()).then_some(reply.unconfirmed),
+        });
+    }
+    let is_quorum_lost = reply.conditions.iter().any(|condition| condition.kind == "quorum-lost");
+    if !reply.unconfirmed.is_empty() {
+        let cause = if is_quorum_lost { "quorum is lost" } else { &reply.unconfirmed };
+        let text = format!("showing the last state known to {}: {cause}", reply.answered_by);
+        out.line(out.paint.paint(Tone::Bad, &text))?;
+    }
+    let line = |label: &str, text: String| out.line(format!("{label:<11}{text}"));
+    line("cluster", reply.cluster_id)?;
+    line(
+        "leader",
+        leader.unwrap_or_else(|| out.paint.paint(Tone::Bad, "none: writes are blocked until one is elected")),
+    )?;
+    line("index", format!("{} (term {})", reply.index, reply.term))?;
+    line("apps", reply.apps.to_string())?;
+    line("instances", format!("{} of {} ready", reply.instances_ready, reply.instances))?;
+    line("version", reply.version)?;
+    if reply.nodes.len() > 1 {
+        let said: Vec<String> = [("any 1 node", &reply.any_node), ("any 1 zone", &reply.any_zone)]
+            .into_iter()
+            .filter_map(|(what, survival)| Some(survives(&out, what, survival.as_ref()?)))
+            .collect();
+        for (label, text) in ["survives", ""].into_iter().zip(said) {
+            line(label, text)?;
+        }
+    }
+    out.line("")?;
+    out.table(&node::table(&reply.nodes))?;
+    reply.conditions.iter().try_for_each(|condition| print_condition(&out, condition))
+}
+
+fn print_condition(out: &Out, condition: &ClusterCondition) -> anyhow::Result<()> {
+    let tone = if condition.severity == "critical" { Tone::Bad } else { Tone::Warn };
+    out.line(format!(
+        "\n{}: {}\n  fix: {}",
+        out.paint.paint(tone, &condition.kind),
+        condition.message,
+        condition.fix
+    ))
+}
+
+/// `any 1 zone ✘ (short 1.2 GB without b)`.
+fn survives(out: &Out, what: &str, survival: &Survival) -> String {
+    if survival.is_given {
+        let Some((worst, others)) = survival.interruptions.split_first() else {
+            return format!("{what} {} no downtime", out.paint.paint(Tone::Good, "✔"));
+        };
+        let more =
+            if others.is_empty() { String::new() } else { format!(" ({} more in -o json)", others.len()) };
+        let text = format!(
+            "{} goes down without {} and recovers after about {}{more}",
+            worst.process,
+            worst.without,
+            units::duration(worst.recovers_after_ms)
+        );
+        return format!("{what}: {}", out.paint.paint(Tone::Warn, &text));
+    }
+    let mut why = Vec::new();
+    if let Some(short) = survival.short.first() {
+        let missing = short.missing.unwrap_or_default();
+        let without = &short.without;
+        why.push(match (missing.memory_bytes, missing.cpu_milli) {
+            (0, 0) => format!(
+                "some instances on {without} could not be rescheduled: see `nodectl simulate --lose {without}`"
+            ),
+            (0, cpus) => format!("short {} cpu without {without}", units::cpus(cpus)),
+            (bytes, _) => format!("short {} without {without}", units::bytes(bytes)),
+        });
+    }
+    if let Some(needed) = survival.quorum_needs.first() {
+        why.push(format!("no quorum without {needed}"));
+    }
+    format!("{what} {} ({})", out.paint.paint(Tone::Bad, "✘"), why.join(", "))
+}
+
+/// The page as it is: it is for programs already.
+pub async fn metrics(args: MetricsArguments, client: Client) -> anyhow::Result<()> {
+    let message = MetricsRequest { node: args.node.unwrap_or_default() };
+    let reply = client.cluster().await?.metrics(request(message)).await.map_err(from_status)?.into_inner();
+    Out::new(OutputArguments::default()).write(reply.text.as_bytes())
+}
+
+/// What would move, and what would have no place.
+pub async fn simulate(args: SimulateArguments, client: Client) -> anyhow::Result<()> {
+    let out = Out::new(args.output);
+    let mut message = SimulateRequest::default();
+    for lost in &args.lose {
+        // Which of the two it is, the names of the nodes tell.
+        match lost.strip_prefix("zone:") {
+            Some(zone) => message.lose_zones.push(zone.to_owned()),
+            None if lost.starts_with("zone-") => message.lose_zones.push(lost.clone()),
+            None => message.lose_nodes.push(lost.clone()),
+        }
+    }
+    for text in &args.add {
+        message.add.push(added(text)?);
+    }
+    let reply = client.cluster().await?.simulate(request(message)).await.map_err(from_status)?.into_inner();
+    if out.is_json() {
+        return out.json(&views::Simulation::new(&reply));
+    }
+    if reply.without_quorum {
+        let text = "the cluster would lose quorum: surviving instances keep running, but nothing is \
+         rescheduled until enough servers return or you run `nodectl recover`. After that:";
+        out.line(out.paint.paint(Tone::Bad, text))?;
+    }
+    let mut table = Table::new(&["INSTANCE", "FROM", "TO"]);
+    for moved in &reply.moves {
+        let from = if moved.from.is_empty() { "nowhere" } else { &moved.from };
+        table.row(vec![Cell::toned(moved.name.clone(), Tone::Bold), from.into(), moved.to.clone().into()]);
+    }
+    if reply.moves.is_empty() {
+        out.line("nothing would move")?;
+    } else {
+        out.table(&table)?;
+        out.note(format!(
+            "{} would move, the last within {}",
+            reply.moves.len(),
+            units::duration(reply.within_ms)
+        ));
+    }
+    for one in &reply.interruptions {
+        let text = format!(
+            "downtime: {} recovers after about {}",
+            one.process,
+            units::duration(one.recovers_after_ms)
+        );
+        out.line(out.paint.paint(Tone::Warn, &text))?;
+    }
+    for line in &reply.unplaced {
+        out.line(out.paint.paint(Tone::Bad, &format!("unschedulable: {line}")))?;
+    }
+    if reply.unplaced.is_empty() {
+        out.line(out.paint.paint(Tone::Good, "all instances would be placed"))?;
+    }
+    for line in &reply.unplaced_before {
+        out.line(format!("already unschedulable: {line}"))?;
+    }
+    if !reply.settles {
+        out.note("the simulation did not converge; these results are partial");
+    }
+    Ok(())
+}
+
+/// `3x8GB`, `3x8GB,4cpu`, `2x16GB@b`.
+fn added(text: &str) -> Result<AddNodes, Failure> {
+    let wrong = || {
+        Failure::usage(format!(
+            "invalid node specification {text:?}: use 3x8GB, 3x8GB,4cpu, or 3x8GB@b for a zone"
+        ))
+    };
+    let (what, zone) = text.split_once('@').unwrap_or((text, ""));
+    let (count, each) = what.split_once('x').ok_or_else(wrong)?;
+    let (memory, cpu) = each.split_once(',').unwrap_or((each, ""));
+    let digits = memory.find(|c: char| !c.is_ascii_digit()).ok_or_else(wrong)?;
+    let amount: u64 = memory[..digits].parse().map_err(|_| wrong())?;
+    let unit: u64 = match &memory[digits..] {
+        "MB" => 1_000_000,
+        "GB" => 1_000_000_000,
+        "MiB" => 1 << 20,
+        "GiB" => 1 << 30,
+        _ => return Err(wrong()),
+    };
+    let cpus: u64 =
+        if cpu.is_empty() { 0 } else { cpu.trim_end_matches("cpu").parse().map_err(|_| wrong())? };
+    let each = Resources {
+        cpu_milli: cpus.saturating_mul(1000),
+        memory_bytes: amount.checked_mul(unit).ok_or_else(wrong)?,
+        disk_bytes: 0,
+    };
+    Ok(AddNodes { count: count.parse().map_err(|_| wrong())?, each: Some(each), zone: zone.to_owned() })
+}

@@ -1,0 +1,45 @@
+//! Prints the startup messages of `nodectl dev` and deploys its directory.
+
+use crate::cli::args::DeployArguments;
+use crate::cli::client::Client;
+use crate::cli::commands::deployments::deploy;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+/// Deploys `site`, if one was named, and prints the line that starts with `ready`.
+///
+/// # Errors
+/// The folder could not be deployed.
+pub async fn is_up(
+    socket: PathBuf,
+    http: SocketAddr,
+    site: Option<PathBuf>,
+    warnings: Vec<String>,
+) -> anyhow::Result<()> {
+    for warning in warnings {
+        eprintln!("warning: {warning}");
+    }
+    let address = format!("unix://{}", socket.display());
+    if let Some(dir) = site {
+        let args = DeployArguments::of_folder(dir);
+        let code = deploy::run(args, Client::new(Some(address.clone())), false).await?;
+        if code != ExitCode::SUCCESS {
+            eprintln!("the node is still running; press Ctrl-C to stop it");
+        }
+    }
+    println!("ready: apps answer at http://APP.localhost:{}/, Ctrl-C stops the node", http.port());
+    let default = crate::cli::client::address::default_data_dir().map(|dir| dir.join("api.sock"));
+    if default.ok().as_deref() != Some(socket.as_path()) {
+        println!("in another terminal: export NODECTL_ADDR={address}");
+    }
+    Ok(())
+}
+
+/// Prints the HTTPS port, unless HTTPS is off, and the certificate that clients need to trust.
+pub fn announce_https(port: Option<u16>, data_dir: &std::path::Path) {
+    if let Some(port) = port {
+        let root = crate::pki::LocalCa::certificate_path(data_dir);
+        println!("HTTPS is on port {port}, with certificates from the local CA {}", root.display());
+    }
+}

@@ -1,0 +1,88 @@
+//! `nodectl doctor`: its arguments and its report. The checks themselves are in `node`.
+
+use crate::cli::args::OutputArguments;
+use crate::cli::failure::Failure;
+use crate::cli::output::{Out, Tone};
+use clap::{Args, ValueHint};
+use serde::Serialize;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+
+#[derive(Args, Debug)]
+pub struct DoctorArguments {
+    /// A server that this machine should reach: HOST or HOST:PORT
+    server: Option<String>,
+    /// Data directory [default: /var/lib/nodectl]
+    #[arg(long, value_name = "DIR", value_hint = ValueHint::DirPath)]
+    data_dir: Option<PathBuf>,
+    /// Cluster listen address to check, before joining
+    #[arg(long, value_name = "ADDR", default_value = "0.0.0.0:7400")]
+    listen: SocketAddr,
+    /// Proxy-to-proxy listen address to check, before joining
+    #[arg(long, value_name = "ADDR", default_value = "0.0.0.0:7401")]
+    hop: SocketAddr,
+    /// HTTP listen address to check, before joining
+    #[arg(long, value_name = "ADDR", default_value = "0.0.0.0:80")]
+    http: SocketAddr,
+    #[command(flatten)]
+    output: OutputArguments,
+}
+
+/// The arguments of `doctor`, resolved.
+#[derive(Debug)]
+pub struct DoctorOptions {
+    pub data_dir: PathBuf,
+    pub ports: Vec<SocketAddr>,
+    pub server: Vec<SocketAddr>,
+    output: OutputArguments,
+}
+
+#[derive(Debug, Serialize)]
+pub struct DoctorCheck {
+    pub name: &'static str,
+    pub detail: String,
+    /// `None` if the check passed.
+    pub fix: Option<&'static str>,
+    pub is_failure: bool,
+}
+
+pub fn options(args: DoctorArguments) -> anyhow::Result<DoctorOptions> {
+    Ok(DoctorOptions {
+        data_dir: std::path::absolute(
+            args.data_dir.map_or_else(crate::cli::client::address::default_data_dir, Ok)?,
+        )?,
+        ports: vec![args.listen, args.hop, args.http],
+        server: args.server.as_deref().map(super::enrol::address).transpose()?.into_iter().collect(),
+        output: args.output,
+    })
+}
+
+impl DoctorOptions {
+    /// Prints the results.
+    ///
+    /// # Errors
+    /// A check failed. Warnings do not count.
+    pub fn report(&self, checks: &[DoctorCheck]) -> anyhow::Result<()> {
+        let out = Out::new(self.output);
+        let failed = checks.iter().filter(|check| check.is_failure).count();
+        if out.is_json() {
+            out.json(&serde_json::json!({ "ok": failed == 0, "checks": checks }))?;
+        } else {
+            checks.iter().try_for_each(|check| print(&out, check))?;
+        }
+        match failed {
+            0 => Ok(()),
+            _ => Err(Failure::new(format!("{failed} of {} checks failed", checks.len())).into()),
+        }
+    }
+}
+
+fn print(out: &Out, check: &DoctorCheck) -> anyhow::Result<()> {
+    let (tone, verdict) = match check.fix {
+        None => (Tone::Good, "ok  "),
+        Some(_) if check.is_failure => (Tone::Bad, "FAIL"),
+        Some(_) => (Tone::Warn, "warn"),
+    };
+    out.line(format!("{}  {:<9}{}", out.paint.paint(tone, verdict), check.name, check.detail))?;
+    check.fix.map_or(Ok(()), |fix| out.line(format!("{:15}fix: {fix}", "")))
+}

@@ -1,0 +1,253 @@
+//! Option parsing and startup messages for `init`, `join`, `node run` and `leave`.
+
+use crate::backup::RecoveryKey;
+use crate::cli::args::{InitArguments, JoinArguments, MemberArguments, RunArguments};
+use crate::cli::client::{Client, request};
+use crate::cli::failure::{Failure, from_status};
+use crate::model::edge::HttpsListen;
+use crate::pki::Token;
+use crate::proto::v1;
+use crate::proto::v1::TokenKind;
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// What was asked of a node of a cluster.
+#[derive(Debug, Clone)]
+pub struct MemberOptions {
+    pub data_dir: PathBuf,
+    pub name: Option<String>,
+    pub zone: String,
+    pub pool: String,
+    pub labels: BTreeMap<String, String>,
+    pub listen: SocketAddr,
+    pub advertise: Option<SocketAddr>,
+    pub http: SocketAddr,
+    pub https: HttpsListen,
+    pub hop: SocketAddr,
+    pub wide: bool,
+    pub witness: bool,
+    pub role: Role,
+    /// Evict a member of the same name that is down.
+    pub replace: bool,
+    pub certificate_life: Duration,
+    pub leave_running: bool,
+    /// Enrol and return: a service runs the node.
+    pub no_run: bool,
+    /// Enrol, and have systemd run the node.
+    pub service: bool,
+    pub container_subnet: Option<String>,
+    pub how: How,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Role {
+    #[default]
+    Any,
+    Server,
+    Worker,
+}
+
+#[derive(Debug, Clone)]
+pub enum How {
+    Init {
+        recovery_key_file: Option<PathBuf>,
+        no_tokens: bool,
+    },
+    Restore {
+        file: PathBuf,
+        key: Arc<RecoveryKey>,
+    },
+    Join {
+        address: SocketAddr,
+        token: Box<Token>,
+    },
+    /// It was enrolled before.
+    Run,
+}
+
+/// The port of the mesh.
+pub const PORT: u16 = 7400;
+/// Renewed after two thirds: what is left must do for a renewal that is tried again.
+const SHORTEST_LIFE: Duration = Duration::from_secs(10);
+const LIFE: Duration = Duration::from_secs(24 * 3600);
+
+pub fn init(args: InitArguments) -> anyhow::Result<MemberOptions> {
+    let wide = args.timing == crate::cli::args::Timing::Wan;
+    let recovery_key_file = args.recovery_key_file.map(std::path::absolute).transpose()?;
+    let options = member(args.member, How::Init { recovery_key_file, no_tokens: args.no_tokens })?;
+    Ok(MemberOptions { wide, ..options })
+}
+
+pub fn join(args: JoinArguments) -> anyhow::Result<MemberOptions> {
+    let token = read_token(args.token)?;
+    let address = address(&args.address)?;
+    let role = match (args.server, args.worker) {
+        (true, _) => Role::Server,
+        (_, true) => Role::Worker,
+        _ if args.witness => Role::Server,
+        _ => Role::Any,
+    };
+    let options = member(args.member, How::Join { address, token: Box::new(token) })?;
+    Ok(MemberOptions { role, witness: args.witness, replace: args.replace, ..options })
+}
+
+pub fn run(args: RunArguments) -> anyhow::Result<MemberOptions> {
+    let member_args = MemberArguments {
+        name: None,
+        zone: "default".into(),
+        pool: String::new(),
+        label: Vec::new(),
+        data_dir: args.data_dir,
+        listen: SocketAddr::from(([0, 0, 0, 0], PORT)),
+        advertise: None,
+        http: SocketAddr::from(([0, 0, 0, 0], 80)),
+        https: None,
+        hop: SocketAddr::from(([0, 0, 0, 0], PORT + 1)),
+        certificate_life: None,
+        no_run: false,
+        service: false,
+        container_subnet: None,
+    };
+    let options = member(member_args, How::Run)?;
+    Ok(MemberOptions { leave_running: args.leave_running, ..options })
+}
+
+pub(in crate::cli) fn member(args: MemberArguments, how: How) -> anyhow::Result<MemberOptions> {
+    let data_dir = match args.data_dir {
+        Some(data_dir) => data_dir,
+        None => crate::cli::client::address::default_data_dir()?,
+    };
+    let certificate_life = match &args.certificate_life {
+        Some(text) => crate::cli::output::units::read_duration(text).map_err(Failure::usage)?,
+        None => LIFE,
+    };
+    if certificate_life < SHORTEST_LIFE {
+        return Err(Failure::usage("--certificate-life must be at least 10s").into());
+    }
+    let data_dir = std::path::absolute(data_dir)?;
+    if args.service {
+        super::service::enable::check(&data_dir)?;
+    }
+    Ok(MemberOptions {
+        data_dir,
+        name: args.name,
+        zone: args.zone,
+        pool: args.pool,
+        labels: args.label.into_iter().collect(),
+        listen: args.listen,
+        advertise: args.advertise.map(|text| address_with(&text, args.listen.port())).transpose()?,
+        http: args.http,
+        https: args.https.unwrap_or_default(),
+        hop: args.hop,
+        wide: false,
+        witness: false,
+        replace: false,
+        role: Role::Any,
+        certificate_life,
+        leave_running: false,
+        no_run: args.no_run,
+        service: args.service,
+        container_subnet: args.container_subnet,
+        how,
+    })
+}
+
+/// `-` reads standard input: then it is not in the arguments, which others can see.
+pub fn read_token(text: String) -> anyhow::Result<Token> {
+    let text = if text == "-" { std::io::read_to_string(std::io::stdin())? } else { text };
+    Ok(text.parse::<Token>().map_err(|error| Failure::usage(error.to_string()))?)
+}
+
+/// `node1.example.com`, `10.0.0.1`, `10.0.0.1:7400`, `[fd00::1]:7400`.
+pub fn address(text: &str) -> anyhow::Result<SocketAddr> {
+    match crate::cli::client::resolve::host_and_port(text, PORT) {
+        Some((host, port)) => crate::cli::client::resolve::server(host, port),
+        None => address_with(text, PORT),
+    }
+}
+
+pub(in crate::cli) fn address_with(text: &str, port: u16) -> anyhow::Result<SocketAddr> {
+    let bare = text.trim_start_matches("https://").trim_end_matches('/');
+    if let Ok(address) = bare.parse::<SocketAddr>() {
+        return Ok(address);
+    }
+    match bare.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>() {
+        Ok(ip) => Ok(SocketAddr::new(ip, port)),
+        Err(_) => Err(Failure::usage(format!("invalid node address {text:?}"))
+            .hint("use an IP address, with a port if it is not 7400: 10.0.0.1, 10.0.0.1:7400, [fd00::1]:7400")
+            .into()),
+    }
+}
+
+/// A node of a cluster that is up.
+pub struct MemberUp {
+    pub socket: PathBuf,
+    pub http: SocketAddr,
+    pub name: String,
+    pub zone: String,
+    pub advertise: SocketAddr,
+    pub role: String,
+    /// The first of its cluster, for the first time.
+    pub is_new_cluster: bool,
+    /// It goes on from a backup.
+    pub is_restored: bool,
+    pub warnings: Vec<String>,
+}
+
+/// Says what the node became; the first of a cluster also says how others join.
+///
+/// # Errors
+/// The node does not answer.
+pub async fn is_up(up: MemberUp) -> anyhow::Result<()> {
+    for warning in up.warnings {
+        eprintln!("warning: {warning}");
+    }
+    if up.is_new_cluster {
+        let client = Client::new(Some(format!("unix://{}", up.socket.display())));
+        print_join_commands(&client, &up.advertise.to_string(), up.is_restored).await?;
+    }
+    if up.is_restored {
+        println!(
+            "  (without `backup --with-images --with-volumes`, load the images again and see `nodectl help volume adopt`)"
+        );
+        println!(
+            "  (all previous nodes were removed from the cluster: stop any that are still \
+             running, or exclusive processes may run twice)"
+        );
+    }
+    println!(
+        "ready: {} in zone {} is {}; apps answer on port {}, Ctrl-C stops the node",
+        up.name,
+        up.zone,
+        up.role,
+        up.http.port()
+    );
+    Ok(())
+}
+
+/// Creates tokens, and prints the commands that use them.
+pub(in crate::cli) async fn print_join_commands(
+    client: &Client,
+    address: &str,
+    is_restored: bool,
+) -> anyhow::Result<()> {
+    let mut tokens = client.tokens().await?;
+    let mut lines = Vec::new();
+    let kinds = [
+        ("add a server (or a worker, once there are five servers):", TokenKind::Server, "join"),
+        ("add a worker:", TokenKind::Worker, "join"),
+        ("log in from any machine:", TokenKind::Operator, "login"),
+    ];
+    for (what, kind, verb) in kinds {
+        let message = v1::CreateTokenRequest { kind: kind.into(), lifetime_s: None, uses: None };
+        let made = tokens.create(request(message)).await.map_err(from_status)?.into_inner();
+        lines.push(format!("  {what}\n    nodectl {verb} {address} --token {}", made.token));
+    }
+    let what = if is_restored { "restored the cluster from the backup" } else { "created a new cluster" };
+    println!("{what}. Next steps:\n{}", lines.join("\n"));
+    println!("  (these tokens expire in 24 hours; create more with `nodectl token create`)");
+    Ok(())
+}

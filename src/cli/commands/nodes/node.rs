@@ -1,0 +1,230 @@
+//! `nodectl node`: lists, cordons, drains, labels and removes nodes.
+
+use crate::cli::args::{
+    LeaveArguments, NodeArguments, NodeDrainArguments, NodeLabelArguments, ReadArguments,
+};
+use crate::cli::client::{Client, request};
+use crate::cli::failure::{Failure, from_status};
+use crate::cli::output::{Cell, Out, Table, Tone, plain};
+use crate::cli::output::{states, units};
+use crate::cli::views;
+use crate::proto::v1::{
+    ClusterStatusRequest, LabelNodeRequest, ListNodesRequest, NodeView, RemoveNodeRequest, SetNodeModeRequest,
+};
+use std::process::ExitCode;
+use std::time::Duration;
+
+pub async fn list(args: ReadArguments, client: Client) -> anyhow::Result<()> {
+    let out = Out::new(args.output);
+    out.note_age(args.stale);
+    let message = ListNodesRequest { stale: args.stale };
+    let reply = client.nodes().await?.list(request(message)).await.map_err(from_status)?.into_inner();
+    if out.is_json() {
+        return out.json(&views::NodeList { nodes: reply.nodes.iter().map(views::Node::new).collect() });
+    }
+    out.table(&table(&reply.nodes))
+}
+
+/// A line for each node; `cluster status` shows the same.
+pub fn table(nodes: &[NodeView]) -> Table {
+    let mut table = Table::new(&[
+        "NODE",
+        "STATE",
+        "ROLE",
+        "ZONE",
+        "POOL",
+        "HEARD",
+        "CPU",
+        "MEMORY",
+        "INSTANCES",
+        "VERSION",
+        "ADDRESS",
+    ]);
+    for view in nodes {
+        let node = view.node.clone().unwrap_or_default();
+        let (state, tone) = states::node_state(&node);
+        let used = view.used.unwrap_or_default();
+        let capacity = node.capacity.unwrap_or_default();
+        table.row(vec![
+            Cell::toned(node.name, Tone::Bold),
+            Cell::toned(state, tone),
+            view.role.clone().into(),
+            node.zone.into(),
+            node.pool.into(),
+            view.heartbeat_age_ms
+                .map(|age| format!("{} ago", units::duration(age)))
+                .unwrap_or_default()
+                .into(),
+            format!("{}/{}", units::cpus(used.cpu_milli), units::cpus(capacity.cpu_milli)).into(),
+            format!("{}/{}", units::bytes(used.memory_bytes), units::bytes(capacity.memory_bytes)).into(),
+            view.instances.to_string().into(),
+            node.version.into(),
+            node.addresses.join(" ").into(),
+        ]);
+    }
+    table
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Mode {
+    Cordon,
+    Uncordon,
+    Drain,
+}
+
+pub async fn drain(args: NodeDrainArguments, client: Client) -> anyhow::Result<()> {
+    let deadline = args.deadline.as_deref().map(units::read_duration).transpose().map_err(Failure::usage)?;
+    let options = (deadline.map(|deadline| deadline.as_secs()), args.parallel);
+    set_with(NodeArguments { node: args.node, output: args.output }, Mode::Drain, options, client).await
+}
+
+pub async fn set(args: NodeArguments, mode: Mode, client: Client) -> anyhow::Result<()> {
+    set_with(args, mode, (None, None), client).await
+}
+
+async fn set_with(
+    args: NodeArguments,
+    mode: Mode,
+    (drain_deadline_s, drain_parallel): (Option<u64>, Option<u32>),
+    client: Client,
+) -> anyhow::Result<()> {
+    let out = Out::new(args.output);
+    let (cordoned, draining) = match mode {
+        Mode::Cordon => (Some(true), None),
+        // What was drained takes instances again, too.
+        Mode::Uncordon => (Some(false), Some(false)),
+        Mode::Drain => (Some(true), Some(true)),
+    };
+    let message =
+        SetNodeModeRequest { node: args.node.clone(), cordoned, draining, drain_deadline_s, drain_parallel };
+    let reply = client.nodes().await?.set_mode(request(message)).await.map_err(from_status)?.into_inner();
+    let node = args.node;
+    if out.is_json() {
+        let staying = (mode == Mode::Drain).then_some(reply.staying);
+        return out.json(&views::NodeMode { node, changed: reply.changed, staying });
+    }
+    out.line(match (mode, reply.changed) {
+        (Mode::Cordon, true) => {
+            format!("{node} is cordoned: it accepts no new instances; existing ones keep running")
+        }
+        (Mode::Cordon, false) => format!("{node} is already cordoned"),
+        (Mode::Uncordon, true) => format!("{node} is schedulable again"),
+        (Mode::Uncordon, false) => format!("{node} was not cordoned"),
+        (Mode::Drain, true) if !reply.staying.is_empty() => {
+            format!("{node} is draining: instances that can run elsewhere will move")
+        }
+        (Mode::Drain, true) => format!("{node} is draining: its instances move to other nodes"),
+        (Mode::Drain, false) => format!("{node} is already draining"),
+    })?;
+    for sentence in &reply.staying {
+        out.prose(plain(sentence), 2)?;
+    }
+    match drain_deadline_s {
+        _ if mode != Mode::Drain => {}
+        Some(seconds) => out.line(format!(
+            "instances still on {node} after {} will be stopped",
+            units::duration(seconds.saturating_mul(1000))
+        ))?,
+        None if reply.staying.is_empty() => {}
+        None => out.line(format!(
+            "no deadline is set; to stop the remaining instances, run nodectl node drain {node} --deadline 10m"
+        ))?,
+    }
+    match mode {
+        Mode::Cordon => out.next(format!("nodectl node drain {node}, or nodectl node uncordon {node}")),
+        Mode::Uncordon => out.next("nodectl node ls"),
+        Mode::Drain => out.next(format!("nodectl status -A --watch, and later nodectl node uncordon {node}")),
+    }
+    Ok(())
+}
+
+pub async fn label(args: NodeLabelArguments, client: Client) -> anyhow::Result<()> {
+    let out = Out::new(args.output);
+    let mut message = LabelNodeRequest { node: args.node, ..Default::default() };
+    for label in &args.labels {
+        match (label.split_once('='), label.strip_suffix('-')) {
+            (Some((key, value)), _) => drop(message.set.insert(key.to_owned(), value.to_owned())),
+            (None, Some(key)) => message.remove.push(key.to_owned()),
+            (None, None) => {
+                return Err(Failure::usage(format!(
+                    "invalid label {label:?}: use disk=ssd to set a label or disk- to remove it"
+                ))
+                .into());
+            }
+        }
+    }
+    let node = message.node.clone();
+    let reply = client.nodes().await?.label(request(message)).await.map_err(from_status)?.into_inner();
+    if out.is_json() {
+        return out.json(&views::NodeLabels { node, labels: reply.labels });
+    }
+    let labels: Vec<String> = reply.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
+    out.line(format!("{node}: {}", if labels.is_empty() { "no labels".to_owned() } else { labels.join(" ") }))
+}
+
+pub async fn remove(args: NodeArguments, client: Client) -> anyhow::Result<()> {
+    let out = Out::new(args.output);
+    let message = RemoveNodeRequest { node: args.node.clone(), leaving: false };
+    client.nodes().await?.remove(request(message)).await.map_err(from_status)?;
+    if out.is_json() {
+        return out.json(&views::NodeMode { node: args.node, changed: true, staying: None });
+    }
+    out.line(format!("{} was removed from the cluster and its certificate is no longer accepted", args.node))
+}
+
+/// Drains the node, waits until nothing is on it, and takes it out.
+pub async fn leave(args: LeaveArguments, client: Client) -> anyhow::Result<ExitCode> {
+    let out = Out::new(args.output);
+    let status =
+        client.cluster().await?.status(request(ClusterStatusRequest {})).await.map_err(from_status)?;
+    let status = status.into_inner();
+    let node = match args.node {
+        Some(node) => node,
+        // Who answers a login may be any server, and a worker passes it on.
+        None if client.is_far()? => {
+            return Err(Failure::usage("--node is required when logged in remotely")
+                .hint("nodectl leave --node NAME (see `nodectl node ls`)")
+                .into());
+        }
+        None => status.answered_by,
+    };
+    if status.nodes.len() == 1 {
+        return Err(Failure::new(format!("{node} cannot leave: it is the only node in the cluster"))
+            .hint("stop it with Ctrl-C; delete its data directory to start over")
+            .into());
+    }
+    let mut nodes = client.nodes().await?;
+    let message = SetNodeModeRequest {
+        node: node.clone(),
+        cordoned: Some(true),
+        draining: Some(true),
+        ..Default::default()
+    };
+    let reply = nodes.set_mode(request(message)).await.map_err(from_status)?.into_inner();
+    for sentence in &reply.staying {
+        out.note(plain(sentence));
+    }
+    let mut told = None;
+    loop {
+        let reply = nodes.list(request(ListNodesRequest::default())).await.map_err(from_status)?.into_inner();
+        let find = |view: &&NodeView| view.node.as_ref().is_some_and(|it| it.name == node || it.id == node);
+        let left = reply.nodes.iter().find(find).map_or(0, |view| view.instances);
+        if left == 0 {
+            break;
+        }
+        if told != Some(left) {
+            let are = if left == 1 { "instance is" } else { "instances are" };
+            out.note(format!("{left} {are} still on {node}; Ctrl-C leaves it draining"));
+            told = Some(left);
+        }
+        tokio::time::sleep(Duration::from_millis(300)).await;
+    }
+    let message = RemoveNodeRequest { node: node.clone(), leaving: true };
+    nodes.remove(request(message)).await.map_err(from_status)?;
+    if out.is_json() {
+        out.json(&views::NodeMode { node, changed: true, staying: None })?;
+    } else {
+        out.line(format!("{node} has left the cluster; you can delete its data directory"))?;
+    }
+    Ok(ExitCode::SUCCESS)
+}

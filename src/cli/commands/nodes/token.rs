@@ -1,0 +1,142 @@
+//! `nodectl token`: creates, lists, revokes and rotates tokens.
+
+use crate::cli::args::{OutputOnly, TokenArguments, TokenCreateArguments};
+use crate::cli::client::{Client, request};
+use crate::cli::failure::{Failure, from_status};
+use crate::cli::output::units;
+use crate::cli::output::{Cell, Out, Table, Tone};
+use crate::cli::views;
+use crate::proto::v1::{self, TokenKind};
+
+pub async fn create(args: TokenCreateArguments, client: Client) -> anyhow::Result<()> {
+    let out = Out::new(args.output);
+    let lifetime_s = match args.expires.as_deref() {
+        None => None,
+        Some("never") => Some(0),
+        Some(text) => match units::read_duration(text).map_err(Failure::usage)?.as_secs() {
+            0 => {
+                return Err(Failure::usage("a token's lifetime must be greater than zero")
+                    .hint("--expires 1h, or never")
+                    .into());
+            }
+            seconds => Some(seconds),
+        },
+    };
+    let message =
+        v1::CreateTokenRequest { kind: TokenKind::from(args.kind).into(), lifetime_s, uses: args.uses };
+    let reply = client.tokens().await?.create(request(message)).await.map_err(from_status)?.into_inner();
+    show(&out, reply)
+}
+
+fn show(out: &Out, reply: v1::CreateTokenReply) -> anyhow::Result<()> {
+    let record = reply.record.unwrap_or_default();
+    let address = reply.addresses.first().cloned().unwrap_or_else(|| "ADDR".into());
+    if out.is_json() {
+        return out.json(&views::CreatedToken {
+            id: record.id.clone(),
+            kind: kind(record.kind),
+            token: reply.token,
+            addresses: reply.addresses,
+            expires_at: record.expires_at_ms.map(units::rfc3339),
+            uses_left: record.uses_left,
+        });
+    }
+    match record.kind() {
+        TokenKind::Metrics | TokenKind::Push => out.line(&reply.token)?,
+        TokenKind::Operator => out.line(format!("nodectl login {address} --token {}", reply.token))?,
+        _ => out.line(format!("nodectl join {address} --token {}", reply.token))?,
+    }
+    let until = record
+        .expires_at_ms
+        .map_or("never expires".to_owned(), |at| format!("expires {}", units::rfc3339(at)));
+    let uses = record.uses_left.map_or("unlimited uses".to_owned(), |uses| format!("{uses} uses"));
+    out.note(format!("token {}: {until}, {uses}; shown only once", record.id));
+    if record.kind() == TokenKind::Push {
+        out.note(format!(
+            "use it as the password of `docker login {address}`, with any username: see docs/registry.md"
+        ));
+    }
+    if record.kind() == TokenKind::Metrics {
+        out.note(format!(
+            "use it as the bearer token for GET https://{address}/metrics: see docs/metrics.md"
+        ));
+    }
+    Ok(())
+}
+
+pub async fn list(args: OutputOnly, client: Client) -> anyhow::Result<()> {
+    let out = Out::new(args.output);
+    let reply = client
+        .tokens()
+        .await?
+        .list(request(v1::ListTokensRequest {}))
+        .await
+        .map_err(from_status)?
+        .into_inner();
+    if out.is_json() {
+        return out.json(&views::TokenList { tokens: reply.tokens.iter().map(views::Token::new).collect() });
+    }
+    let mut table = Table::new(&["TOKEN", "KIND", "EXPIRES", "USES LEFT", "USED", "CREATED BY", "ADMITTED"]);
+    for view in &reply.tokens {
+        let token = view.token.clone().unwrap_or_default();
+        let names: Vec<&str> = view.operators.iter().map(|operator| operator.name.as_str()).collect();
+        table.row(vec![
+            Cell::toned(token.id, Tone::Bold),
+            kind(token.kind).into(),
+            expiry(token.expires_at_ms),
+            token.uses_left.map_or("any".to_owned(), |uses| uses.to_string()).into(),
+            token.used.to_string().into(),
+            token.created_by.into(),
+            names.join(" ").into(),
+        ]);
+    }
+    out.table(&table)
+}
+
+fn expiry(at_ms: Option<u64>) -> Cell {
+    match at_ms {
+        None => "never".into(),
+        Some(at) if at <= units::now_ms() => {
+            Cell::toned(format!("{}, expired", units::rfc3339(at)), Tone::Warn)
+        }
+        Some(at) => units::rfc3339(at).into(),
+    }
+}
+
+pub async fn revoke(args: TokenArguments, client: Client) -> anyhow::Result<()> {
+    let out = Out::new(args.output);
+    let message = v1::RevokeTokenRequest { id: args.token.clone() };
+    client.tokens().await?.revoke(request(message)).await.map_err(from_status)?;
+    let id = args.token.parse::<crate::pki::Token>().map_or(args.token, |token| token.id);
+    if out.is_json() {
+        return out.json(&views::RevokedToken { id });
+    }
+    out.line(format!("revoked token {id} and its logins; nodes that joined with it remain in the cluster"))
+}
+
+/// Another like it, then the old one is revoked.
+pub async fn rotate(args: TokenArguments, client: Client) -> anyhow::Result<()> {
+    let out = Out::new(args.output);
+    let mut tokens = client.tokens().await?;
+    let id = args.token.parse::<crate::pki::Token>().map_or(args.token, |token| token.id);
+    let known = tokens.list(request(v1::ListTokensRequest {})).await.map_err(from_status)?.into_inner();
+    let old = known.tokens.into_iter().filter_map(|view| view.token).find(|token| token.id == id);
+    let old = old.ok_or_else(|| Failure::new(format!("token {id} not found: see `nodectl token ls`")))?;
+    let lifetime_s = old.expires_at_ms.map_or(0, |at| at.saturating_sub(old.created_at_ms) / 1000);
+    let uses = old.uses_left.map(|left| left + old.used);
+    let message = v1::CreateTokenRequest { kind: old.kind, lifetime_s: Some(lifetime_s), uses };
+    let made = tokens.create(request(message)).await.map_err(from_status)?.into_inner();
+    tokens.revoke(request(v1::RevokeTokenRequest { id })).await.map_err(from_status)?;
+    show(&out, made)
+}
+
+pub fn kind(kind: i32) -> &'static str {
+    match TokenKind::try_from(kind) {
+        Ok(TokenKind::Server) => "server",
+        Ok(TokenKind::Worker) => "worker",
+        Ok(TokenKind::Operator) => "operator",
+        Ok(TokenKind::Metrics) => "metrics",
+        Ok(TokenKind::Push) => "push",
+        _ => "unknown",
+    }
+}

@@ -1,0 +1,219 @@
+//! `nodectl upgrade`: stages a binary on every node, then restarts the nodes one at a time.
+
+use crate::cli::args::OutputArguments;
+use crate::cli::client::{Client, request, request_within};
+use crate::cli::failure::{Failure, from_status};
+use crate::cli::output::Out;
+use crate::proto::v1::upgrades_client::UpgradesClient;
+use crate::proto::v1::{self, UpgradeRequest, UpgradeStatus};
+use bytes::Bytes;
+use sha2::{Digest, Sha256};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+use tonic::Code;
+
+const BINARY_BYTES_MAX: u64 = 512 << 20;
+const CHUNK_BYTES: usize = 256 << 10;
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(15 * 60);
+/// The 60 s test run, and the restarts before and after it.
+const RESTART_TIMEOUT: Duration = Duration::from_secs(150);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+#[derive(clap::Args, Debug)]
+pub struct UpgradeArguments {
+    /// The new nodectl binary, at most 512 MiB
+    file: PathBuf,
+    /// Refuse the file unless it has this SHA-256 digest
+    #[arg(long, value_name = "HEX")]
+    sha256: Option<String>,
+    /// Upgrade only this node; may be repeated
+    #[arg(long = "node", value_name = "NAME")]
+    nodes: Vec<String>,
+    #[command(flatten)]
+    output: OutputArguments,
+}
+
+#[derive(Default, serde::Serialize)]
+struct Report {
+    sha256: String,
+    upgraded: Vec<String>,
+    unchanged: Vec<String>,
+}
+
+/// Declared in upgrade order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Role {
+    Worker,
+    Follower,
+    Leader,
+}
+
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Member {
+    role: Role,
+    name: String,
+    is_up: bool,
+}
+
+pub async fn run(args: UpgradeArguments, client: Client) -> anyhow::Result<()> {
+    let out = Out::new(args.output).surviving_reader();
+    let (binary, sha256) = read_binary(&args.file, args.sha256.as_deref())?;
+    let nodes = plan(members(&client).await?, &args.nodes)?;
+    let target = |node: &str| UpgradeRequest { node: node.into(), sha256: sha256.clone(), feature_level: 0 };
+
+    // One connection for all of this: the server that takes the upload also distributes it.
+    let mut server = UpgradesClient::new(client.any_channel().await?);
+    let mut report = Report { sha256: sha256.clone(), ..Report::default() };
+    for node in nodes {
+        let status = server.status(request(target(&node))).await.map_err(|error| refused(&node, &error))?;
+        let list =
+            if status.get_ref().sha256 == sha256 { &mut report.unchanged } else { &mut report.upgraded };
+        list.push(node);
+    }
+    if !report.upgraded.is_empty() {
+        let chunks = binary.chunks(CHUNK_BYTES).map(|data| v1::BinaryChunk { data: binary.slice_ref(data) });
+        let chunks = tokio_stream::iter(chunks.collect::<Vec<_>>());
+        server.upload(request_within(chunks, TRANSFER_TIMEOUT)).await.map_err(from_status)?;
+    }
+    for node in &report.upgraded {
+        server
+            .stage(request_within(target(node), TRANSFER_TIMEOUT))
+            .await
+            .map_err(|error| refused(node, &error))?;
+        out.note(format!("{node}: binary copied and verified"));
+    }
+    drop(server);
+
+    for node in &report.upgraded {
+        out.note(format!("{node}: restarting"));
+        let status = restart(&client, target(node)).await?;
+        out.note(format!("{node}: healthy on nodectl {}", status.version));
+    }
+    if out.is_json() {
+        return out.json(&report);
+    }
+    out.line(format!("{} upgraded, {} already up to date", report.upgraded.len(), report.unchanged.len()))
+}
+
+fn read_binary(path: &Path, expected: Option<&str>) -> Result<(Bytes, String), Failure> {
+    let name = path.display();
+    let unreadable = |error| Failure::new(format!("could not read {name}: {error}"));
+    let metadata = std::fs::metadata(path).map_err(unreadable)?;
+    if !metadata.is_file() || metadata.len() > BINARY_BYTES_MAX {
+        return Err(Failure::new(format!("{name} must be a regular file of at most 512 MiB")));
+    }
+    let binary = std::fs::read(path).map_err(unreadable)?;
+    let sha256 = hex::encode(Sha256::digest(&binary));
+    match expected.map(|digest| digest.trim().trim_start_matches("sha256:")) {
+        Some(expected) if !expected.eq_ignore_ascii_case(&sha256) => {
+            Err(Failure::new(format!("{name} has digest {sha256}, not {expected}")))
+        }
+        _ => Ok((binary.into(), sha256)),
+    }
+}
+
+async fn members(client: &Client) -> anyhow::Result<Vec<Member>> {
+    let list = request(v1::ListNodesRequest::default());
+    let nodes = client.nodes().await?.list(list).await.map_err(from_status)?.into_inner().nodes;
+    let status = request(v1::ClusterStatusRequest::default());
+    let leader = client.cluster().await?.status(status).await.map_err(from_status)?.into_inner().leader;
+    let member = |node: v1::Node| {
+        let role = match node.raft_id {
+            None => Role::Worker,
+            Some(_) if node.name == leader => Role::Leader,
+            Some(_) => Role::Follower,
+        };
+        Member { role, is_up: node.status() == v1::NodeStatus::Up, name: node.name }
+    };
+    Ok(nodes.into_iter().filter_map(|view| view.node).map(member).collect())
+}
+
+/// The nodes to upgrade, in order.
+fn plan(mut members: Vec<Member>, selection: &[String]) -> Result<Vec<String>, Failure> {
+    if let Some(name) = selection.iter().find(|name| members.iter().all(|member| member.name != **name)) {
+        return Err(Failure::new(format!("there is no node {name}")).hint("see `nodectl node ls`"));
+    }
+    members.sort();
+    let is_selected = |member: &Member| selection.is_empty() || selection.contains(&member.name);
+    // Restarting a server while another is down could cost the quorum.
+    let restarts_server = members.iter().any(|member| is_selected(member) && member.role != Role::Worker);
+    let is_needed = |member: &Member| is_selected(member) || (restarts_server && member.role != Role::Worker);
+    if let Some(member) = members.iter().find(|member| !member.is_up && is_needed(member)) {
+        return Err(Failure::new(format!("cannot upgrade while {} is down", member.name))
+            .hint("start it, or remove it with `nodectl node rm`"));
+    }
+    Ok(members.into_iter().filter(is_selected).map(|member| member.name).collect())
+}
+
+fn refused(node: &str, status: &tonic::Status) -> Failure {
+    // Version 0.1 denies every service that it does not know.
+    if matches!(status.code(), Code::PermissionDenied | Code::Unimplemented) {
+        return Failure::new(format!("cannot upgrade {node}: nodectl 0.1 does not support this command"))
+            .hint("replace the binary and restart the service, one node at a time");
+    }
+    Failure::new(format!("cannot upgrade {node}: {}", status.message()))
+}
+
+async fn restart(client: &Client, target: UpgradeRequest) -> anyhow::Result<UpgradeStatus> {
+    let node = &target.node;
+    let activated = UpgradesClient::new(client.any_channel().await?).activate(request(target.clone())).await;
+    // After any other error the node may be restarting all the same; its status tells.
+    if let Err(status) = &activated
+        && matches!(status.code(), Code::FailedPrecondition | Code::NotFound)
+    {
+        return Err(refused(node, status).into());
+    }
+    let deadline = Instant::now() + RESTART_TIMEOUT;
+    let cause = loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        match (settled_status(client, &target).await, &activated) {
+            (Some(status), _) if status.sha256 == target.sha256 => return Ok(status),
+            (Some(status), _) if !status.failure.is_empty() => {
+                break format!("returned to the previous binary: {}", status.failure);
+            }
+            (Some(_), Err(error)) => break format!("did not restart: {}", error.message()),
+            (Some(_), Ok(_)) => break "was interrupted and runs the previous binary".into(),
+            (None, _) if Instant::now() > deadline => break "did not come back".into(),
+            (None, _) => {}
+        }
+    };
+    let hint = "check that node's log; running the command again skips the nodes that are done";
+    Err(Failure::new(format!("upgrade halted: {node} {cause}")).hint(hint).into())
+}
+
+/// The node's status, once it has finished restarting and the cluster sees it as up.
+async fn settled_status(client: &Client, target: &UpgradeRequest) -> Option<UpgradeStatus> {
+    let mut server = UpgradesClient::new(client.any_channel().await.ok()?);
+    let status = server.status(request(target.clone())).await.ok()?.into_inner();
+    let is_up =
+        |members: Vec<Member>| members.iter().any(|member| member.name == target.node && member.is_up);
+    (status.is_settled && is_up(members(client).await.ok()?)).then_some(status)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn planned(down: &str, selection: &[&str]) -> Option<String> {
+        let members =
+            [("a", Role::Leader), ("b", Role::Follower), ("c", Role::Follower), ("d", Role::Worker)];
+        let members = members.map(|(name, role)| Member { role, name: name.into(), is_up: name != down });
+        let selection: Vec<String> = selection.iter().map(|name| name.to_string()).collect();
+        plan(members.into(), &selection).ok().map(|names| names.concat())
+    }
+
+    #[test]
+    fn workers_go_first_and_the_leader_last() {
+        assert_eq!(planned("", &[]).unwrap(), "dbca");
+        assert_eq!(planned("", &["a", "d"]).unwrap(), "da");
+        assert_eq!(planned("", &["e"]), None);
+    }
+
+    #[test]
+    fn no_server_restarts_while_another_is_down() {
+        assert_eq!(planned("b", &["c"]), None);
+        assert_eq!(planned("b", &["d"]).unwrap(), "d");
+        assert_eq!(planned("d", &[]), None);
+        assert_eq!(planned("d", &["a"]).unwrap(), "a");
+    }
+}

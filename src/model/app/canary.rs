@@ -1,0 +1,179 @@
+//! Types for running releases side by side: traffic and instance shares, canary criteria and
+//! verdicts. docs/design/0009 describes the deployment stages.
+
+use crate::model::ids::ReleaseNumber;
+use crate::model::routes::counted::Counted;
+use crate::model::syntax::quantity::Span;
+use crate::model::time::Timestamp;
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::fmt;
+use std::time::Duration;
+
+/// Parts of a whole, by release; none is 0.
+pub type Weights = BTreeMap<ReleaseNumber, u32>;
+
+/// How an app's requests are divided between its releases.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Split {
+    /// What was asked for.
+    pub wanted: Weights,
+    /// What proxies go by. It becomes `wanted` at once, when all instances are ready that this takes.
+    pub live: Weights,
+    /// When more than one release first had a part.
+    pub since: Option<Timestamp>,
+}
+
+impl Split {
+    pub fn has_settled(&self) -> bool {
+        self.live == self.wanted
+    }
+
+    /// Whether the release is to have a larger part than it has: its instances come first, then that.
+    pub fn grows(&self, release: ReleaseNumber) -> bool {
+        let part = |weights: &Weights| {
+            let sum = weights.values().map(|weight| u128::from(*weight)).sum::<u128>().max(1);
+            (u128::from(weights.get(&release).copied().unwrap_or(0)), sum)
+        };
+        let ((live, live_sum), (wanted, wanted_sum)) = (part(&self.live), part(&self.wanted));
+        wanted * live_sum > live * wanted_sum
+    }
+
+    /// How many of `count` instances the release has: enough for what is and for what is to be.
+    pub fn slots(&self, release: ReleaseNumber, count: u32) -> u32 {
+        let of = |weights| slots(count, weights).get(&release).copied().unwrap_or(0);
+        of(&self.live).max(of(&self.wanted))
+    }
+}
+
+/// Divides `count` instances by largest remainder, and gives each release one at least; so there may be
+/// more than `count` where there are more releases.
+pub fn slots(count: u32, weights: &Weights) -> Weights {
+    let sum: u64 = weights.values().map(|weight| u64::from(*weight)).sum();
+    if count == 0 || sum == 0 {
+        return Weights::new();
+    }
+    let exact = |weight: &u32| u64::from(count) * u64::from(*weight);
+    let mut slots: Weights = weights.iter().map(|(r, weight)| (*r, (exact(weight) / sum) as u32)).collect();
+    let mut by_remainder: Vec<_> = weights.iter().map(|(r, w)| (Reverse(exact(w) % sum), *r)).collect();
+    by_remainder.sort_unstable();
+    let left = count - slots.values().sum::<u32>();
+    for (_, release) in by_remainder.into_iter().take(left as usize) {
+        *slots.entry(release).or_default() += 1;
+    }
+    let without: Vec<ReleaseNumber> = slots.iter().filter(|(_, n)| **n == 0).map(|(r, _)| *r).collect();
+    for release in without {
+        // From who has most; among equals from the older one.
+        let most = slots.iter().max_by_key(|(release, n)| (**n, Reverse(**release))).map(|(r, n)| (*r, *n));
+        if let Some((most, n)) = most.filter(|(_, n)| *n > 1) {
+            slots.insert(most, n - 1);
+        }
+        slots.insert(release, 1);
+    }
+    slots
+}
+
+/// `[deploy] canary`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Canary {
+    /// Of a hundred requests, 1 to 99.
+    pub weight: u32,
+    /// All must hold.
+    pub judge: Vec<Condition>,
+    /// How long it is looked at, from when it is ready.
+    pub window: Duration,
+    /// With fewer answers of the new release there is no verdict.
+    pub min_requests: u64,
+    /// People stay with the version that they got.
+    pub sticky: bool,
+}
+
+impl Default for Canary {
+    fn default() -> Self {
+        Self {
+            weight: 5,
+            judge: vec![Condition::Errors { below_ppm: 10_000 }],
+            window: Duration::from_secs(120),
+            min_requests: 50,
+            sticky: true,
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Condition {
+    /// `errors < 1%`: answers of 5xx and none at all, in millionths of all.
+    Errors { below_ppm: u32 },
+    /// `p95 < 500ms`: the time to the head of the answer.
+    Latency { percentile: u32, below: Duration },
+}
+
+/// As a manifest spells it.
+impl fmt::Display for Condition {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Condition::Errors { below_ppm } => {
+                let text = format!("{}.{:04}", below_ppm / 10_000, below_ppm % 10_000);
+                write!(f, "errors < {}%", text.trim_end_matches('0').trim_end_matches('.'))
+            }
+            Condition::Latency { percentile, below } => write!(f, "p{percentile} < {}", Span(*below)),
+        }
+    }
+}
+
+/// What the judge said, and on what grounds.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Judgement {
+    pub passed: bool,
+    /// In words, for people.
+    pub reason: String,
+    /// Of the same time and all nodes.
+    pub old: Counted,
+    pub new: Counted,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    fn weights(all: &[(u64, u32)]) -> Weights {
+        all.iter().map(|(release, weight)| (ReleaseNumber(*release), *weight)).collect()
+    }
+
+    #[test]
+    fn instances_are_divided_as_requests_are() {
+        for (count, asked, expected) in [
+            (10, &[(12, 90), (13, 10)][..], &[(12, 9), (13, 1)][..]),
+            (10, &[(12, 95), (13, 5)], &[(12, 9), (13, 1)]),
+            (3, &[(12, 99), (13, 1)], &[(12, 2), (13, 1)]),
+            (1, &[(12, 99), (13, 1)], &[(12, 1), (13, 1)]),
+            (7, &[(1, 1), (2, 1), (3, 1)], &[(1, 3), (2, 2), (3, 2)]),
+            (5, &[(1, 1)], &[(1, 5)]),
+            (0, &[(1, 1), (2, 5)], &[]),
+        ] {
+            assert_eq!(slots(count, &weights(asked)), weights(expected), "{count} by {asked:?}");
+        }
+    }
+
+    #[test]
+    fn a_release_keeps_what_it_has_until_the_others_are_ready() {
+        let (live, wanted) = (weights(&[(12, 1)]), weights(&[(12, 70), (13, 30)]));
+        let split = Split { wanted, live, since: None };
+        assert_eq!((split.slots(ReleaseNumber(12), 10), split.slots(ReleaseNumber(13), 10)), (10, 3));
+        assert_eq!((split.grows(ReleaseNumber(12)), split.grows(ReleaseNumber(13))), (false, true));
+    }
+
+    proptest! {
+        #[test]
+        fn everyone_has_a_place_and_none_is_lost(
+            count in 1u32..2000,
+            asked in proptest::collection::btree_map((1u64..9).prop_map(ReleaseNumber), 1u32.., 1..6),
+        ) {
+            let slots = slots(count, &asked);
+            prop_assert_eq!(slots.len(), asked.len());
+            prop_assert!(slots.values().all(|n| *n > 0));
+            prop_assert_eq!(slots.values().sum::<u32>(), count.max(asked.len() as u32));
+        }
+    }
+}

@@ -1,0 +1,403 @@
+//! Variables of apps and shared config sets, their history, and merging into a release's
+//! environment. Precedence per variable: sets in order < the manifest's `[env]` < the app's config.
+
+use super::AppSpec;
+use crate::model::ids::{AppKey, AppName, ConfigSetName, SecretName, TenantName};
+use crate::model::time::Timestamp;
+use std::collections::{BTreeMap, VecDeque};
+use std::fmt;
+
+/// More variables than any program reads; a file is the place for more.
+const VARIABLES_MAX: usize = 500;
+/// A release holds a copy of all that it is merged of.
+const VALUES_BYTES_MAX: usize = 256 * 1024;
+/// The last changes that are kept of each.
+const CHANGES_KEPT: usize = 50;
+/// Of the changes that are kept; the record must fit in a snapshot's.
+const HISTORY_BYTES_MAX: usize = 1 << 20;
+/// Nobody's variable is longer; a paste accident is.
+const NAME_BYTES_MAX: usize = 256;
+/// The kernel's MAX_ARG_STRLEN: of `KEY=value` and its end.
+const ENTRY_BYTES_MAX: usize = 131_072;
+
+/// Whose config it is.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ConfigKey {
+    pub tenant: TenantName,
+    pub owner: Owner,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Owner {
+    App(AppName),
+    Set(ConfigSetName),
+}
+
+impl ConfigKey {
+    /// The app whose own it is.
+    pub fn app(&self) -> Option<AppKey> {
+        match &self.owner {
+            Owner::App(app) => Some(AppKey { tenant: self.tenant.clone(), app: app.clone() }),
+            Owner::Set(_) => None,
+        }
+    }
+
+    pub fn of_app(app: &AppKey) -> Self {
+        Self { tenant: app.tenant.clone(), owner: Owner::App(app.app.clone()) }
+    }
+
+    pub fn of_set(tenant: &TenantName, set: &ConfigSetName) -> Self {
+        Self { tenant: tenant.clone(), owner: Owner::Set(set.clone()) }
+    }
+}
+
+/// `app shop`, `set common`.
+impl fmt::Display for ConfigKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.owner {
+            Owner::App(app) => write!(f, "app {app}"),
+            Owner::Set(set) => write!(f, "set {set}"),
+        }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ConfigRecord {
+    pub key: ConfigKey,
+    pub values: BTreeMap<String, String>,
+    /// Oldest first; bounded.
+    pub history: VecDeque<ConfigChange>,
+    /// How often it was changed.
+    pub number: u64,
+    /// Log index of the last change: what a deploy compares.
+    pub modified: u64,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ConfigChange {
+    pub number: u64,
+    pub at: Timestamp,
+    pub by: String,
+    pub changes: BTreeMap<String, Changed>,
+}
+
+/// A variable's value before and after; `None` is unset.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Changed {
+    pub before: Option<String>,
+    pub after: Option<String>,
+}
+
+impl ConfigRecord {
+    pub fn new(key: ConfigKey) -> Self {
+        Self { key, values: BTreeMap::new(), history: VecDeque::new(), number: 0, modified: 0 }
+    }
+
+    /// What would be different.
+    pub fn difference(&self, wanted: &BTreeMap<String, Option<String>>) -> BTreeMap<String, Changed> {
+        let changed = wanted.iter().filter(|(name, after)| self.values.get(*name) != after.as_ref());
+        changed
+            .map(|(name, after)| {
+                (name.clone(), Changed { before: self.values.get(name).cloned(), after: after.clone() })
+            })
+            .collect()
+    }
+
+    /// Makes the changes, and remembers them.
+    ///
+    /// # Errors
+    /// It would be too large, for people.
+    pub(in crate::model) fn change(
+        &mut self,
+        at: Timestamp,
+        by: &str,
+        changes: BTreeMap<String, Changed>,
+    ) -> Result<(), String> {
+        for (name, changed) in &changes {
+            match &changed.after {
+                Some(value) => self.values.insert(name.clone(), value.clone()),
+                None => self.values.remove(name),
+            };
+        }
+        if self.values.len() > VARIABLES_MAX {
+            return Err(format!(
+                "the config of {} would have {} variables; it has at most {VARIABLES_MAX}: put more into a file of the image",
+                self.key,
+                self.values.len()
+            ));
+        }
+        let bytes: usize = self.values.iter().map(|(name, value)| name.len() + value.len()).sum();
+        if bytes > VALUES_BYTES_MAX {
+            return Err(format!(
+                "the config of {} would be {bytes} bytes long; it has at most {VALUES_BYTES_MAX}: put long texts into a file of the image",
+                self.key
+            ));
+        }
+        self.number += 1;
+        self.history.push_back(ConfigChange { number: self.number, at, by: by.to_owned(), changes });
+        while self.history.len() > CHANGES_KEPT || self.history_bytes() > HISTORY_BYTES_MAX {
+            self.history.pop_front();
+        }
+        Ok(())
+    }
+
+    fn history_bytes(&self) -> usize {
+        let length = |value: &Option<String>| value.as_ref().map_or(0, String::len);
+        let changed = self.history.iter().flat_map(|change| &change.changes);
+        changed.map(|(name, changed)| name.len() + length(&changed.before) + length(&changed.after)).sum()
+    }
+}
+
+/// Whether it can be a variable's name, to follow it in a sentence.
+///
+/// # Errors
+/// What is wrong with it.
+pub fn check_name(name: &str) -> Result<(), String> {
+    if name.is_empty() || name.len() > NAME_BYTES_MAX {
+        return Err(format!("must have a name of 1 to {NAME_BYTES_MAX} characters"));
+    }
+    if name.chars().any(|c| c == '=' || c.is_control() || c.is_whitespace()) {
+        return Err("cannot be a variable's name: it has '=', white space or a control character".into());
+    }
+    Ok(())
+}
+
+/// Whether it can be the variable's value, to follow its name in a sentence.
+///
+/// # Errors
+/// What is wrong with it.
+pub fn check_value(name: &str, value: &str) -> Result<(), String> {
+    if value.contains('\0') {
+        return Err("has a NUL character, which no variable can hold".into());
+    }
+    if name.len() + value.len() + 2 > ENTRY_BYTES_MAX {
+        return Err("is longer than 128 KiB, the most that the kernel hands to a program".into());
+    }
+    Ok(())
+}
+
+/// Whether a config may have the variable: what nodectl sets itself would not be heeded.
+///
+/// # Errors
+/// What is wrong with it, for people.
+pub fn check_variable(name: &str, value: &str) -> Result<(), String> {
+    let wrong = |problem: String| format!("{name:?} {problem}");
+    check_name(name).map_err(wrong)?;
+    check_value(name, value).map_err(wrong)?;
+    if name == "PORT" {
+        return Err(
+            "\"PORT\" is set by nodectl to the process's port: write port = 8080 below [process.web] instead"
+                .into(),
+        );
+    }
+    if name.starts_with("NODECTL_") {
+        return Err(format!(
+            "{name:?} is one of nodectl's own: choose a name that does not begin with NODECTL_"
+        ));
+    }
+    Ok(())
+}
+
+/// Where a variable of a release came from.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Origin {
+    Set(ConfigSetName),
+    /// `[env]` of the manifest.
+    Manifest,
+    /// `config set` on the app.
+    App,
+}
+
+impl fmt::Display for Origin {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Origin::Set(set) => write!(f, "set {set}"),
+            Origin::Manifest => f.write_str("[env]"),
+            Origin::App => f.write_str("config set"),
+        }
+    }
+}
+
+/// What a release's environment was merged of, where that was more than its manifest.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Config {
+    /// In the manifest's order: a later one wins.
+    pub sets: Vec<ConfigSetName>,
+    /// What `[env]` says alone.
+    pub manifest: BTreeMap<String, String>,
+    /// The secrets of `[env]`.
+    pub manifest_secrets: BTreeMap<String, SecretName>,
+    /// Of each variable of the result.
+    pub origins: BTreeMap<String, Origin>,
+}
+
+impl AppSpec {
+    pub fn config_sets(&self) -> &[ConfigSetName] {
+        self.config.as_ref().map_or(&[], |config| &config.sets)
+    }
+
+    /// What `[env]` says alone.
+    pub fn manifest_env(&self) -> &BTreeMap<String, String> {
+        self.config.as_ref().map_or(&self.env, |config| &config.manifest)
+    }
+
+    /// The secrets that `[env]` names.
+    pub fn manifest_secrets(&self) -> BTreeMap<String, SecretName> {
+        match &self.config {
+            Some(config) => config.manifest_secrets.clone(),
+            None => self.secrets.iter().map(|(name, secret)| (name.clone(), secret.name.clone())).collect(),
+        }
+    }
+
+    pub fn origin(&self, variable: &str) -> Origin {
+        let known = self.config.as_ref().and_then(|config| config.origins.get(variable));
+        known.cloned().unwrap_or(Origin::Manifest)
+    }
+}
+
+/// A variable that was said more than once.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Override {
+    pub variable: String,
+    pub by: Origin,
+    pub over: Origin,
+}
+
+/// `LOG_LEVEL: [env] over set common`
+impl fmt::Display for Override {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}: {} over {}", self.variable, self.by, self.over)
+    }
+}
+
+/// Layers laid over each other, the first lowest.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Merged {
+    pub values: BTreeMap<String, String>,
+    /// Variables whose values are secrets; none of them is among the others.
+    pub secrets: BTreeMap<String, SecretName>,
+    pub origins: BTreeMap<String, Origin>,
+    /// In the order in which they happened.
+    pub overrides: Vec<Override>,
+}
+
+impl Merged {
+    pub fn lay(&mut self, origin: &Origin, layer: &BTreeMap<String, String>) {
+        for (name, value) in layer {
+            self.secrets.remove(name);
+            self.values.insert(name.clone(), value.clone());
+            self.note(origin, name);
+        }
+    }
+
+    pub fn lay_secrets(&mut self, origin: &Origin, layer: &BTreeMap<String, SecretName>) {
+        for (name, secret) in layer {
+            self.values.remove(name);
+            self.secrets.insert(name.clone(), secret.clone());
+            self.note(origin, name);
+        }
+    }
+
+    fn note(&mut self, origin: &Origin, name: &str) {
+        if let Some(over) = self.origins.insert(name.to_owned(), origin.clone()) {
+            self.overrides.push(Override { variable: name.to_owned(), by: origin.clone(), over });
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn layer(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
+        pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
+    }
+
+    fn set(name: &str) -> Origin {
+        Origin::Set(ConfigSetName::new(name).unwrap())
+    }
+
+    #[test]
+    fn each_variable_is_that_of_the_last_layer_that_has_it() {
+        let mut merged = Merged::default();
+        merged.lay(&set("common"), &layer(&[("A", "1"), ("B", "1"), ("C", "1")]));
+        merged.lay(&set("db-eu"), &layer(&[("B", "2"), ("D", "2")]));
+        merged.lay(&Origin::Manifest, &layer(&[("C", "3"), ("E", "")]));
+        merged.lay(&Origin::App, &layer(&[("A", "4"), ("C", "4")]));
+        assert_eq!(
+            merged.values,
+            layer(&[("A", "4"), ("B", "2"), ("C", "4"), ("D", "2"), ("E", "")]),
+            "an empty value is a value"
+        );
+        assert_eq!(merged.origins["B"], set("db-eu"));
+        let told: Vec<String> = merged.overrides.iter().map(ToString::to_string).collect();
+        assert_eq!(
+            told,
+            [
+                "B: set db-eu over set common",
+                "C: [env] over set common",
+                "A: config set over set common",
+                "C: config set over [env]"
+            ]
+        );
+    }
+
+    proptest::proptest! {
+        /// By another way: the layers from the top, the first that has a variable decides.
+        #[test]
+        fn a_merge_asks_the_layers_from_the_top(
+            layers in proptest::collection::vec(
+                proptest::collection::btree_map("[A-D]", "[0-9]", 0..4), 0..5)
+        ) {
+            let mut merged = Merged::default();
+            let origins: Vec<Origin> = (0..layers.len()).map(|at| set(&format!("s{at}"))).collect();
+            for (origin, layer) in origins.iter().zip(&layers) {
+                merged.lay(origin, layer);
+            }
+            for name in ["A", "B", "C", "D"] {
+                let top = layers.iter().zip(&origins).rev().find(|(layer, _)| layer.contains_key(name));
+                assert_eq!(merged.values.get(name), top.map(|(layer, _)| &layer[name]));
+                assert_eq!(merged.origins.get(name), top.map(|(_, origin)| origin));
+            }
+        }
+    }
+
+    #[test]
+    fn a_config_and_its_history_have_bounds() {
+        let tenant = TenantName::default_tenant();
+        let mut record = ConfigRecord::new(ConfigKey::of_set(&tenant, &ConfigSetName::new("s").unwrap()));
+        let change = |record: &mut ConfigRecord, name: String, value: String| {
+            let changes = record.difference(&[(name, Some(value))].into());
+            record.change(Timestamp::default(), "ann", changes)
+        };
+        for n in 0..60 {
+            change(&mut record, "A".into(), n.to_string()).unwrap();
+        }
+        assert_eq!((record.number, record.history.len()), (60, CHANGES_KEPT));
+        assert_eq!(record.history.back().unwrap().changes["A"].before.as_deref(), Some("58"));
+        for n in 0..30 {
+            change(&mut record, "LONG".into(), n.to_string().repeat(50_000)).unwrap();
+        }
+        assert!(record.history.len() < 30 && record.history_bytes() <= HISTORY_BYTES_MAX);
+        let long = change(&mut record.clone(), "B".into(), "x".repeat(260_000)).expect_err("too long");
+        assert!(long.contains("bytes long"), "{long}");
+        let many = (0..=VARIABLES_MAX).try_for_each(|n| change(&mut record, format!("V{n}"), "1".into()));
+        assert!(many.expect_err("too many").contains("variables"));
+    }
+
+    #[test]
+    fn what_nodectl_sets_is_not_for_a_config_to_set() {
+        for (name, part) in [
+            ("PORT", "port = 8080"),
+            ("NODECTL_APP", "nodectl's own"),
+            ("", "1 to 256"),
+            ("A B", "white space"),
+            ("A=B", "'='"),
+        ] {
+            let error = check_variable(name, "1").expect_err(name);
+            assert!(error.contains(part), "{name}: {error}");
+        }
+        assert!(check_variable("A", "\0").is_err());
+        assert_eq!(check_variable("app.name-1", "any \n text"), Ok(()));
+    }
+}

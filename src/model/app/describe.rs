@@ -1,0 +1,335 @@
+//! Describes a release as manifest keys and values, and diffs two releases for deploy previews.
+
+use super::config::Origin;
+use super::placement::{Extent, Packing, Placement, Pools};
+use super::secret::{SecretFile, SecretRef};
+use super::volume::Source;
+use super::{AppSpec, Check, DeployPolicy, ProcessSpec, Share, Strategy, UserNamespace};
+use crate::model::resources::{Bytes, Cpu};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// One key, and what it is before and after; `None` is absent.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Difference {
+    pub key: String,
+    pub before: Option<Line>,
+    pub after: Option<Line>,
+}
+
+/// What a key says.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Line {
+    pub value: String,
+    /// A variable's value: not for logs.
+    pub is_private: bool,
+    /// Of a variable that may come from elsewhere than its place in the manifest.
+    pub origin: Option<String>,
+}
+
+impl From<String> for Line {
+    fn from(value: String) -> Self {
+        Self { value, is_private: false, origin: None }
+    }
+}
+
+impl Line {
+    /// A release without configs does not say where its variables come from: its manifest.
+    fn says_the_same(&self, other: &Line) -> bool {
+        let manifest = Origin::Manifest.to_string();
+        let origin = |line: &Line| line.origin.clone().unwrap_or_else(|| manifest.clone());
+        self.value == other.value && self.is_private == other.is_private && origin(self) == origin(other)
+    }
+
+    fn variable(value: &str, origin: Option<String>) -> Self {
+        Self { value: value.to_owned(), is_private: true, origin }
+    }
+}
+
+type Lines = BTreeMap<String, Line>;
+
+/// What differs, in the order of the keys. `before`: `None` where there was nothing.
+pub fn differences(before: Option<&AppSpec>, after: &AppSpec) -> Vec<Difference> {
+    let (before, after) = (before.map(describe).unwrap_or_default(), describe(after));
+    let keys: BTreeSet<&String> = before.keys().chain(after.keys()).collect();
+    let pairs = keys.into_iter().map(|key| (key, before.get(key).cloned(), after.get(key).cloned()));
+    let changed = pairs.filter(|(_, before, after)| match (before, after) {
+        (Some(before), Some(after)) => !before.says_the_same(after),
+        _ => before != after,
+    });
+    changed.map(|(key, before, after)| Difference { key: key.clone(), before, after }).collect()
+}
+
+/// Every key with its value, defaults filled in.
+pub fn describe(spec: &AppSpec) -> Lines {
+    let mut lines = Lines::new();
+    for (key, value) in &spec.env {
+        let origin = spec.config.as_ref().map(|_| spec.origin(key).to_string());
+        lines.insert(format!("env.{key}"), Line::variable(value, origin));
+    }
+    for (key, secret) in &spec.secrets {
+        let origin = spec.config.as_ref().map(|_| spec.origin(key).to_string());
+        lines.insert(format!("env.{key}.secret"), Line { origin, ..secret_line(secret) });
+    }
+    if !spec.config_sets().is_empty() {
+        let sets: Vec<&str> = spec.config_sets().iter().map(|set| set.as_str()).collect();
+        lines.insert("config".into(), sets.join(", ").into());
+    }
+    for route in &spec.routes {
+        let place = format!("{}{}", route.host.as_deref().unwrap_or("*"), route.path);
+        let words = [vec![route.process.to_string()], route.options.summary()].concat().join(" ");
+        // Routes with conditions can share a host and a path.
+        let entry = lines.entry(format!("route.{place}"));
+        entry.and_modify(|line| line.value += &format!("; {words}")).or_insert(words.into());
+    }
+    for service in &spec.tcp {
+        let port = service.port.map_or("allotted".to_owned(), |port| port.to_string());
+        lines.insert(format!("tcp.{}", service.process), port.into());
+        if let Some(port) = service.public_port {
+            lines.insert(format!("tcp.{}.public_port", service.process), port.to_string().into());
+        }
+    }
+    for (name, process) in &spec.processes {
+        // Made of the main process, which is told.
+        if process.once {
+            let command = process.command.iter().flatten().map(String::as_str).collect::<Vec<_>>().join(" ");
+            lines.insert("deploy.release_command".into(), command.into());
+            continue;
+        }
+        for (key, value) in &process.env {
+            lines.insert(format!("process.{name}.env.{key}"), Line::variable(value, None));
+        }
+        for (key, secret) in &process.secrets {
+            lines.insert(format!("process.{name}.env.{key}.secret"), secret_line(secret));
+        }
+        for SecretFile { file, secret, mode, user } in &process.secret_files {
+            for (key, value) in [("mode", mode.map(|mode| format!("{mode:04o}"))), ("user", user.clone())] {
+                lines.extend(
+                    value.map(|value| (format!("process.{name}.secrets.{file}.{key}"), Line::from(value))),
+                );
+            }
+            lines.insert(format!("process.{name}.secrets.{file}"), secret_line(secret));
+        }
+        let mut put = |key: &str, value: String| {
+            lines.insert(format!("process.{name}.{key}"), value.into());
+        };
+        of_process(process, &mut put);
+        of_container(process, &mut put);
+        of_placement(&process.placement, &mut put);
+    }
+    of_policy(&spec.deploy, &mut lines);
+    lines
+}
+
+/// Which, never what.
+fn secret_line(secret: &SecretRef) -> Line {
+    format!("{} (version {})", secret.name, secret.version).into()
+}
+
+fn of_process(process: &ProcessSpec, put: &mut impl FnMut(&str, String)) {
+    put("command", process.command.as_ref().map_or("the image's".into(), |words| words.join(" ")));
+    if !process.placement.extent.follows_nodes() {
+        put("count", process.count.to_string());
+    }
+    put("cpu", Cpu(process.cpu_milli).to_string());
+    if let Some(max) = process.cpu_max_milli {
+        put("cpu_max", Cpu(max).to_string());
+    }
+    put("memory", Bytes(process.memory_bytes).to_string());
+    put("pids_max", process.pids_max.to_string());
+    if let Some(port) = process.port {
+        put("port", port.to_string());
+    }
+    let health = &process.health;
+    let asked = |check: &Check| match check {
+        Check::Tcp => "tcp".to_owned(),
+        Check::Http { path } => format!("http {path}"),
+        Check::Command { command } => format!("command {}", command.join(" ")),
+    };
+    put("health", asked(&health.check));
+    put("health.interval", time(health.interval));
+    put("health.timeout", time(health.timeout));
+    put("health.unhealthy", health.unhealthy.to_string());
+    put("health.healthy", health.healthy.to_string());
+    put("health.grace", time(health.grace));
+    if let Some(liveness) = &process.liveness {
+        put("liveness", asked(&liveness.check));
+        put("liveness.interval", time(liveness.interval));
+        put("liveness.timeout", time(liveness.timeout));
+        put("liveness.unhealthy", liveness.unhealthy.to_string());
+    }
+    put("stop.signal", process.stop.signal.map_or("the image's".into(), |number| number.to_string()));
+    put("stop.grace", time(process.stop.grace));
+    if process.user_namespace == UserNamespace::Host {
+        put("user_namespace", "host".into());
+    }
+    if process.read_only_root {
+        put("read_only_root", "true".into());
+    }
+    for mount in &process.mounts {
+        let access = if mount.read_only { ", read only" } else { "" };
+        let source = match &mount.source {
+            Source::Volume { name, size_bytes: None } => format!("volume {name}{access}"),
+            Source::Volume { name, size_bytes: Some(size) } => {
+                format!("volume {name}, {}{access}", Bytes(*size))
+            }
+            Source::Host { path } => format!("host path {path}{access}"),
+            Source::Tmpfs { size_bytes } => format!("tmpfs of {}{access}", Bytes(*size_bytes)),
+        };
+        put(&format!("volumes.{}", mount.path), source);
+    }
+}
+
+fn of_container(process: &ProcessSpec, put: &mut impl FnMut(&str, String)) {
+    let mut put_some = |key: &str, value: Option<String>| {
+        if let Some(value) = value {
+            put(key, value);
+        }
+    };
+    let options = &process.container;
+    put_some("entrypoint", options.entrypoint.as_ref().map(|words| format!("{words:?}")));
+    put_some("user", options.user.clone());
+    put_some("working_dir", options.working_dir.clone());
+    put_some("shm_size", options.shm_bytes.map(|bytes| Bytes(bytes).to_string()));
+    put_some("init", options.init.then(|| "true".to_owned()));
+    for (key, probe) in [("health", Some(&process.health)), ("liveness", process.liveness.as_ref())] {
+        let Some(target) = probe.map(|probe| &probe.target) else { continue };
+        put_some(&format!("{key}.port"), target.port.map(|port| port.to_string()));
+        put_some(&format!("{key}.host"), target.host.clone());
+        // Names only: a value may be a credential, and plans end up in CI logs.
+        let names: Vec<&str> = target.headers.keys().map(String::as_str).collect();
+        put_some(&format!("{key}.headers"), (!names.is_empty()).then(|| names.join(", ")));
+    }
+}
+
+fn of_placement(placement: &Placement, put: &mut impl FnMut(&str, String)) {
+    let usual = Placement::default();
+    if placement.pool != usual.pool {
+        put(
+            "pool",
+            match &placement.pool {
+                Pools::Any => "any".into(),
+                Pools::Named(name) => name.clone(),
+            },
+        );
+    }
+    for constraint in &placement.constraints {
+        put(&format!("where.{}", constraint.attribute), constraint.to_string());
+    }
+    for (attribute, most) in &placement.max_per {
+        put(&format!("max_per.{attribute}"), most.to_string());
+    }
+    if let Some(attribute) = &placement.group_by {
+        put("group_by", attribute.to_string());
+    }
+    for preference in &placement.prefer {
+        let key = format!("prefer.{}", preference.constraint.attribute);
+        put(&key, format!("{} (weight {})", preference.constraint, preference.weight));
+    }
+    for affinity in &placement.affinities {
+        let must =
+            if affinity.required { "required".to_owned() } else { format!("weight {}", affinity.weight) };
+        put(if affinity.away { "away" } else { "near" }, format!("{} ({must})", affinity.to()));
+    }
+    if placement.packing == Packing::Binpack {
+        put("pack", "tight".into());
+    }
+    match placement.extent {
+        Extent::Count => {}
+        Extent::PerZone(count) => put("per_zone", count.to_string()),
+        Extent::Everywhere => put("everywhere", "true".into()),
+    }
+    for (key, is_on) in [("all_zones", placement.all_zones), ("exclusive", placement.exclusive)] {
+        if is_on {
+            put(key, "true".into());
+        }
+    }
+    if placement.reschedule != usual.reschedule {
+        put("reschedule", time(placement.reschedule));
+    }
+}
+
+fn of_policy(policy: &DeployPolicy, lines: &mut Lines) {
+    let share = |share: Share| match share {
+        Share::Count(count) => count.to_string(),
+        Share::Percent(percent) => format!("{percent}%"),
+    };
+    let strategy = match policy.strategy {
+        Strategy::Rolling => "rolling",
+        Strategy::Recreate => "recreate",
+        Strategy::BlueGreen => "bluegreen",
+        Strategy::Canary => "canary",
+    };
+    for (key, value) in [
+        ("strategy", strategy.to_owned()),
+        ("max_surge", share(policy.max_surge)),
+        ("max_unavailable", share(policy.max_unavailable)),
+        ("deadline", time(policy.deadline)),
+        ("auto_revert", policy.auto_revert.to_string()),
+    ] {
+        lines.insert(format!("deploy.{key}"), value.into());
+    }
+    if policy.strategy.tries_first() {
+        lines.insert("deploy.auto_promote".into(), policy.auto_promote.to_string().into());
+    }
+    let Some(canary) = &policy.canary else { return };
+    let judge: Vec<String> = canary.judge.iter().map(ToString::to_string).collect();
+    for (key, value) in [
+        ("weight", canary.weight.to_string()),
+        ("judge", judge.join(" and ")),
+        ("for", time(canary.window)),
+        ("min_requests", canary.min_requests.to_string()),
+        ("sticky", canary.sticky.to_string()),
+    ] {
+        lines.insert(format!("deploy.canary.{key}"), value.into());
+    }
+}
+
+fn time(time: Duration) -> String {
+    match time.as_millis() {
+        ms if ms % 60_000 == 0 && ms > 0 => format!("{}m", ms / 60_000),
+        ms if ms % 1000 == 0 => format!("{}s", ms / 1000),
+        ms => format!("{ms}ms"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::manifest;
+
+    fn spec(text: &str) -> AppSpec {
+        let manifest = manifest::parse("nodectl.toml", text).expect("a manifest");
+        manifest.resolve(&Default::default()).expect("it resolves").spec
+    }
+
+    const BEFORE: &str = "app = \"shop\"\nimage = \"shop:1\"\n[env]\nA = \"1\"\nB = \"2\"\n\
+        [process.web]\ncommand = [\"/web\"]\nport = 80\ncount = 2\n";
+
+    fn value(line: &Option<Line>) -> Option<&str> {
+        line.as_ref().map(|line| line.value.as_str())
+    }
+
+    #[test]
+    fn what_a_manifest_changes_is_told_by_its_own_keys() {
+        let after =
+            BEFORE.replace("A = \"1\"\n", "").replace("\"2\"", "\"3\"").replace("count = 2", "count = 4")
+                + "where = { disk = \"ssd\" }\nvolumes = [{ name = \"data\", path = \"/data\" }]\n";
+        let told = differences(Some(&spec(BEFORE)), &spec(&after));
+        let told: Vec<String> = told
+            .iter()
+            .map(|d| format!("{}: {:?} -> {:?}", d.key, value(&d.before), value(&d.after)))
+            .collect();
+        assert_eq!(told.len(), 5, "{told:#?}");
+        for line in [
+            "env.A: Some(\"1\") -> None",
+            "env.B: Some(\"2\") -> Some(\"3\")",
+            "process.web.count: Some(\"2\") -> Some(\"4\")",
+            "process.web.volumes./data: None -> Some(\"volume data\")",
+        ] {
+            assert!(told.iter().any(|l| l == line), "{line}: {told:#?}");
+        }
+        assert!(differences(Some(&spec(BEFORE)), &spec(BEFORE)).is_empty());
+        assert!(differences(None, &spec(BEFORE)).iter().all(|d| d.before.is_none()));
+    }
+}

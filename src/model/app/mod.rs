@@ -1,0 +1,404 @@
+//! Apps, their immutable releases and process specifications. Built from a manifest or `--image`,
+//! and placed by the scheduler.
+
+pub mod canary;
+pub mod config;
+mod container;
+pub mod describe;
+pub mod placement;
+pub mod secret;
+pub mod volume;
+
+pub use container::{ContainerOptions, ProbeTarget};
+
+use super::ids::{AppKey, DeploymentId, Digest, InstanceId, ProcessName, ReleaseNumber};
+use super::resources::Resources;
+use super::time::Timestamp;
+use canary::{Canary, Judgement, Split, Weights};
+use config::Config;
+use placement::Placement;
+use secret::{SecretFile, SecretRef};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use volume::{Mount, Source};
+
+/// The changing part of an app; everything that is fixed is in its [`Release`]s.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct App {
+    pub key: AppKey,
+    pub created_at: Timestamp,
+    /// Log index of the last change: what preconditions compare.
+    pub modified: u64,
+    /// What the scheduler works towards; `None` after a first deployment failed.
+    pub target: Option<ReleaseNumber>,
+    /// The last release whose deployment was done: what a failed deployment goes back to.
+    pub serving: Option<ReleaseNumber>,
+    /// The number that the next new release gets.
+    pub next_release: u64,
+    /// The deployment that holds the app's lock.
+    pub deployment: Option<DeploymentId>,
+    pub stopped: bool,
+    /// `app rm` was said: instances are stopped, then the app is forgotten.
+    pub removing: bool,
+    /// `app rm --volumes`: its data goes with it.
+    pub discard: bool,
+    /// A live `scale` wins over the manifest's count.
+    pub scale: BTreeMap<ProcessName, u32>,
+    /// Raised by `restart`: instances of a lower generation are replaced, one by one.
+    pub generation: u64,
+    /// What its address inside is made of (`routes::internal`): its own for as long as it is there.
+    pub number: u16,
+    /// Ports that TCP services were given, since their manifest left them out: kept through releases.
+    pub tcp_ports: BTreeMap<ProcessName, u16>,
+    /// While releases have shares of their own: on trial, or by `traffic`.
+    pub split: Option<Split>,
+}
+
+impl App {
+    /// How many instances of `process` are wanted at `release`, were the app running; what
+    /// follows the nodes is for the scheduler to count.
+    pub fn count(&self, process: &ProcessName, spec: &ProcessSpec) -> u32 {
+        if spec.once {
+            return 0;
+        }
+        let count = self.scale.get(process).copied().unwrap_or(spec.count);
+        // It may have been scaled before it was exclusive.
+        if spec.placement.exclusive { count.min(1) } else { count }
+    }
+}
+
+/// Immutable and numbered: image, config and manifest, with a content hash.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Release {
+    pub app: AppKey,
+    pub number: ReleaseNumber,
+    /// BLAKE3 over the image digest and the spec's canonical encoding, hex. Equal input, equal hash.
+    pub hash: String,
+    /// The image's manifest, as this cluster stores it.
+    pub image: Digest,
+    /// The name that was asked for: what people read.
+    pub image_name: String,
+    pub spec: Arc<AppSpec>,
+    pub created_at: Timestamp,
+    pub created_by: String,
+}
+
+/// What a release runs. Complete: every default has been filled in when it is made.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct AppSpec {
+    pub processes: BTreeMap<ProcessName, ProcessSpec>,
+    /// In the order of the manifest; `APP.localhost` is not among them, the projection adds it.
+    pub routes: Vec<RouteSpec>,
+    /// For every process; a process's own `env` wins. Complete: merged when the release is made.
+    pub env: BTreeMap<String, String>,
+    /// Variables with secrets as their values; none of them is in `env`.
+    pub secrets: BTreeMap<String, SecretRef>,
+    /// What these were merged of; `None`: of the manifest alone.
+    pub config: Option<Config>,
+    pub deploy: DeployPolicy,
+    /// Byte streams at the app's address inside; at most one for each process.
+    pub tcp: Vec<TcpSpec>,
+}
+
+impl AppSpec {
+    /// The process that runs once, before anything else of the release does.
+    pub fn release_command(&self) -> Option<(&ProcessName, &ProcessSpec)> {
+        self.processes.iter().find(|(_, process)| process.once)
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ProcessSpec {
+    /// `None`: the image's entrypoint and command.
+    pub command: Option<Vec<String>>,
+    pub count: u32,
+    /// Reserved, in thousandths of a core.
+    pub cpu_milli: u64,
+    /// Hard limit; `None` is uncapped.
+    pub cpu_max_milli: Option<u64>,
+    /// Reserved and limit.
+    pub memory_bytes: u64,
+    pub pids_max: u64,
+    /// What the process listens on, given to it as `$PORT`; `None`: it serves nothing.
+    pub port: Option<u16>,
+    pub health: Health,
+    /// Whether it still works, asked beside `health` from its first good answer to that; spent, it is ended
+    /// and started anew. Without one, so is an instance that does not answer `health` at all. Its `grace` and
+    /// `healthy` say nothing.
+    pub liveness: Option<Health>,
+    pub stop: StopPolicy,
+    pub env: BTreeMap<String, String>,
+    pub user_namespace: UserNamespace,
+    pub read_only_root: bool,
+    pub placement: Placement,
+    pub mounts: Vec<Mount>,
+    /// Variables of its own with secrets as their values.
+    pub secrets: BTreeMap<String, SecretRef>,
+    pub secret_files: Vec<SecretFile>,
+    /// It runs to its end and is not started again. Such a process has no count: each instance is
+    /// placed for a reason of its own.
+    pub once: bool,
+    pub container: ContainerOptions,
+}
+
+impl Default for ProcessSpec {
+    fn default() -> Self {
+        Self {
+            command: None,
+            count: 1,
+            cpu_milli: 100,
+            cpu_max_milli: None,
+            memory_bytes: 256_000_000,
+            // Docker sets none; a fork bomb should meet one. Systemd's default for a service is of this order.
+            pids_max: 4096,
+            port: None,
+            health: Health::default(),
+            liveness: None,
+            stop: StopPolicy::default(),
+            env: BTreeMap::new(),
+            user_namespace: UserNamespace::Private,
+            read_only_root: false,
+            placement: Placement::default(),
+            mounts: Vec::new(),
+            secrets: BTreeMap::new(),
+            secret_files: Vec::new(),
+            once: false,
+            container: ContainerOptions::default(),
+        }
+    }
+}
+
+impl ProcessSpec {
+    /// What one instance takes of its node.
+    pub fn need(&self) -> Resources {
+        let disk = self.mounts.iter().map(|mount| match mount.source {
+            Source::Volume { size_bytes, .. } => size_bytes.unwrap_or(0),
+            Source::Tmpfs { .. } | Source::Host { .. } => 0,
+        });
+        let disk_bytes = disk.fold(0, u64::saturating_add);
+        Resources { cpu_milli: self.cpu_milli, memory_bytes: self.memory_bytes, disk_bytes }
+    }
+
+    /// Names of its volumes that are kept.
+    pub fn volumes(&self) -> impl Iterator<Item = &str> {
+        self.mounts.iter().filter_map(Mount::volume)
+    }
+
+    /// An instance is stopped, and gone, before the next one of its slot starts: its data or
+    /// its work bears no second one.
+    pub fn stops_first(&self) -> bool {
+        self.placement.exclusive || self.volumes().next().is_some()
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum UserNamespace {
+    /// Ids of its own on the host: root inside is nobody outside.
+    Private,
+    /// The process opted out, by name, in its manifest.
+    Host,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Health {
+    pub check: Check,
+    pub target: ProbeTarget,
+    pub interval: Duration,
+    pub timeout: Duration,
+    /// Failures in a row until a ready instance is not ready.
+    pub unhealthy: u32,
+    /// Good answers in a row until it gets requests again. Its very first one is enough.
+    pub healthy: u32,
+    /// How long a started instance may take until its first success.
+    pub grace: Duration,
+}
+
+impl Default for Health {
+    fn default() -> Self {
+        Self {
+            check: Check::Tcp,
+            target: ProbeTarget::default(),
+            interval: Duration::from_secs(2),
+            timeout: Duration::from_secs(1),
+            unhealthy: 3,
+            healthy: 1,
+            grace: Duration::from_secs(30),
+        }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Check {
+    /// The port accepts a connection. A process without a port is ready when it runs.
+    Tcp,
+    /// GET of this path answers 200–399.
+    Http { path: String },
+    /// Run in the container, exits 0.
+    Command { command: Vec<String> },
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StopPolicy {
+    /// Number; `None` is the image's stop signal, else SIGTERM.
+    pub signal: Option<i32>,
+    /// From the signal to SIGKILL.
+    pub grace: Duration,
+}
+
+impl Default for StopPolicy {
+    fn default() -> Self {
+        Self { signal: None, grace: Duration::from_secs(10) }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct RouteSpec {
+    /// Lower case, possibly starting with `*.`; `None` is any host.
+    pub host: Option<String>,
+    /// Starts with `/`.
+    pub path: String,
+    pub process: ProcessName,
+    pub options: std::sync::Arc<super::routes::options::RouteOptions>,
+}
+
+/// `[[tcp]]`: a port of the app's address inside that leads to a process's port.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct TcpSpec {
+    pub process: ProcessName,
+    /// `None`: the cluster gives one, which the process keeps (`App::tcp_ports`).
+    pub port: Option<u16>,
+    /// Also served at this port of every node, to anyone.
+    pub public_port: Option<u16>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DeployPolicy {
+    pub strategy: Strategy,
+    pub max_surge: Share,
+    pub max_unavailable: Share,
+    pub deadline: Duration,
+    pub auto_revert: bool,
+    /// A trial that went well leads on by itself; else `promote` is waited for.
+    pub auto_promote: bool,
+    /// With the strategy canary, and no other.
+    pub canary: Option<Canary>,
+}
+
+impl Default for DeployPolicy {
+    fn default() -> Self {
+        Self {
+            strategy: Strategy::Rolling,
+            max_surge: Share::Percent(25),
+            max_unavailable: Share::Count(0),
+            deadline: Duration::from_secs(300),
+            auto_revert: true,
+            auto_promote: true,
+            canary: None,
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Strategy {
+    /// Start some, stop some, until all are new.
+    Rolling,
+    /// Stop all, then start all.
+    Recreate,
+    /// Start all new ones beside the old, then turn all requests over at once.
+    BlueGreen,
+    /// Try some new ones on a share of the requests first.
+    Canary,
+}
+
+impl Strategy {
+    /// The release runs beside the one before, for a while, before it takes its place. So each of its
+    /// processes has to bear a second copy.
+    pub fn tries_first(self) -> bool {
+        matches!(self, Strategy::BlueGreen | Strategy::Canary)
+    }
+}
+
+/// A number of instances, or a part of the wanted count.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Share {
+    Count(u32),
+    Percent(u32),
+}
+
+impl Share {
+    /// Instances of `count`, a percentage rounded up (surge).
+    pub fn of_rounded_up(self, count: u32) -> u32 {
+        match self {
+            Share::Count(n) => n,
+            Share::Percent(p) => (u64::from(count) * u64::from(p)).div_ceil(100) as u32,
+        }
+    }
+    /// Instances of `count`, a percentage rounded down (unavailable).
+    pub fn of_rounded_down(self, count: u32) -> u32 {
+        match self {
+            Share::Count(n) => n,
+            Share::Percent(p) => (u64::from(count) * u64::from(p) / 100) as u32,
+        }
+    }
+}
+
+/// The rollout of one release. It always ends, and says why.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Deployment {
+    pub id: DeploymentId,
+    pub app: AppKey,
+    pub release: ReleaseNumber,
+    /// What served before, and is gone back to.
+    pub previous: Option<ReleaseNumber>,
+    pub status: DeploymentStatus,
+    pub stage: Stage,
+    /// When that stage began.
+    pub stage_since: Timestamp,
+    /// `pause` was said then: nothing moves, and the deadline does with the time.
+    pub paused_at: Option<Timestamp>,
+    /// Of a canary, once the judge has spoken.
+    pub judgement: Option<Judgement>,
+    /// The instance that runs the release command. There is never a second one, also when this is lost.
+    pub command: Option<InstanceId>,
+    /// `promote` was said: the trial is over as soon as all of it is ready, whatever a judge says.
+    pub promoted: bool,
+    /// How requests were divided before it, if they were: unless it is done, they are so again.
+    pub shared: Weights,
+    pub started_at: Timestamp,
+    pub deadline_at: Timestamp,
+    pub finished_at: Option<Timestamp>,
+    /// Why it ended, for people; empty while it runs.
+    pub message: String,
+    pub by: String,
+    pub modified: u64,
+}
+
+/// How far a deployment is; docs/design/0009 says what runs in each.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub enum Stage {
+    /// The release command runs; nothing else of the release does.
+    Preparing,
+    /// New ones beside all the old ones.
+    Trial,
+    /// The new take the place of the old.
+    #[default]
+    Rollout,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum DeploymentStatus {
+    Running,
+    Done,
+    /// Failed with nothing to go back to, or auto_revert off.
+    Failed,
+    /// Failed, and the app's target is the previous release again.
+    Reverted,
+    Cancelled,
+}
+
+impl DeploymentStatus {
+    pub fn is_over(self) -> bool {
+        self != DeploymentStatus::Running
+    }
+}

@@ -1,0 +1,64 @@
+//! Named local volumes: mounts and the location of each slot's data. A slot with a volume stays on
+//! its node: the record is made when the slot is first placed, outlives its instances, and is
+//! removed only by name.
+
+use crate::model::ids::{AppKey, NodeId, ProcessName};
+use crate::model::time::Timestamp;
+use std::fmt;
+
+/// Something that is mounted into the instances of a process.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Mount {
+    /// Inside the container, absolute.
+    pub path: String,
+    pub read_only: bool,
+    pub source: Source,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Source {
+    /// A folder on the node's disk, one for each slot, kept.
+    Volume {
+        name: String,
+        /// What it takes of the node's disk; `None`: nothing is reserved.
+        size_bytes: Option<u64>,
+    },
+    /// Memory of the instance, gone with it.
+    Tmpfs { size_bytes: u64 },
+    /// A path on the node, which must be on that node's allow-list.
+    Host { path: String },
+}
+
+impl Mount {
+    /// The name, of what is kept.
+    pub fn volume(&self) -> Option<&str> {
+        match &self.source {
+            Source::Volume { name, .. } => Some(name),
+            Source::Tmpfs { .. } | Source::Host { .. } => None,
+        }
+    }
+}
+
+/// A volume's name in the cluster: within an app, a name belongs to one process.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct VolumeKey {
+    pub app: AppKey,
+    pub name: String,
+    pub slot: u32,
+}
+
+impl fmt::Display for VolumeKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}.{}", self.app, self.name, self.slot)
+    }
+}
+
+/// Where a volume's data lies.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct VolumeRecord {
+    pub key: VolumeKey,
+    pub process: ProcessName,
+    pub node: NodeId,
+    pub created_at: Timestamp,
+    pub modified: u64,
+}

@@ -1,0 +1,241 @@
+//! Applies the controller's changes. Each is rejected individually if the state it read has
+//! changed.
+
+use super::Effects;
+use crate::model::app::config::ConfigKey;
+use crate::model::cluster::node::NodeStatus;
+use crate::model::command::{Change, ChangeKind, Expect};
+use crate::model::event::EventKind;
+use crate::model::ids::{AppKey, InstanceId, NodeId, ProcessName, ReleaseNumber};
+use crate::model::instance::{Cause, Desired, Instance, Observed, Phase};
+use crate::model::planted::{Bug, is_planted};
+use crate::model::state::ClusterState;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Slots of an app, by release, with the newest generation that fills each.
+pub(in crate::model) type FilledSlots = BTreeMap<(ProcessName, u32, ReleaseNumber), u64>;
+
+impl ClusterState {
+    pub(in crate::model) fn apply_change(&mut self, fx: &mut Effects<'_>, change: &Change) {
+        let holds = change.expects.iter().all(|expect| self.holds(expect));
+        if !holds && !is_planted(Bug::IgnoresWhatChangesExpect) {
+            fx.refused += 1;
+            return;
+        }
+        match &change.kind {
+            ChangeKind::Place { app, process, slot, release, generation, node, reason } => {
+                let filled = (process.clone(), *slot, *release);
+                let taken = self.filled(fx, app).get(&filled).is_some_and(|made| made >= generation);
+                let taken = taken && !is_planted(Bug::PlacesTwice);
+                let found = self.release(app, *release).cloned();
+                let Some(found) = found.filter(|_| !taken && self.has_room(app, process, *release, *node))
+                else {
+                    fx.refused += 1;
+                    return;
+                };
+                let spec = found.spec.processes.get(process);
+                let may = |spec| self.may_place(app, process, spec, *slot, *node, fx.command.at);
+                let is_command = spec.is_some_and(|spec| spec.once);
+                if spec.is_some_and(|spec| !may(spec)) || is_command && !self.may_run_command(app, *release) {
+                    fx.refused += 1;
+                    return;
+                }
+                self.filled(fx, app).insert(filled, *generation);
+                self.next_instance += 1;
+                let instance = Instance {
+                    id: InstanceId(self.next_instance),
+                    app: app.clone(),
+                    process: process.clone(),
+                    slot: *slot,
+                    release: *release,
+                    generation: *generation,
+                    node: *node,
+                    desired: Desired::Run,
+                    created_at: fx.command.at,
+                    cause: Cause { index: fx.index, reason: reason.clone() },
+                    superseded: false,
+                    observed: Observed::default(),
+                    modified: fx.index,
+                };
+                let node_name = self.nodes.get(node).map(|n| n.name.to_string()).unwrap_or_default();
+                let event = fx.event(
+                    EventKind::InstancePlaced,
+                    Some(app),
+                    instance.name(),
+                    format!("v{release} placed on {node_name}: {reason}"),
+                );
+                event.instance = Some(instance.id);
+                event.node = Some(*node);
+                self.touch_instance(fx, &instance);
+                if let Some(spec) = spec {
+                    self.bind_volumes(fx, spec, &instance);
+                }
+                let id = instance.id;
+                self.put_instance(instance);
+                if is_command {
+                    self.note_command(fx, app, id);
+                }
+            }
+            ChangeKind::Stop { instance, reason } => {
+                let Some(old) = self.instance(*instance).filter(|i| i.desired == Desired::Run).cloned()
+                else {
+                    fx.refused += 1;
+                    return;
+                };
+                self.stop_instance(fx, &old, reason);
+            }
+            ChangeKind::Forget { instance, reason } => self.forget(fx, *instance, reason),
+            ChangeKind::EndDeployment { app, deployment, status, message } => {
+                self.end_deployment(fx, app, *deployment, *status, message.clone());
+            }
+            ChangeKind::ForgetApp { app } => self.forget_app(fx, app),
+            ChangeKind::Advance { app, deployment, stage } => self.advance(fx, app, *deployment, *stage),
+            ChangeKind::Judged { app, deployment, judgement } => {
+                self.note_judgement(fx, app, *deployment, judgement);
+            }
+            ChangeKind::ShareRequests { app } => self.share_requests(fx, app),
+        }
+    }
+
+    pub(in crate::model) fn stop_instance(&mut self, fx: &mut Effects<'_>, old: &Instance, reason: &str) {
+        let mut instance = Instance::clone(old);
+        instance.desired = Desired::Stop;
+        instance.cause = Cause { index: fx.index, reason: reason.to_owned() };
+        instance.modified = fx.index;
+        let event =
+            fx.event(EventKind::InstanceStopping, Some(&old.app), old.name(), format!("stopping: {reason}"));
+        event.instance = Some(old.id);
+        event.node = Some(old.node);
+        self.touch_instance(fx, &instance);
+        self.put_instance(instance);
+    }
+
+    /// Whether the node still has room for one more of the process. A plan that was late, or
+    /// was made again while the first was on its way, may have counted on the same room twice;
+    /// no version tells, since a placement does not change its node.
+    fn has_room(&self, app: &AppKey, process: &ProcessName, release: ReleaseNumber, node: NodeId) -> bool {
+        let release = self.release(app, release);
+        let need =
+            release.and_then(|release| release.spec.processes.get(process)).map(|process| process.need());
+        let free = self.nodes.get(&node).map(|n| n.capacity.saturating_sub(self.used_on(node)));
+        need.zip(free).is_some_and(|(need, free)| free.covers(need))
+    }
+
+    /// The slots that have what a `Place` would make, with its generation; read once for a
+    /// command. No version says so: a change that was proposed twice, since its first
+    /// outcome was not seen, finds the app as it was.
+    fn filled<'f>(&self, fx: &'f mut Effects<'_>, app: &AppKey) -> &'f mut FilledSlots {
+        fx.filled.entry(app.clone()).or_insert_with(|| {
+            let stays = |i: &Instance| {
+                self.nodes.get(&i.node).is_some_and(|n| n.status == NodeStatus::Up && !n.draining)
+            };
+            let mut filled = FilledSlots::new();
+            for i in self.instances_of(app).filter(|i| {
+                i.desired == Desired::Run && i.observed.phase != Phase::Stopped && !i.superseded && stays(i)
+            }) {
+                let generation = filled.entry((i.process.clone(), i.slot, i.release)).or_default();
+                *generation = i.generation.max(*generation);
+            }
+            filled
+        })
+    }
+
+    fn holds(&self, expect: &Expect) -> bool {
+        match expect {
+            Expect::App(key, version) => self.apps.get(key).is_some_and(|a| a.modified == *version),
+            Expect::Instance(id, version) => self.instance(*id).is_some_and(|i| i.modified == *version),
+            Expect::Node(id, version) => self.nodes.get(id).is_some_and(|n| n.modified == *version),
+            Expect::Deployment(key, id, version) => {
+                self.deployments.get(&(key.clone(), *id)).is_some_and(|d| d.modified == *version)
+            }
+        }
+    }
+
+    pub(in crate::model) fn forget(&mut self, fx: &mut Effects<'_>, id: InstanceId, reason: &str) {
+        let Some(old) = self.instance(id).cloned() else { return };
+        self.fence(fx, &old);
+        self.remove_instance(id);
+        let event = fx.event(EventKind::InstanceGone, Some(&old.app), old.name(), reason.to_owned());
+        event.instance = Some(id);
+        event.node = Some(old.node);
+        self.touch_instance(fx, &old);
+    }
+
+    fn forget_app(&mut self, fx: &mut Effects<'_>, key: &AppKey) {
+        let gone = self.apps.get(key).is_some_and(|a| a.removing) && self.instances_of(key).next().is_none();
+        if !gone {
+            fx.refused += 1;
+            return;
+        }
+        self.configs.remove(&ConfigKey::of_app(key));
+        if let Some(app) = self.apps.remove(key) {
+            self.forget_volumes(fx, &app);
+        }
+        let releases: Vec<_> = self.releases_of(key).map(|r| r.number).collect();
+        let mut secrets = BTreeSet::new();
+        for number in releases {
+            if let Some(release) = self.releases.remove(&(key.clone(), number)) {
+                secrets.extend(release.spec.all_secrets().into_iter().map(|secret| secret.name.clone()));
+            }
+        }
+        self.drop_versions(&key.tenant, secrets);
+        let deployments: Vec<_> = self.deployments_of(key).map(|d| d.id).collect();
+        for id in deployments {
+            self.deployments.remove(&(key.clone(), id));
+        }
+        fx.touch(key);
+        fx.event(EventKind::Removed, Some(key), key.to_string(), "app removed".into());
+    }
+
+    pub(in crate::model) fn touch_instance(&self, fx: &mut Effects<'_>, instance: &Instance) {
+        fx.touch(&instance.app);
+        fx.touched.nodes.insert(instance.node);
+    }
+
+    /// What agents say of their instances. Only rises in (attempt, step): late and repeated
+    /// reports change nothing. An instance that was to stop and is gone is forgotten.
+    pub(in crate::model) fn observe(
+        &mut self,
+        fx: &mut Effects<'_>,
+        node: crate::model::ids::NodeId,
+        report: &crate::model::command::Report,
+    ) {
+        let Some(old) = self.instance(report.instance).filter(|i| i.node == node).cloned() else { return };
+        let seen = &report.observed;
+        let is_late = (seen.attempt, seen.step) <= (old.observed.attempt, old.observed.step);
+        if is_late && !is_planted(Bug::TakesLateReports) {
+            return;
+        }
+        if seen.phase != old.observed.phase || seen.ready != old.observed.ready {
+            let event = fx.event(EventKind::InstancePhase, Some(&old.app), old.name(), describe(seen));
+            event.instance = Some(old.id);
+            event.node = Some(node);
+        }
+        let mut instance = Instance::clone(&old);
+        instance.observed = seen.clone();
+        self.touch_instance(fx, &instance);
+        let over = instance.desired == Desired::Stop && seen.phase == Phase::Stopped;
+        self.put_instance(instance);
+        if over {
+            self.forget(fx, old.id, &format!("stopped: {}", old.cause.reason));
+        }
+    }
+}
+
+fn describe(seen: &Observed) -> String {
+    let phase = match seen.phase {
+        Phase::Pending => "pending",
+        Phase::Preparing => "preparing",
+        Phase::Starting => "starting",
+        Phase::Running if seen.ready => "ready",
+        Phase::Running => "running, not ready",
+        Phase::Backoff => "waiting to be started again",
+        Phase::Stopping => "stopping",
+        Phase::Stopped => "stopped",
+    };
+    match (&seen.last_exit, seen.message.is_empty()) {
+        (Some(exit), true) if seen.phase == Phase::Backoff => format!("{exit}; {phase}"),
+        (_, true) => phase.to_owned(),
+        (_, false) => format!("{phase}: {}", seen.message),
+    }
+}

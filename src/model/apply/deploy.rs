@@ -1,0 +1,501 @@
+//! Applies commands that create, roll back, end and prune releases and deployments.
+
+use super::Effects;
+use super::traffic::spelled;
+use crate::model::app::canary::{Split, Weights};
+use crate::model::app::{App, AppSpec, Deployment, DeploymentStatus, Release, Stage, Strategy};
+use crate::model::command::{Action, Rejection, Reply};
+use crate::model::event::EventKind;
+use crate::model::ids::{AppKey, DeploymentId, ReleaseNumber};
+use crate::model::instance::Desired;
+use crate::model::planted::{Bug, is_planted};
+use crate::model::state::ClusterState;
+use crate::model::time::Timestamp;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+/// The last releases of an app that are kept.
+const RELEASES_KEPT: usize = 50;
+/// Finished deployments of an app that are kept: they explain the releases.
+const DEPLOYMENTS_KEPT: usize = 50;
+
+impl ClusterState {
+    pub(in crate::model) fn deploy(&mut self, fx: &mut Effects<'_>) -> Result<Reply, Rejection> {
+        let Action::Deploy { app: key, image, image_name, spec, hash, force, reset_scale, reads } =
+            &fx.command.action
+        else {
+            unreachable!("called for Deploy only")
+        };
+        if self.has_config_moved(reads) {
+            return Err(Rejection::Conflict(format!(
+                "the config of app {key} was changed while it was being deployed: deploy again"
+            )));
+        }
+        if let Some(secret) = self.missing_secret(&key.tenant, spec) {
+            return Err(Rejection::Conflict(format!(
+                "the secret {} was changed while app {key} was being deployed: deploy again",
+                secret.name
+            )));
+        }
+        self.check_routes(key, spec)?;
+        let at = fx.command.at;
+        let mut app = match self.apps.get(key).cloned() {
+            Some(app) if app.removing => {
+                return Err(Rejection::Conflict(format!(
+                    "app {key} is being removed: try again in a moment"
+                )));
+            }
+            Some(app) => App::clone(&app),
+            None => App {
+                key: key.clone(),
+                created_at: at,
+                modified: fx.index,
+                target: None,
+                serving: None,
+                next_release: 1,
+                deployment: None,
+                stopped: false,
+                removing: false,
+                discard: false,
+                scale: Default::default(),
+                generation: 0,
+                number: 0,
+                tcp_ports: Default::default(),
+                split: None,
+            },
+        };
+        app.tcp_ports = crate::model::internal::allot_ports(&app, spec)?;
+        // Only an app that is new: nothing below refuses one of those.
+        if app.number == 0 {
+            app.number = self.allot_number(key)?;
+        }
+        let same = self.releases_of(key).find(|r| r.hash == *hash).map(|r| r.number);
+        let (number, reused) = match same {
+            Some(number) => (number, true),
+            None => (ReleaseNumber(app.next_release), false),
+        };
+        self.check_undivided(&app, spec)?;
+        self.make_way(fx, &app, number, *force)?;
+        if !reused {
+            app.next_release += 1;
+            let release = Release {
+                app: key.clone(),
+                number,
+                hash: hash.clone(),
+                image: image.clone(),
+                image_name: image_name.clone(),
+                spec: spec.clone(),
+                created_at: at,
+                created_by: fx.command.by.clone(),
+            };
+            self.releases.insert((key.clone(), number), Arc::new(release));
+        }
+        if *reset_scale {
+            app.scale.clear();
+        }
+        let message = format!("v{number} ({image_name}) is being deployed");
+        let deployment = self.begin(fx, app, number, spec, message, false);
+        Ok(Reply::Deployed { release: number, deployment, reused })
+    }
+
+    /// A deployment of a release that there is.
+    pub(in crate::model) fn roll_back(
+        &mut self,
+        fx: &mut Effects<'_>,
+        key: &AppKey,
+        number: ReleaseNumber,
+        force: bool,
+    ) -> Result<Reply, Rejection> {
+        let mut app = self.living_app(key)?;
+        let release = self.check_release(&app, number)?;
+        app.tcp_ports = crate::model::internal::allot_ports(&app, &release.spec)?;
+        let has_served = self.has_served(key, number);
+        if !has_served || release.spec.deploy.strategy == Strategy::BlueGreen {
+            self.check_undivided(&app, &release.spec)?;
+        }
+        self.make_way(fx, &app, number, force)?;
+        let message = format!("v{number} ({}) is being deployed again: a rollback", release.image_name);
+        let deployment = self.begin(fx, app, number, &release.spec, message, has_served);
+        Ok(Reply::Deployed { release: number, deployment, reused: true })
+    }
+
+    /// Where a rollback goes to: what serves, while the app works towards another release (one that
+    /// failed and is held, or that is being deployed); else what served before, by the deployments that
+    /// are remembered.
+    pub fn served_before(&self, key: &AppKey) -> Option<ReleaseNumber> {
+        let app = self.apps.get(key)?;
+        let serving = app.serving;
+        if serving.is_some() && app.target != serving {
+            return serving;
+        }
+        let was_done = |deployment: &&Arc<Deployment>| {
+            deployment.status == DeploymentStatus::Done && Some(deployment.release) != serving
+        };
+        let done: Vec<ReleaseNumber> =
+            self.deployments_of(key).filter(was_done).map(|deployment| deployment.release).collect();
+        done.into_iter().rev().find(|number| self.release(key, *number).is_some())
+    }
+
+    fn has_served(&self, key: &AppKey, number: ReleaseNumber) -> bool {
+        self.deployments_of(key).any(|of| of.release == number && of.status == DeploymentStatus::Done)
+    }
+
+    /// What is tried first is tried beside one release, and not beside a division that somebody chose.
+    fn check_undivided(&self, app: &App, spec: &AppSpec) -> Result<(), Rejection> {
+        let shared = self.shared_before(app);
+        let Some((most, _)) = shared.iter().max_by_key(|(_, weight)| **weight) else { return Ok(()) };
+        if !spec.deploy.strategy.tries_first() {
+            return Ok(());
+        }
+        Err(Rejection::Conflict(format!(
+            "the requests of app {0} are divided ({1}), and a new release is tried beside one other: choose it first, as \
+             in `nodectl traffic -a {0} v{most}=100`",
+            app.key,
+            spelled(&shared)
+        )))
+    }
+
+    /// One deployment of an app at a time: refuses, or ends the one that runs.
+    fn make_way(
+        &mut self,
+        fx: &mut Effects<'_>,
+        app: &App,
+        number: ReleaseNumber,
+        force: bool,
+    ) -> Result<(), Rejection> {
+        let Some(running) = app.deployment.filter(|_| !is_planted(Bug::DeploysTwice)) else { return Ok(()) };
+        let key = &app.key;
+        if !force {
+            return Err(Rejection::Conflict(format!(
+                "app {key} is being deployed already (v{}): wait for it (`nodectl status {key} --watch`), or \
+                 take over with --force",
+                app.target.unwrap_or_default()
+            )));
+        }
+        let message = if app.target == Some(number) {
+            format!("superseded by another deploy of v{number}")
+        } else {
+            format!("superseded by v{number}")
+        };
+        self.end_deployment(fx, key, running, DeploymentStatus::Cancelled, message);
+        Ok(())
+    }
+
+    /// `app` as it is to be, but for the deployment. `has_served`: nobody has to try it any more.
+    fn begin(
+        &mut self,
+        fx: &mut Effects<'_>,
+        mut app: App,
+        number: ReleaseNumber,
+        spec: &AppSpec,
+        message: String,
+        has_served: bool,
+    ) -> DeploymentId {
+        let (key, at) = (app.key.clone(), fx.command.at);
+        self.next_deployment += 1;
+        let id = DeploymentId(self.next_deployment);
+        let mut deployment = Deployment {
+            id,
+            app: key.clone(),
+            release: number,
+            previous: app.serving,
+            status: DeploymentStatus::Running,
+            stage: Stage::Rollout,
+            stage_since: at,
+            paused_at: None,
+            judgement: None,
+            command: None,
+            promoted: has_served,
+            shared: self.shared_before(&app),
+            started_at: at,
+            deadline_at: at.saturating_add(spec.deploy.deadline),
+            finished_at: None,
+            message: String::new(),
+            by: fx.command.by.clone(),
+            modified: fx.index,
+        };
+        let stage = match spec.release_command() {
+            Some(_) => Stage::Preparing,
+            None => self.stage_after_command(&deployment, spec),
+        };
+        deployment.enter(&mut app, spec, stage, at);
+        self.deployments.insert((key.clone(), id), Arc::new(deployment));
+        app.deployment = Some(id);
+        app.target = Some(number);
+        app.stopped = false;
+        app.modified = fx.index;
+        self.apps.insert(key.clone(), Arc::new(app));
+        self.forget_old(&key);
+        fx.touch(&key);
+        fx.event(EventKind::Deployed, Some(&key), key.to_string(), message);
+        id
+    }
+
+    /// How the app's requests were divided before whatever is being deployed.
+    fn shared_before(&self, app: &App) -> Weights {
+        let running = app.deployment.and_then(|id| self.deployments.get(&(app.key.clone(), id)));
+        match running {
+            Some(deployment) => deployment.shared.clone(),
+            None => app.split.as_ref().map(|split| split.wanted.clone()).unwrap_or_default(),
+        }
+    }
+
+    /// The division of requests that a deployment found, if something of each release still serves: one that
+    /// came to nothing leaves it as it was.
+    fn split_again(&self, deployment: &Deployment, at: Timestamp) -> Option<Split> {
+        let shared = Some(&deployment.shared).filter(|shared| !shared.is_empty())?;
+        let serves = |release: &ReleaseNumber| {
+            self.instances_of(&deployment.app)
+                .any(|i| i.release == *release && i.desired == Desired::Run && i.is_ready())
+        };
+        let all = shared.keys().all(serves);
+        all.then(|| Split { wanted: shared.clone(), live: shared.clone(), since: Some(at) })
+    }
+
+    /// A host and path belong to one app.
+    pub(in crate::model) fn check_routes(&self, key: &AppKey, spec: &AppSpec) -> Result<(), Rejection> {
+        self.check_ingress(key, spec)?;
+        let own = format!("{key}.localhost");
+        for route in &spec.routes {
+            if !spec.processes.contains_key(&route.process) {
+                return Err(Rejection::Invalid(format!(
+                    "the route {}{} leads to process {:?}, which the app does not have",
+                    route.host.as_deref().unwrap_or("*"),
+                    route.path,
+                    route.process.as_str()
+                )));
+            }
+            if let Some(host) = &route.host
+                && let Some(owner) = host.strip_suffix(".localhost")
+                && *host != own
+                && self.apps.keys().any(|other| other.app.as_str() == owner)
+            {
+                return Err(Rejection::Conflict(format!(
+                    "the host {host} belongs to app {owner}: choose another for the route"
+                )));
+            }
+            for (other, app) in &self.apps {
+                if other == key {
+                    continue;
+                }
+                for release in self.current_releases(app) {
+                    if release.spec.routes.iter().any(|r| r.host == route.host && r.path == route.path) {
+                        return Err(Rejection::Conflict(format!(
+                            "the route {}{} belongs to app {other}: choose another host or path, or remove it there",
+                            route.host.as_deref().unwrap_or("*"),
+                            route.path
+                        )));
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Ends a deployment, and frees the app's lock. A failed one that may revert sets the
+    /// target back to what served.
+    pub(in crate::model) fn end_deployment(
+        &mut self,
+        fx: &mut Effects<'_>,
+        key: &AppKey,
+        id: DeploymentId,
+        status: DeploymentStatus,
+        message: String,
+    ) {
+        let Some(old) = self.deployments.get(&(key.clone(), id)).filter(|d| !d.status.is_over()) else {
+            return;
+        };
+        let mut deployment = Deployment::clone(old);
+        deployment.status = status;
+        deployment.finished_at = Some(fx.command.at);
+        let split = self.split_again(&deployment, fx.command.at).filter(|_| status != DeploymentStatus::Done);
+        let is_back = matches!(status, DeploymentStatus::Reverted | DeploymentStatus::Cancelled);
+        let message = match &split {
+            None if is_back && !deployment.shared.is_empty() => format!(
+                "{message} (requests were divided before: `nodectl traffic -a {key} {}` does so again)",
+                spelled(&deployment.shared)
+            ),
+            _ => message,
+        };
+        deployment.message = message.clone();
+        deployment.modified = fx.index;
+        if let Some(app) = self.apps.get(key) {
+            let mut app = App::clone(app);
+            app.deployment = None;
+            app.split = None;
+            match status {
+                DeploymentStatus::Done => app.serving = Some(deployment.release),
+                DeploymentStatus::Reverted | DeploymentStatus::Cancelled => {
+                    app.target = deployment.previous;
+                    app.split = split;
+                }
+                DeploymentStatus::Failed if deployment.previous.is_none() => app.target = None,
+                DeploymentStatus::Failed | DeploymentStatus::Running => {}
+            }
+            app.modified = fx.index;
+            self.apps.insert(key.clone(), Arc::new(app));
+        }
+        let verdict = match status {
+            DeploymentStatus::Done => "done",
+            DeploymentStatus::Failed => "failed",
+            DeploymentStatus::Reverted => "reverted",
+            DeploymentStatus::Cancelled => "cancelled",
+            DeploymentStatus::Running => "running",
+        };
+        let text = format!("deployment of v{} {verdict}: {message}", deployment.release);
+        if status != DeploymentStatus::Done && deployment.stage != Stage::Rollout {
+            self.take_back(fx, &deployment);
+        }
+        self.deployments.insert((key.clone(), id), Arc::new(deployment));
+        fx.touch(key);
+        fx.event(EventKind::DeploymentEnded, Some(key), key.to_string(), text);
+    }
+
+    /// Keeps the newest releases and deployments, and every release that is in use.
+    fn forget_old(&mut self, key: &AppKey) {
+        let Some(app) = self.apps.get(key).cloned() else { return };
+        let in_use: Vec<ReleaseNumber> = self.instances_of(key).map(|i| i.release).collect();
+        let numbers: Vec<ReleaseNumber> = self.releases_of(key).map(|r| r.number).collect();
+        let surplus = numbers.len().saturating_sub(RELEASES_KEPT);
+        let mut secrets = BTreeSet::new();
+        for number in numbers.into_iter().take(surplus) {
+            let shares = |weights: &Weights| weights.contains_key(&number);
+            let has_share = app.split.as_ref().is_some_and(|split| shares(&split.wanted))
+                || app.deployment.is_some() && shares(&self.shared_before(&app));
+            if !has_share
+                && app.target != Some(number)
+                && app.serving != Some(number)
+                && !in_use.contains(&number)
+                && let Some(release) = self.releases.remove(&(key.clone(), number))
+            {
+                secrets.extend(release.spec.all_secrets().into_iter().map(|secret| secret.name.clone()));
+            }
+        }
+        self.drop_versions(&key.tenant, secrets);
+        let over: Vec<DeploymentId> =
+            self.deployments_of(key).filter(|d| d.status.is_over()).map(|d| d.id).collect();
+        let surplus = over.len().saturating_sub(DEPLOYMENTS_KEPT);
+        for id in over.into_iter().take(surplus) {
+            self.deployments.remove(&(key.clone(), id));
+        }
+    }
+
+    pub(in crate::model) fn cancel_deployment(
+        &mut self,
+        fx: &mut Effects<'_>,
+        key: &AppKey,
+    ) -> Result<Reply, Rejection> {
+        let app = self.living_app(key)?;
+        let Some(running) = app.deployment else {
+            return Err(Rejection::Conflict(format!("app {key} is not being deployed")));
+        };
+        let message = format!("cancelled by {}", fx.command.by);
+        self.end_deployment(fx, key, running, DeploymentStatus::Cancelled, message);
+        Ok(Reply::Done)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::scheduler::tests::world::{World, key};
+
+    fn release(state: &ClusterState) -> (Option<u64>, Option<u64>) {
+        let app = state.app(&key("shop")).expect("deployed");
+        (app.target.map(|n| n.0), app.serving.map(|n| n.0))
+    }
+
+    fn act(world: &mut World, action: Action) -> Result<Reply, Rejection> {
+        let command = crate::model::command::Command::new(world.now, "test", action);
+        let index = world.state.index + 1;
+        world.state.apply(index, &command).0.into_result()
+    }
+
+    fn back(world: &mut World, number: u64, force: bool) -> Result<Reply, Rejection> {
+        act(world, Action::Rollback { app: key("shop"), release: ReleaseNumber(number), force })
+    }
+
+    /// A release whose deployment ended so, without instances.
+    fn deployed(world: &mut World, image: u64, status: DeploymentStatus) {
+        let image = crate::model::ids::Digest::new(&format!("sha256:{image:064x}")).expect("a digest");
+        let action = Action::Deploy {
+            app: key("shop"),
+            hash: image.to_string(),
+            image,
+            image_name: "shop".into(),
+            spec: Arc::default(),
+            force: false,
+            reset_scale: false,
+            reads: Default::default(),
+        };
+        act(world, action).expect("deploys");
+        end(world, status);
+    }
+
+    fn end(world: &mut World, status: DeploymentStatus) {
+        let deployment = world.state.app(&key("shop")).and_then(|app| app.deployment).expect("one runs");
+        let kind = crate::model::command::ChangeKind::EndDeployment {
+            app: key("shop"),
+            deployment,
+            status,
+            message: String::new(),
+        };
+        let changes = vec![crate::model::command::Change { expects: Vec::new(), kind }];
+        act(world, Action::Apply { term: 1, changes }).expect("ends");
+    }
+
+    #[test]
+    fn a_rollback_is_a_deployment_of_a_release_that_there_is() {
+        let mut world = World::new();
+        deployed(&mut world, 1, DeploymentStatus::Done);
+        assert_eq!(world.state.served_before(&key("shop")), None);
+        deployed(&mut world, 2, DeploymentStatus::Done);
+        deployed(&mut world, 3, DeploymentStatus::Reverted);
+        assert_eq!(release(&world.state), (Some(2), Some(2)));
+        assert_eq!(world.state.served_before(&key("shop")), Some(ReleaseNumber(1)));
+        let reply = back(&mut world, 1, false).expect("v1 is kept");
+        assert!(
+            matches!(reply, Reply::Deployed { release: ReleaseNumber(1), reused: true, .. }),
+            "{reply:?}"
+        );
+        assert_eq!(release(&world.state), (Some(1), Some(2)));
+        let refused = back(&mut world, 2, false).expect_err("one runs").to_string();
+        assert!(refused.contains("being deployed already (v1)"), "{refused}");
+        end(&mut world, DeploymentStatus::Done);
+        assert_eq!(release(&world.state), (Some(1), Some(1)));
+        // There and back.
+        assert_eq!(world.state.served_before(&key("shop")), Some(ReleaseNumber(2)));
+        assert!(matches!(back(&mut world, 9, false), Err(Rejection::NotFound(_))));
+        assert_eq!(world.state.releases_of(&key("shop")).count(), 3, "no number is made");
+    }
+
+    #[test]
+    fn a_rollback_from_a_failed_release_that_is_held_goes_to_what_serves() {
+        let mut world = World::new();
+        deployed(&mut world, 1, DeploymentStatus::Done);
+        deployed(&mut world, 2, DeploymentStatus::Done);
+        deployed(&mut world, 3, DeploymentStatus::Failed);
+        assert_eq!(release(&world.state), (Some(3), Some(2)), "held");
+        assert_eq!(world.state.served_before(&key("shop")), Some(ReleaseNumber(2)));
+        back(&mut world, 2, false).expect("what serves takes the place of what failed");
+        end(&mut world, DeploymentStatus::Done);
+        assert_eq!(release(&world.state), (Some(2), Some(2)));
+        assert_eq!(world.state.served_before(&key("shop")), Some(ReleaseNumber(1)));
+    }
+
+    #[test]
+    fn a_forced_rollback_takes_the_place_of_a_deployment() {
+        let mut world = World::new();
+        deployed(&mut world, 1, DeploymentStatus::Done);
+        deployed(&mut world, 2, DeploymentStatus::Done);
+        back(&mut world, 1, false).expect("rolls back");
+        back(&mut world, 2, true).expect("and forward");
+        let running: Vec<u64> = world
+            .state
+            .deployments_of(&key("shop"))
+            .filter(|deployment| !deployment.status.is_over())
+            .map(|deployment| deployment.release.0)
+            .collect();
+        assert_eq!(running, [2]);
+    }
+}

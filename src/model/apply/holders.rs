@@ -1,0 +1,236 @@
+//! Records which nodes hold replicas of each image. Copies cached only to run instances are not
+//! recorded.
+//!
+//! A node frees nothing that it is recorded to hold; what nobody is recorded to hold (the record
+//! is not made yet, or was lost with its node) is freed nowhere while it is needed.
+
+use super::Effects;
+use crate::model::cluster::node::Node;
+use crate::model::command::{HolderChange, Rejection, Reply};
+use crate::model::ids::{AppKey, Digest, NodeId};
+use crate::model::state::ClusterState;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+/// Releases of an app whose images stay on the nodes that run it.
+const RELEASES_AT_HAND: usize = 5;
+
+impl ClusterState {
+    /// Every image that a name or a release means.
+    pub fn needed_images(&self) -> BTreeSet<Digest> {
+        let named = self.images.values().map(|image| &image.digest);
+        let released = self.releases.values().map(|release| &release.image);
+        let all: BTreeSet<&Digest> = named.chain(released).collect();
+        all.into_iter().cloned().collect()
+    }
+
+    pub fn is_image_needed(&self, image: &Digest) -> bool {
+        self.images.values().any(|named| named.digest == *image)
+            || self.releases.values().any(|release| release.image == *image)
+    }
+
+    /// The nodes that are recorded to hold the image, up or not.
+    pub fn holders_of(&self, image: &Digest) -> impl Iterator<Item = &Arc<Node>> {
+        self.holders.get(image).into_iter().flatten().filter_map(|node| self.nodes.get(node))
+    }
+
+    /// The images of what the node is to run.
+    pub fn images_run_on(&self, node: NodeId) -> BTreeSet<Digest> {
+        let releases = self.instances_on(node);
+        let releases = releases.filter_map(|instance| self.release(&instance.app, instance.release));
+        releases.map(|release| release.image.clone()).collect()
+    }
+
+    /// The images of the last releases of the apps that the node runs: a rollback has nothing to fetch.
+    fn images_to_go_back_to(&self, node: NodeId) -> BTreeSet<Digest> {
+        let apps: BTreeSet<&AppKey> = self.instances_on(node).map(|instance| &instance.app).collect();
+        let last = apps.into_iter().flat_map(|app| {
+            let releases: Vec<_> = self.releases_of(app).collect();
+            let older = releases.len().saturating_sub(RELEASES_AT_HAND);
+            releases.into_iter().skip(older).map(|release| release.image.clone())
+        });
+        last.collect()
+    }
+
+    /// What the node must not free.
+    pub fn images_to_keep_on(&self, node: NodeId) -> BTreeSet<Digest> {
+        let held_by_it = |image: &Digest| self.holders.get(image).is_none_or(|nodes| nodes.contains(&node));
+        let mut keep = self.images_run_on(node);
+        keep.extend(self.images_to_go_back_to(node));
+        keep.extend(self.needed_images().into_iter().filter(held_by_it));
+        keep
+    }
+
+    /// What is not needed any more, and nodes that are gone, are left out.
+    pub(in crate::model) fn set_holders(
+        &mut self,
+        fx: &mut Effects<'_>,
+        changes: &[HolderChange],
+    ) -> Result<Reply, Rejection> {
+        let mut changed = false;
+        for HolderChange { image, add, remove } in changes {
+            let old = self.holders.get(image).cloned().unwrap_or_default();
+            let mut nodes = old.clone();
+            for node in remove {
+                nodes.remove(node);
+            }
+            let known: Vec<NodeId> =
+                add.iter().copied().filter(|node| self.nodes.contains_key(node)).collect();
+            if !known.is_empty() && self.is_image_needed(image) {
+                nodes.extend(known);
+            }
+            if nodes == old {
+                continue;
+            }
+            changed = true;
+            if nodes.is_empty() {
+                self.holders.remove(image);
+            } else {
+                self.holders.insert(image.clone(), nodes);
+            }
+        }
+        if !changed {
+            return Ok(Reply::Unchanged);
+        }
+        fx.touched.images = true;
+        Ok(Reply::Done)
+    }
+
+    /// The node is gone, and with it all that it held.
+    pub(in crate::model) fn forget_holder(&mut self, node: NodeId) {
+        let held = self.holders.iter().filter(|(_, nodes)| nodes.contains(&node));
+        for image in held.map(|(image, _)| image.clone()).collect::<Vec<_>>() {
+            let Some(nodes) = self.holders.get_mut(&image) else { continue };
+            nodes.remove(&node);
+            if nodes.is_empty() {
+                self.holders.remove(&image);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::cluster::node::NodeStatus;
+    use crate::model::command::{Action, Command, ImageRecord, NodeFacts};
+    use crate::model::ids::TenantName;
+    use crate::model::time::Timestamp;
+
+    fn digest(n: u8) -> Digest {
+        Digest::new(&format!("sha256:{}", hex::encode([n; 32]))).unwrap()
+    }
+
+    fn act(state: &mut ClusterState, action: Action) -> Result<Reply, Rejection> {
+        let command = Command::new(Timestamp::default(), "test", action);
+        state.apply(state.index + 1, &command).0.into_result()
+    }
+
+    fn change(image: u8, add: &[u128], remove: &[u128]) -> Action {
+        let ids = |ids: &[u128]| ids.iter().copied().map(NodeId).collect();
+        Action::SetHolders {
+            changes: vec![HolderChange { image: digest(image), add: ids(add), remove: ids(remove) }],
+        }
+    }
+
+    fn name(state: &mut ClusterState, name: &str, image: u8) {
+        let record = ImageRecord {
+            digest: digest(image),
+            size_bytes: 1,
+            platform: String::new(),
+            loaded_at: Timestamp::default(),
+        };
+        let tenant = TenantName::default_tenant();
+        act(state, Action::SetImage { tenant, name: name.into(), image: record }).unwrap();
+    }
+
+    fn holders(state: &ClusterState, image: u8) -> Vec<u128> {
+        state.holders_of(&digest(image)).map(|node| node.id.0).collect()
+    }
+
+    fn three_nodes() -> ClusterState {
+        let mut state = ClusterState::default();
+        for id in 1..=3 {
+            let facts = NodeFacts::plain(NodeId(id), &format!("node-{id}"));
+            act(&mut state, Action::RegisterNode(facts)).unwrap();
+        }
+        state
+    }
+
+    #[test]
+    fn holders_are_recorded_for_what_is_needed_on_nodes_that_are_there() {
+        let mut state = three_nodes();
+        assert_eq!(act(&mut state, change(1, &[1, 2], &[])), Ok(Reply::Unchanged), "nothing needs it");
+        name(&mut state, "shop", 1);
+        act(&mut state, change(1, &[1, 2, 9], &[])).unwrap();
+        assert_eq!(holders(&state, 1), [1, 2]);
+        act(&mut state, change(1, &[3], &[1])).unwrap();
+        assert_eq!(holders(&state, 1), [2, 3]);
+        assert_eq!(act(&mut state, change(1, &[3], &[1])), Ok(Reply::Unchanged));
+        act(&mut state, change(1, &[], &[2, 3])).unwrap();
+        assert!(state.holders.is_empty(), "no empty records");
+    }
+
+    #[test]
+    fn a_node_that_leaves_holds_nothing_any_more() {
+        let mut state = three_nodes();
+        name(&mut state, "shop", 1);
+        name(&mut state, "blog", 2);
+        act(&mut state, change(1, &[1, 2], &[])).unwrap();
+        act(&mut state, change(2, &[2], &[])).unwrap();
+        act(&mut state, Action::SetNodeStatus { node: NodeId(2), status: NodeStatus::Down }).unwrap();
+        assert_eq!(holders(&state, 1), [1, 2], "it may come back");
+        act(&mut state, Action::RemoveNode { node: NodeId(2), leaving: false }).unwrap();
+        assert_eq!((holders(&state, 1), holders(&state, 2)), (vec![1], vec![]));
+        assert_eq!(state.holders.len(), 1);
+    }
+
+    #[test]
+    fn a_node_keeps_what_it_holds_and_what_nobody_holds() {
+        let mut state = three_nodes();
+        for (image, text) in [(1, "one"), (2, "two"), (3, "three")] {
+            name(&mut state, text, image);
+        }
+        act(&mut state, change(1, &[1], &[])).unwrap();
+        act(&mut state, change(2, &[2], &[])).unwrap();
+        assert_eq!(state.images_to_keep_on(NodeId(1)), [digest(1), digest(3)].into());
+        assert_eq!(state.images_to_keep_on(NodeId(3)), [digest(3)].into());
+        let gone = Action::RemoveImage { tenant: TenantName::default_tenant(), name: "one".into() };
+        act(&mut state, gone).unwrap();
+        assert_eq!(state.images_to_keep_on(NodeId(1)), [digest(3)].into(), "nobody needs it");
+    }
+
+    #[test]
+    fn a_node_keeps_the_images_of_the_last_five_releases_of_what_it_runs() {
+        use crate::scheduler::tests::world::{World, key};
+        let mut world = World::new();
+        let room =
+            crate::model::resources::Resources { cpu_milli: 4000, memory_bytes: 8 << 30, disk_bytes: 0 };
+        let (own, other) = (world.add_node("one", "a", room), world.add_node("two", "a", room));
+        let process = crate::model::app::ProcessSpec::default();
+        let web = crate::model::ids::ProcessName::new("web").unwrap();
+        let spec =
+            Arc::new(crate::model::app::AppSpec { processes: [(web, process)].into(), ..Default::default() });
+        for image in 1..=7 {
+            world.act(Action::Deploy {
+                app: key("shop"),
+                image: digest(image),
+                image_name: "shop".into(),
+                spec: spec.clone(),
+                hash: image.to_string(),
+                force: true,
+                reset_scale: false,
+                reads: Default::default(),
+            });
+            // Somebody else is to hold it.
+            world.act(change(image, &[9], &[]));
+            world.state.holders.insert(digest(image), [NodeId(9)].into_iter().collect());
+        }
+        let plan = world.plan();
+        world.apply(&plan);
+        let on = world.state.instances().next().expect("placed").node;
+        let idle = if on == own { other } else { own };
+        assert_eq!(world.state.images_to_keep_on(on), (3..=7).map(digest).collect());
+        assert!(world.state.images_to_keep_on(idle).is_empty());
+    }
+}

@@ -1,0 +1,420 @@
+//! `ClusterState::apply`: the one place where the state changes. Deterministic: it reads the
+//! state and the command, nothing else. It refuses, it never fails.
+//!
+//! People's commands are here; releases and deployments in `deploy.rs`, the controller's changes and
+//! the agents' reports in `changes.rs`.
+
+pub(super) mod changes;
+pub(super) mod configs;
+pub(super) mod deploy;
+pub(super) mod holders;
+pub(super) mod secrets;
+pub(super) mod stages;
+pub(super) mod traffic;
+pub(super) mod volumes;
+
+use super::app::{App, DeploymentStatus};
+use super::cluster::node::{Node, NodeStatus};
+use super::command::{Action, Command, NodeFacts, Outcome, Rejection, Reply, Touched};
+use super::event::{Event, EventKind};
+use super::ids::{AppKey, NodeId, ProcessName};
+use super::planted::{Bug, is_planted};
+use super::state::ClusterState;
+use changes::FilledSlots;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// What one command has done so far.
+pub(super) struct Effects<'a> {
+    pub index: u64,
+    pub command: &'a Command,
+    pub touched: Touched,
+    pub refused: u32,
+    pub events: Vec<Event>,
+    /// What `Place` finds taken; read when a command first places something of an app.
+    pub filled: BTreeMap<AppKey, FilledSlots>,
+}
+
+impl Effects<'_> {
+    pub fn event(
+        &mut self,
+        kind: EventKind,
+        app: Option<&AppKey>,
+        target: String,
+        message: String,
+    ) -> &mut Event {
+        let sub = self.events.len() as u32;
+        self.events.push(Event {
+            index: self.index,
+            sub,
+            at: self.command.at,
+            kind,
+            app: app.cloned(),
+            instance: None,
+            target,
+            node: None,
+            message,
+        });
+        self.events.last_mut().expect("just pushed")
+    }
+    pub fn touch(&mut self, app: &AppKey) {
+        self.touched.apps.insert(app.clone());
+    }
+}
+
+impl ClusterState {
+    /// Applies the command at log `index`. Equal state and command give equal results on
+    /// every server. Events are what watchers will see; a rejected command has none.
+    pub fn apply(&mut self, index: u64, command: &Command) -> (Outcome, Vec<Event>) {
+        self.index = index;
+        self.now = if is_planted(Bug::TimeGoesBack) { command.at } else { self.now.max(command.at) };
+        let Some(call) = &command.call else { return self.carry_out(index, command) };
+        if let Some(known) = self.outcome_of(call) {
+            return (known, Vec::new());
+        }
+        let (outcome, events) = self.carry_out(index, command);
+        self.remember(index, call, &outcome);
+        (outcome, events)
+    }
+
+    fn carry_out(&mut self, index: u64, command: &Command) -> (Outcome, Vec<Event>) {
+        let mut effects = Effects {
+            index,
+            command,
+            touched: Touched::default(),
+            refused: 0,
+            events: Vec::new(),
+            filled: BTreeMap::new(),
+        };
+        let result = self.act(&mut effects);
+        let mut outcome =
+            Outcome { touched: effects.touched, refused: effects.refused, ..Outcome::default() };
+        match result {
+            Ok(reply) => outcome.reply = reply,
+            Err(rejection) => {
+                debug_assert!(outcome.touched.is_empty(), "a refused command changes nothing");
+                outcome.result = Some(rejection);
+                return (outcome, Vec::new());
+            }
+        }
+        (outcome, effects.events)
+    }
+
+    fn act(&mut self, fx: &mut Effects<'_>) -> Result<Reply, Rejection> {
+        let command = fx.command;
+        match &command.action {
+            Action::InitCluster { cluster_id, timing } => self.init_cluster(*cluster_id, *timing),
+            Action::RaiseFeatureLevel { level } => self.raise_feature_level(fx, *level),
+            Action::Maintain(action) => self.maintain(fx, action),
+            Action::CreateToken(token) => self.create_token(fx, token),
+            Action::RevokeToken { id } => self.revoke_token(fx, id),
+            Action::Join { token, secret_hash, wish, facts, may_rename } => {
+                self.join(fx, token, secret_hash, *wish, facts, *may_rename)
+            }
+            Action::Login { token, secret_hash, operator, name } => {
+                self.login(fx, token, secret_hash, *operator, name)
+            }
+            Action::NewIncarnation { node } => self.new_incarnation(fx, *node),
+            Action::RemoveNode { node, leaving } => self.remove_node(fx, *node, *leaving),
+            Action::SetRecoveryKey { key } => self.set_recovery_key(fx, *key),
+            Action::Reincarnate { survivor } => self.reincarnate(fx, *survivor),
+            Action::RegisterNode(facts) => self.register_node(fx, facts),
+            Action::SetNodeMode { node, cordoned, draining, drain_deadline, drain_parallel } => self
+                .change_node(fx, *node, |node| {
+                    node.cordoned = cordoned.unwrap_or(node.cordoned);
+                    node.draining = draining.unwrap_or(node.draining);
+                    if let Some(draining) = draining {
+                        node.drain_deadline = drain_deadline.filter(|_| *draining);
+                        node.drain_parallel = drain_parallel.filter(|_| *draining);
+                    }
+                }),
+            Action::SetNodeStatus { node, status } => {
+                let at = fx.command.at;
+                self.change_node(fx, *node, |node| {
+                    let since = node.down_since.unwrap_or(at);
+                    node.down_since = (*status == NodeStatus::Down).then_some(since);
+                    node.status = *status;
+                })
+            }
+            Action::LabelNode { node, set, remove } => self.change_node(fx, *node, |node| {
+                node.labels.retain(|key, _| !remove.contains(key));
+                node.labels.extend(set.clone());
+            }),
+            Action::Deploy { .. } => self.deploy(fx),
+            Action::Rollback { app, release, force } => self.roll_back(fx, app, *release, *force),
+            Action::Scale { app, counts } => self.scale(fx, app, counts),
+            Action::Restart { app, process, slot } => self.restart(fx, app, process.as_ref(), *slot),
+            Action::SetStopped { app, stopped } => self.set_stopped(fx, app, *stopped),
+            Action::RemoveApp { app, volumes } => self.remove_app(fx, app, *volumes),
+            Action::CancelDeployment { app } => self.cancel_deployment(fx, app),
+            Action::Promote { app } => self.promote(fx, app),
+            Action::SetPaused { app, paused } => self.set_paused(fx, app, *paused),
+            Action::SetTraffic { app, weights } => self.set_traffic(fx, app, weights),
+            Action::SetConfig { key, values } => self.set_config(fx, key, values),
+            Action::RemoveConfigSet { tenant, set } => self.remove_config_set(fx, tenant, set),
+            Action::AddDataKey { key, replaces } => self.add_data_key(key, *replaces),
+            Action::SetSecret { id, version, sealed } => self.set_secret(fx, id, *version, sealed),
+            Action::RemoveSecret { id } => self.remove_secret(fx, id),
+            Action::Reseal { items } => self.reseal(fx, items),
+            Action::ChangeSettings(changes) => {
+                self.change_settings(changes).inspect(|_| self.touch_domain_users(fx, changes))
+            }
+            Action::SetImage { tenant, name, image } => {
+                fx.event(
+                    EventKind::ImageChanged,
+                    None,
+                    name.clone(),
+                    format!("image {name} is {}", image.digest),
+                );
+                self.images.insert((tenant.clone(), name.clone()), Arc::new(image.clone()));
+                fx.touched.images = true;
+                Ok(Reply::Done)
+            }
+            Action::RemoveImage { tenant, name } => {
+                if self.images.remove(&(tenant.clone(), name.clone())).is_none() {
+                    return Err(Rejection::NotFound(format!(
+                        "there is no image {name}: see `nodectl image ls`"
+                    )));
+                }
+                fx.event(EventKind::ImageChanged, None, name.clone(), format!("image name {name} removed"));
+                fx.touched.images = true;
+                Ok(Reply::Done)
+            }
+            Action::SetHolders { changes } => self.set_holders(fx, changes),
+            Action::RemoveVolume { app, name, slot } => self.remove_volumes(fx, app, name, *slot),
+            Action::Apply { changes, .. } => {
+                for change in changes {
+                    self.apply_change(fx, change);
+                }
+                Ok(Reply::Done)
+            }
+            Action::Observe { node, reports } => {
+                for report in reports {
+                    self.observe(fx, *node, report);
+                }
+                Ok(Reply::Done)
+            }
+        }
+    }
+
+    fn init_cluster(
+        &mut self,
+        cluster_id: u128,
+        timing: super::cluster::members::Timing,
+    ) -> Result<Reply, Rejection> {
+        if self.cluster_id != 0 {
+            return Err(Rejection::Conflict("the cluster exists already".into()));
+        }
+        self.cluster_id = cluster_id;
+        self.timing = timing;
+        self.incarnation = 1;
+        self.feature_level = 1;
+        Ok(Reply::Done)
+    }
+
+    pub(super) fn register_node(
+        &mut self,
+        fx: &mut Effects<'_>,
+        facts: &NodeFacts,
+    ) -> Result<Reply, Rejection> {
+        if let Some(other) = self.nodes.values().find(|n| n.name == facts.name && n.id != facts.id) {
+            return Err(Rejection::Conflict(format!(
+                "another node is named {}: choose another name",
+                other.name
+            )));
+        }
+        self.check_node_version(facts)?;
+        let old = self.nodes.get(&facts.id);
+        let node = Node {
+            id: facts.id,
+            name: facts.name.clone(),
+            zone: facts.zone.clone(),
+            pool: facts.pool.clone(),
+            labels: old.map_or_else(|| facts.labels.clone(), |old| old.labels.clone()),
+            capacity: facts.capacity,
+            platform: facts.platform.clone(),
+            version: facts.version.clone(),
+            addresses: facts.addresses.clone(),
+            hops: facts.hops.clone(),
+            witness: facts.witness,
+            raft_id: facts.raft_id,
+            cordoned: old.is_some_and(|old| old.cordoned),
+            draining: old.is_some_and(|old| old.draining),
+            status: NodeStatus::Up,
+            down_since: None,
+            drain_deadline: old.and_then(|old| old.drain_deadline),
+            drain_parallel: old.and_then(|old| old.drain_parallel),
+            health: old.map(|old| old.health.clone()).unwrap_or_default(),
+            joined_at: old.map_or(fx.command.at, |old| old.joined_at),
+            modified: fx.index,
+        };
+        let message = if old.is_some() { "is up again" } else { "joined" };
+        fx.event(
+            EventKind::NodeChanged,
+            None,
+            node.name.to_string(),
+            format!("node {} {message}", node.name),
+        )
+        .node = Some(node.id);
+        fx.touched.nodes.insert(node.id);
+        self.nodes.insert(node.id, Arc::new(node));
+        Ok(Reply::Done)
+    }
+
+    fn change_node(
+        &mut self,
+        fx: &mut Effects<'_>,
+        id: NodeId,
+        change: impl FnOnce(&mut Node),
+    ) -> Result<Reply, Rejection> {
+        let old = self.nodes.get(&id).ok_or_else(|| Rejection::NotFound(format!("there is no node {id}")))?;
+        let mut node = Node::clone(old);
+        change(&mut node);
+        if node == **old {
+            return Ok(Reply::Unchanged);
+        }
+        node.modified = fx.index;
+        let message = format!(
+            "node {} is {}{}{}",
+            node.name,
+            if node.status == NodeStatus::Up { "up" } else { "down" },
+            if node.cordoned { ", cordoned" } else { "" },
+            if node.draining { ", draining" } else { "" },
+        );
+        fx.event(EventKind::NodeChanged, None, node.name.to_string(), message).node = Some(id);
+        fx.touched.nodes.insert(id);
+        self.nodes.insert(id, Arc::new(node));
+        Ok(Reply::Done)
+    }
+
+    /// The app, unless it is not there or on its way out.
+    pub(super) fn living_app(&self, key: &AppKey) -> Result<App, Rejection> {
+        match self.apps.get(key) {
+            Some(app) if app.removing => Err(Rejection::Conflict(format!("app {key} is being removed"))),
+            Some(app) => Ok(App::clone(app)),
+            None => Err(Rejection::NotFound(format!("there is no app {key}: see `nodectl app ls`"))),
+        }
+    }
+
+    pub(super) fn put_app(&mut self, fx: &mut Effects<'_>, mut app: App) {
+        app.modified = fx.index;
+        fx.touch(&app.key);
+        self.apps.insert(app.key.clone(), Arc::new(app));
+    }
+
+    fn check_process(&self, app: &App, process: &ProcessName) -> Result<(), Rejection> {
+        let known = app.target.and_then(|n| self.release(&app.key, n));
+        match known {
+            Some(release) if release.spec.processes.contains_key(process) => Ok(()),
+            Some(release) => {
+                let names: Vec<&str> = release.spec.processes.keys().map(|p| p.as_str()).collect();
+                Err(Rejection::NotFound(format!(
+                    "app {} has no process {process}: it has {}",
+                    app.key,
+                    names.join(", ")
+                )))
+            }
+            None => Err(Rejection::Conflict(format!("app {} has no release yet: deploy one first", app.key))),
+        }
+    }
+
+    fn scale(
+        &mut self,
+        fx: &mut Effects<'_>,
+        key: &AppKey,
+        counts: &std::collections::BTreeMap<ProcessName, u32>,
+    ) -> Result<Reply, Rejection> {
+        let mut app = self.living_app(key)?;
+        for (process, count) in counts {
+            self.check_process(&app, process)?;
+            self.check_scale(&app, process, *count)?;
+        }
+        app.scale.extend(counts.iter().map(|(p, n)| (p.clone(), *n)));
+        let text: Vec<String> = counts.iter().map(|(p, n)| format!("{p}={n}")).collect();
+        fx.event(EventKind::Scaled, Some(key), key.to_string(), format!("scaled to {}", text.join(" ")));
+        self.put_app(fx, app);
+        Ok(Reply::Done)
+    }
+
+    fn restart(
+        &mut self,
+        fx: &mut Effects<'_>,
+        key: &AppKey,
+        process: Option<&ProcessName>,
+        slot: Option<u32>,
+    ) -> Result<Reply, Rejection> {
+        let mut app = self.living_app(key)?;
+        let Some(process) = process else {
+            app.generation += 1;
+            fx.event(EventKind::Restarted, Some(key), key.to_string(), "restart of every instance".into());
+            self.put_app(fx, app);
+            return Ok(Reply::Done);
+        };
+        self.check_process(&app, process)?;
+        let release = app.target.and_then(|number| self.release(key, number));
+        if release.is_some_and(|release| release.spec.processes.get(process).is_some_and(|spec| spec.once)) {
+            return Err(Rejection::Invalid(format!(
+                "{key}/{process} runs once with each deploy, and is never started again: `nodectl deploy` runs it"
+            )));
+        }
+        let named: Vec<_> = self
+            .instances_of(key)
+            .filter(|i| i.process == *process && slot.is_none_or(|s| s == i.slot))
+            .cloned()
+            .collect();
+        let chosen: Vec<_> = named.iter().filter(|i| !i.superseded).cloned().collect();
+        if chosen.is_empty() && !named.is_empty() {
+            return Ok(Reply::Unchanged);
+        }
+        if chosen.is_empty() {
+            let name = slot.map_or(process.to_string(), |slot| format!("{process}.{slot}"));
+            return Err(Rejection::NotFound(format!(
+                "app {key} has no instance {name}: see `nodectl status {key}`"
+            )));
+        }
+        for old in chosen {
+            let mut instance = super::instance::Instance::clone(&old);
+            instance.superseded = true;
+            instance.modified = fx.index;
+            fx.event(EventKind::Restarted, Some(key), instance.name(), "restart".into()).instance =
+                Some(instance.id);
+            self.put_instance(instance);
+        }
+        fx.touch(key);
+        Ok(Reply::Done)
+    }
+
+    fn set_stopped(&mut self, fx: &mut Effects<'_>, key: &AppKey, stopped: bool) -> Result<Reply, Rejection> {
+        let mut app = self.living_app(key)?;
+        if app.stopped == stopped {
+            return Ok(Reply::Unchanged);
+        }
+        if !stopped && app.target.is_none() {
+            return Err(Rejection::Conflict(format!("app {key} has no release to start: deploy one first")));
+        }
+        if stopped && let Some(running) = app.deployment {
+            self.end_deployment(fx, key, running, DeploymentStatus::Cancelled, "the app was stopped".into());
+            app = self.living_app(key)?;
+        }
+        app.stopped = stopped;
+        let (kind, text) =
+            if stopped { (EventKind::Stopped, "app stopped") } else { (EventKind::Started, "app started") };
+        fx.event(kind, Some(key), key.to_string(), text.into());
+        self.put_app(fx, app);
+        Ok(Reply::Done)
+    }
+
+    fn remove_app(&mut self, fx: &mut Effects<'_>, key: &AppKey, volumes: bool) -> Result<Reply, Rejection> {
+        let mut app = self.living_app(key)?;
+        if let Some(running) = app.deployment {
+            self.end_deployment(fx, key, running, DeploymentStatus::Cancelled, "the app was removed".into());
+            app = self.living_app(key)?;
+        }
+        app.removing = true;
+        app.discard = volumes;
+        app.stopped = true;
+        fx.event(EventKind::Removed, Some(key), key.to_string(), "app is being removed".into());
+        self.put_app(fx, app);
+        Ok(Reply::Done)
+    }
+}

@@ -1,0 +1,451 @@
+//! Applies secret updates, removals and key rotation, and tracks which versions are in use.
+
+use super::Effects;
+use crate::model::app::AppSpec;
+use crate::model::app::secret::{
+    DataKey, Sealed, Secret, SecretId, SecretRef, SecretVersion, VALUE_BYTES_MAX, named,
+};
+use crate::model::command::{Rejection, Reply};
+use crate::model::event::EventKind;
+use crate::model::ids::{AppKey, SecretName, TenantName};
+use crate::model::state::ClusterState;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+/// Of a tenant: each is set by hand.
+const SECRETS_MAX: usize = 1000;
+/// Of a tenant, over every version that is kept: all of it is in each server's memory, and in each snapshot.
+const TENANT_BYTES_MAX: usize = 16 << 20;
+/// Of XChaCha20-Poly1305.
+const TAG_BYTES: usize = 16;
+
+impl ClusterState {
+    pub fn secret(&self, id: &SecretId) -> Option<&Arc<Secret>> {
+        self.secrets.get(id)
+    }
+
+    /// The tenant's, in the order of their names.
+    pub fn secrets_of<'a>(&'a self, tenant: &'a TenantName) -> impl Iterator<Item = &'a Arc<Secret>> {
+        self.secrets.values().filter(move |secret| secret.id.tenant == *tenant)
+    }
+
+    /// What a spec's reference means.
+    pub fn sealed(&self, id: &SecretId, version: u64) -> Option<&SecretVersion> {
+        self.secrets.get(id)?.versions.get(&version)
+    }
+
+    /// The key that new values are sealed under.
+    pub fn data_key(&self) -> Option<&Arc<DataKey>> {
+        self.data_keys.get(&self.data_key)
+    }
+
+    /// The number that the secret's next version has. One never means two values, also not after a
+    /// removal.
+    pub fn next_version(&self, id: &SecretId) -> u64 {
+        self.secrets.get(id).map_or(self.secret_floor, |secret| secret.newest()) + 1
+    }
+
+    /// Has each secret of the spec be the newest there is.
+    ///
+    /// # Errors
+    /// The one that is not there.
+    pub(in crate::model) fn pin_secrets(
+        &self,
+        tenant: &TenantName,
+        spec: &mut AppSpec,
+    ) -> Result<(), SecretName> {
+        for secret in spec.secrets_mut() {
+            let id = SecretId { tenant: tenant.clone(), name: secret.name.clone() };
+            secret.version = self.secrets.get(&id).ok_or_else(|| secret.name.clone())?.newest();
+        }
+        Ok(())
+    }
+
+    /// A secret that the spec pins and that is not there, in its version.
+    pub fn missing_secret<'a>(&self, tenant: &TenantName, spec: &'a AppSpec) -> Option<&'a SecretRef> {
+        spec.all_secrets().into_iter().find(|secret| {
+            let id = SecretId { tenant: tenant.clone(), name: secret.name.clone() };
+            self.sealed(&id, secret.version).is_none()
+        })
+    }
+
+    /// Apps that have the secret in what serves, is being deployed, or still runs; each with the highest
+    /// version.
+    pub fn apps_with_secret(&self, id: &SecretId) -> BTreeMap<AppKey, u64> {
+        let mut users = BTreeMap::new();
+        for (key, app) in self.apps.iter().filter(|(key, app)| key.tenant == id.tenant && !app.removing) {
+            let running = self.instances_of(key).map(|instance| instance.release);
+            let numbers: BTreeSet<_> =
+                [app.target, app.serving].into_iter().flatten().chain(running).collect();
+            let releases = numbers.into_iter().filter_map(|number| self.release(key, number));
+            let pinned = releases.flat_map(|release| release.spec.all_secrets());
+            if let Some(secret) = pinned.filter(|secret| secret.name == id.name).max() {
+                users.insert(key.clone(), secret.version);
+            }
+        }
+        users
+    }
+
+    pub(in crate::model) fn add_data_key(
+        &mut self,
+        key: &DataKey,
+        replaces: u64,
+    ) -> Result<Reply, Rejection> {
+        // It is bound to the cluster's id: sealed for none, it would never open again.
+        if self.cluster_id == 0 {
+            return Err(Rejection::Conflict("the cluster is still being made: try again in a moment".into()));
+        }
+        if self.data_key != replaces || self.data_keys.contains_key(&key.id) {
+            return Err(Rejection::Conflict("the key of secrets was just replaced: try again".into()));
+        }
+        self.data_keys.insert(key.id, Arc::new(key.clone()));
+        self.data_key = key.id;
+        self.drop_data_keys();
+        Ok(Reply::Done)
+    }
+
+    pub(in crate::model) fn set_secret(
+        &mut self,
+        fx: &mut Effects<'_>,
+        id: &SecretId,
+        version: u64,
+        sealed: &Sealed,
+    ) -> Result<Reply, Rejection> {
+        if self.next_version(id) != version || self.data_key != sealed.data_key {
+            return Err(Rejection::Conflict(format!("the secret {id} was just changed: try again")));
+        }
+        if sealed.text.bytes.len() > VALUE_BYTES_MAX + TAG_BYTES {
+            return Err(Rejection::Invalid(format!(
+                "the secret {id} is too long: at most {VALUE_BYTES_MAX} bytes"
+            )));
+        }
+        let old = self.secrets.get(id);
+        if old.is_none() && self.secrets_of(&id.tenant).count() >= SECRETS_MAX {
+            return Err(Rejection::Conflict(format!(
+                "there are {SECRETS_MAX} secrets already: see `nodectl secret ls`, and remove what nobody uses"
+            )));
+        }
+        if self.kept_bytes(id) + sealed.text.bytes.len() > TENANT_BYTES_MAX {
+            return Err(Rejection::Conflict(format!(
+                "secrets have {} MiB already, with the versions that releases keep: remove what nobody uses (`nodectl \
+                 secret ls`), or give large files as an image or a volume",
+                TENANT_BYTES_MAX >> 20
+            )));
+        }
+        let mut versions = old.map(|secret| secret.versions.clone()).unwrap_or_default();
+        let new = SecretVersion { sealed: sealed.clone(), at: fx.command.at, by: fx.command.by.clone() };
+        versions.insert(version, new);
+        let secret = Secret { id: id.clone(), versions, modified: fx.index };
+        self.secrets.insert(id.clone(), Arc::new(secret));
+        let message = format!("secret {id} set (version {version})");
+        fx.event(EventKind::SecretChanged, None, id.to_string(), message);
+        self.drop_versions(&id.tenant, BTreeSet::from([id.name.clone()]));
+        Ok(Reply::Done)
+    }
+
+    pub(in crate::model) fn remove_secret(
+        &mut self,
+        fx: &mut Effects<'_>,
+        id: &SecretId,
+    ) -> Result<Reply, Rejection> {
+        let Some(secret) = self.secrets.get(id) else {
+            return Err(Rejection::NotFound(format!("there is no secret {id}: see `nodectl secret ls`")));
+        };
+        let users: Vec<AppKey> = self.apps_with_secret(id).into_keys().collect();
+        let names_it = |key: &AppKey| {
+            let mut releases = self.apps.get(key).into_iter().flat_map(|app| self.current_releases(app));
+            releases.any(|release| release.spec.all_secrets().iter().any(|secret| secret.name == id.name))
+        };
+        if !users.is_empty() && !users.iter().any(names_it) {
+            return Err(Rejection::Conflict(format!(
+                "the secret {id} is still in use by instances of {} that are stopping: try again in a moment",
+                named(&users)
+            )));
+        }
+        if !users.is_empty() {
+            return Err(Rejection::Conflict(format!(
+                "the secret {id} is in use by {}: take it out of their manifests, and deploy them",
+                named(&users)
+            )));
+        }
+        self.secret_floor = self.secret_floor.max(secret.newest());
+        self.secrets.remove(id);
+        self.drop_data_keys();
+        fx.event(EventKind::SecretChanged, None, id.to_string(), format!("secret {id} removed"));
+        Ok(Reply::Done)
+    }
+
+    /// What was changed or removed meanwhile is left alone.
+    pub(in crate::model) fn reseal(
+        &mut self,
+        fx: &mut Effects<'_>,
+        items: &[(SecretId, u64, Sealed)],
+    ) -> Result<Reply, Rejection> {
+        if let Some((_, _, other)) = items.iter().find(|(_, _, sealed)| sealed.data_key != self.data_key) {
+            return Err(Rejection::Conflict(format!(
+                "secrets are not sealed under the key {:x} any more: try again",
+                other.data_key
+            )));
+        }
+        let mut count = 0;
+        for (id, version, sealed) in items {
+            let Some(secret) = self.secrets.get_mut(id).map(Arc::make_mut) else { continue };
+            let Some(known) = secret.versions.get_mut(version) else { continue };
+            known.sealed = sealed.clone();
+            count += 1;
+        }
+        self.drop_data_keys();
+        if count == 0 {
+            return Ok(Reply::Unchanged);
+        }
+        let message = format!("{count} secret values re-encrypted with a new key");
+        fx.event(EventKind::SecretChanged, None, "secrets".into(), message);
+        Ok(Reply::Done)
+    }
+
+    /// Forgets versions of these secrets that are not the newest and that no release pins.
+    pub(in crate::model) fn drop_versions(&mut self, tenant: &TenantName, names: BTreeSet<SecretName>) {
+        if names.is_empty() {
+            return;
+        }
+        let pinned = self.pinned(tenant, &names);
+        for name in names {
+            let id = SecretId { tenant: tenant.clone(), name: name.clone() };
+            let Some(old) = self.secrets.get(&id) else { continue };
+            let newest = old.newest();
+            let mut secret = Secret::clone(old);
+            let is_kept = |version: u64| {
+                version == newest || pinned.contains(&SecretRef { name: name.clone(), version })
+            };
+            secret.versions.retain(|version, _| is_kept(*version));
+            if secret.versions.len() != old.versions.len() {
+                self.secrets.insert(id, Arc::new(secret));
+            }
+        }
+        self.drop_data_keys();
+    }
+
+    /// Versions of these secrets that releases were made with.
+    fn pinned(&self, tenant: &TenantName, names: &BTreeSet<SecretName>) -> BTreeSet<SecretRef> {
+        let of_tenant = self.releases.iter().filter(|((app, _), _)| app.tenant == *tenant);
+        let all = of_tenant.flat_map(|(_, release)| release.spec.all_secrets());
+        all.filter(|secret| names.contains(&secret.name)).cloned().collect()
+    }
+
+    /// Sealed bytes of the tenant that are kept when `id` has a new version: all but the one that this
+    /// takes the place of.
+    fn kept_bytes(&self, id: &SecretId) -> usize {
+        let pinned = self.pinned(&id.tenant, &BTreeSet::from([id.name.clone()]));
+        let is_kept = |secret: &Secret, version: u64| {
+            secret.id != *id || pinned.contains(&SecretRef { name: id.name.clone(), version })
+        };
+        let versions = self
+            .secrets_of(&id.tenant)
+            .flat_map(|secret| secret.versions.iter().filter(|(version, _)| is_kept(secret, **version)));
+        versions.map(|(_, version)| version.sealed.text.bytes.len()).sum()
+    }
+
+    /// Every encrypted value in the state: secret versions and settings.
+    pub(crate) fn sealed_values(&self) -> impl Iterator<Item = &Sealed> {
+        let versions = self.secrets.values().flat_map(|secret| secret.versions.values());
+        let settings = self.settings.values().filter_map(|setting| setting.secret.as_ref());
+        versions.map(|version| &version.sealed).chain(settings)
+    }
+
+    /// Forgets keys that seal nothing, and are not what new values are sealed under.
+    pub(in crate::model) fn drop_data_keys(&mut self) {
+        if self.data_keys.len() <= 1 {
+            return;
+        }
+        let mut used: BTreeSet<u64> = self.sealed_values().map(|sealed| sealed.data_key).collect();
+        used.insert(self.data_key);
+        let unused: Vec<u64> = self.data_keys.keys().copied().filter(|id| !used.contains(id)).collect();
+        for id in unused {
+            self.data_keys.remove(&id);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::app::secret::Ciphertext;
+    use crate::model::command::Action;
+    use crate::model::ids::Digest;
+    use crate::scheduler::tests::world::{World, key};
+
+    fn act(world: &mut World, action: Action) -> Result<Reply, Rejection> {
+        world.act(action).into_result()
+    }
+
+    fn id(name: &str) -> SecretId {
+        SecretId { tenant: TenantName::default_tenant(), name: SecretName::new(name).unwrap() }
+    }
+
+    fn text(byte: u8) -> Ciphertext {
+        Ciphertext { nonce: [byte; 24], bytes: vec![byte; 20].into() }
+    }
+
+    fn new_key(world: &mut World, key: u64) -> Result<Reply, Rejection> {
+        let replaces = world.state.data_key;
+        let key = DataKey { id: key, wrapped: text(0), made_at: world.now };
+        act(world, Action::AddDataKey { key, replaces })
+    }
+
+    fn set(world: &mut World, name: &str, version: u64) -> Result<Reply, Rejection> {
+        let sealed = Sealed { data_key: world.state.data_key, text: text(version as u8) };
+        act(world, Action::SetSecret { id: id(name), version, sealed })
+    }
+
+    fn remove(world: &mut World, name: &str) -> Result<Reply, Rejection> {
+        act(world, Action::RemoveSecret { id: id(name) })
+    }
+
+    fn spec(secret: &str) -> AppSpec {
+        let secret = SecretRef::newest(SecretName::new(secret).unwrap());
+        AppSpec { secrets: [("PASSWORD".to_owned(), secret)].into(), ..AppSpec::default() }
+    }
+
+    /// Deploys what pins the newest version, and has it done.
+    fn deploy(world: &mut World, app: &str, spec: &AppSpec) {
+        let configured = world.state.configure(&key(app), spec).expect("it is there");
+        let action = Action::Deploy {
+            app: key(app),
+            image: Digest::new(&format!("sha256:{:064x}", 1)).unwrap(),
+            image_name: "shop".into(),
+            hash: format!("{:?}", configured.spec),
+            spec: Arc::new(configured.spec),
+            force: true,
+            reset_scale: false,
+            reads: configured.reads,
+        };
+        act(world, action).expect("deploys");
+        let deployment = world.state.app(&key(app)).and_then(|app| app.deployment).unwrap();
+        let kind = crate::model::command::ChangeKind::EndDeployment {
+            app: key(app),
+            deployment,
+            status: crate::model::app::DeploymentStatus::Done,
+            message: String::new(),
+        };
+        let changes = vec![crate::model::command::Change { expects: Vec::new(), kind }];
+        act(world, Action::Apply { term: 1, changes }).unwrap();
+    }
+
+    fn versions(world: &World, name: &str) -> Vec<u64> {
+        world.state.secret(&id(name)).unwrap().versions.keys().copied().collect()
+    }
+
+    #[test]
+    fn a_release_pins_a_version_and_what_nobody_pins_is_dropped() {
+        let mut world = World::new();
+        new_key(&mut world, 7).unwrap();
+        let unknown = world.state.configure(&key("shop"), &spec("db")).expect_err("not there");
+        assert_eq!(unknown, crate::model::Missing::Secret(SecretName::new("db").unwrap()));
+        set(&mut world, "db", 1).unwrap();
+        set(&mut world, "db", 2).unwrap();
+        assert_eq!(versions(&world, "db"), [2]);
+        deploy(&mut world, "shop", &spec("db"));
+        set(&mut world, "db", 3).unwrap();
+        set(&mut world, "db", 4).unwrap();
+        assert_eq!(versions(&world, "db"), [2, 4]);
+        assert_eq!(world.state.apps_with_secret(&id("db")), [(key("shop"), 2)].into());
+        deploy(&mut world, "shop", &spec("db"));
+        assert_eq!(world.state.apps_with_secret(&id("db")), [(key("shop"), 4)].into());
+        assert_eq!(versions(&world, "db"), [2, 4], "v1 is kept, and can be gone back to");
+        assert!(set(&mut world, "db", 4).is_err(), "somebody was faster");
+    }
+
+    #[test]
+    fn a_secret_in_use_is_not_removed_and_a_version_never_means_two_values() {
+        let mut world = World::new();
+        new_key(&mut world, 7).unwrap();
+        set(&mut world, "db", 1).unwrap();
+        deploy(&mut world, "shop", &spec("db"));
+        let refused = remove(&mut world, "db").expect_err("in use").to_string();
+        assert!(refused.contains("in use by shop"), "{refused}");
+        deploy(&mut world, "shop", &AppSpec::default());
+        remove(&mut world, "db").expect("no more in use");
+        assert!(matches!(remove(&mut world, "db"), Err(Rejection::NotFound(_))));
+        // The way back is closed until it is there again, and then leads to no other value.
+        let back = |world: &mut World| {
+            let release = crate::model::ids::ReleaseNumber(1);
+            act(world, Action::Rollback { app: key("shop"), release, force: false })
+        };
+        let refused = back(&mut world).expect_err("it is gone").to_string();
+        assert!(refused.contains("the secret db (version 1)"), "{refused}");
+        assert_eq!(world.state.next_version(&id("db")), 2);
+        assert!(set(&mut world, "db", 1).is_err());
+        set(&mut world, "db", 2).unwrap();
+        assert!(back(&mut world).is_err());
+    }
+
+    #[test]
+    fn a_key_goes_when_nothing_is_sealed_under_it() {
+        let mut world = World::new();
+        new_key(&mut world, 7).unwrap();
+        set(&mut world, "a", 1).unwrap();
+        set(&mut world, "b", 1).unwrap();
+        new_key(&mut world, 8).unwrap();
+        let keys = |world: &World| world.state.data_keys.keys().copied().collect::<Vec<_>>();
+        assert_eq!((keys(&world), world.state.data_key), (vec![7, 8], 8));
+        let item = |name: &str, data_key| (id(name), 1, Sealed { data_key, text: text(9) });
+        let stale = Action::Reseal { items: vec![item("a", 7)] };
+        assert!(act(&mut world, stale).is_err(), "under the old one");
+        act(&mut world, Action::Reseal { items: vec![item("a", 8), item("gone", 8)] }).unwrap();
+        assert_eq!(keys(&world), [7, 8]);
+        assert_eq!(world.state.sealed(&id("a"), 1).unwrap().sealed.data_key, 8);
+        act(&mut world, Action::Reseal { items: vec![item("b", 8)] }).unwrap();
+        assert_eq!(keys(&world), [8]);
+        let replaced = DataKey { id: 9, wrapped: text(0), made_at: world.now };
+        assert!(act(&mut world, Action::AddDataKey { key: replaced, replaces: 7 }).is_err());
+    }
+
+    #[test]
+    fn all_secrets_of_a_tenant_have_a_bound_and_each_can_still_be_replaced() {
+        let mut world = World::new();
+        new_key(&mut world, 7).unwrap();
+        let long = Ciphertext { nonce: [0; 24], bytes: vec![0; VALUE_BYTES_MAX].into() };
+        let mut put = |name: &str, version| {
+            let sealed = Sealed { data_key: 7, text: long.clone() };
+            act(&mut world, Action::SetSecret { id: id(name), version, sealed })
+        };
+        let full = TENANT_BYTES_MAX / VALUE_BYTES_MAX;
+        for n in 0..full {
+            put(&format!("s-{n}"), 1).unwrap();
+        }
+        let refused = put("more", 1).expect_err("full").to_string();
+        assert!(refused.contains("16 MiB already"), "{refused}");
+        put("s-0", 2).expect("nothing keeps its first version");
+        assert_eq!(world.state.secrets.len(), full);
+    }
+
+    #[test]
+    fn a_cluster_that_is_not_made_yet_takes_no_key() {
+        let mut world = World::new();
+        world.state.cluster_id = 0;
+        let refused = new_key(&mut world, 7).expect_err("it would be bound to cluster 0").to_string();
+        assert!(refused.contains("still being made"), "{refused}");
+        assert!(world.state.data_keys.is_empty());
+    }
+
+    #[test]
+    fn an_apps_own_config_hides_a_secret_and_gives_it_back() {
+        use crate::model::app::config::ConfigKey;
+        let mut world = World::new();
+        new_key(&mut world, 7).unwrap();
+        set(&mut world, "db", 1).unwrap();
+        let shop = key("shop");
+        let own = |value: Option<&str>| Action::SetConfig {
+            key: ConfigKey::of_app(&shop),
+            values: [("PASSWORD".to_owned(), value.map(str::to_owned))].into(),
+        };
+        act(&mut world, own(Some("plain"))).unwrap();
+        let hidden = world.state.configure(&shop, &spec("db")).unwrap();
+        assert_eq!((hidden.spec.env["PASSWORD"].as_str(), hidden.spec.secrets.len()), ("plain", 0));
+        assert_eq!(hidden.overrides.len(), 1);
+        act(&mut world, own(None)).unwrap();
+        let back = world.state.configure(&shop, &hidden.spec).unwrap();
+        assert!(back.spec.env.is_empty());
+        assert_eq!(back.spec.secrets["PASSWORD"].version, 1);
+    }
+}

@@ -1,0 +1,184 @@
+//! Applies traffic splits (`traffic v12=90 v13=10`), including during a canary. The split type and
+//! its instance counts are in `model/app/canary.rs`.
+
+use super::Effects;
+use crate::model::app::canary::{Split, Weights};
+use crate::model::app::{App, Deployment, Release, Stage, Strategy};
+use crate::model::command::{Rejection, Reply};
+use crate::model::event::EventKind;
+use crate::model::ids::{AppKey, ReleaseNumber};
+use crate::model::state::ClusterState;
+use std::cmp::Reverse;
+use std::sync::Arc;
+
+/// `v12=90 v13=10`.
+pub(in crate::model) fn spelled(weights: &Weights) -> String {
+    let each: Vec<String> = weights.iter().map(|(release, weight)| format!("v{release}={weight}")).collect();
+    each.join(" ")
+}
+
+impl ClusterState {
+    pub(in crate::model) fn set_traffic(
+        &mut self,
+        fx: &mut Effects<'_>,
+        key: &AppKey,
+        weights: &Weights,
+    ) -> Result<Reply, Rejection> {
+        let mut app = self.living_app(key)?;
+        let wanted: Weights =
+            weights.iter().filter(|(_, weight)| **weight > 0).map(|(r, w)| (*r, *w)).collect();
+        if wanted.is_empty() {
+            return Err(Rejection::Invalid(
+                "the weights sum to 0, and somebody has to answer: give one release more, as in v12=90 v13=10"
+                    .into(),
+            ));
+        }
+        let Some(serving) = app.serving else {
+            return Err(Rejection::Conflict(format!(
+                "nothing of app {key} serves yet, so there is nothing to divide: deploy it first"
+            )));
+        };
+        if app.stopped {
+            return Err(Rejection::Conflict(format!("app {key} is stopped: `nodectl start {key}` first")));
+        }
+        let now = match app.deployment.and_then(|id| self.deployments.get(&(key.clone(), id))) {
+            Some(deployment) => {
+                self.check_trial(&app, deployment, &wanted)?;
+                app.split.clone().unwrap_or_default()
+            }
+            None => app.split.clone().unwrap_or_else(|| {
+                let all = Weights::from([(serving, 1)]);
+                Split { wanted: all.clone(), live: all, since: None }
+            }),
+        };
+        let is_same =
+            |other: &Weights| *other == wanted || other.len() == 1 && other.keys().eq(wanted.keys());
+        // A failed release that is held is still there beside what serves.
+        let is_held = app.deployment.is_none() && app.target != app.serving;
+        if is_same(&now.wanted) && !is_held {
+            return Ok(Reply::Unchanged);
+        }
+        let ports = self.check_side_by_side(&app, &wanted)?;
+        app.tcp_ports = ports;
+        if app.deployment.is_none() {
+            app.target = app.serving;
+        }
+        let text = format!("traffic split {} requested by {}", spelled(&wanted), fx.command.by);
+        fx.event(EventKind::TrafficChanged, Some(key), key.to_string(), text);
+        app.split = Some(Split { wanted, ..now });
+        self.put_app(fx, app);
+        Ok(Reply::Done)
+    }
+
+    /// A trial's weight may be changed while it runs, and nothing else.
+    fn check_trial(&self, app: &App, deployment: &Deployment, wanted: &Weights) -> Result<(), Rejection> {
+        let (key, release) = (&app.key, deployment.release);
+        let strategy = self.release(key, release).map(|release| release.spec.deploy.strategy);
+        let (Stage::Trial, Some(Strategy::Canary), Some(previous)) =
+            (deployment.stage, strategy, deployment.previous)
+        else {
+            return Err(Rejection::Conflict(format!(
+                "app {key} is being deployed (v{release}): wait for it (`nodectl status {key} --watch`), or end it \
+                 with `nodectl abort {key}`"
+            )));
+        };
+        if wanted.len() != 2 || !wanted.contains_key(&previous) || !wanted.contains_key(&release) {
+            return Err(Rejection::Invalid(format!(
+                "v{release} is on trial beside v{previous}: give both a weight, as in v{previous}=80 v{release}=20; \
+                 `nodectl promote {key}` gives it all, `nodectl abort {key}` nothing"
+            )));
+        }
+        Ok(())
+    }
+
+    /// Whether the releases can run beside each other; the ports that the app then has.
+    fn check_side_by_side(
+        &self,
+        app: &App,
+        wanted: &Weights,
+    ) -> Result<std::collections::BTreeMap<crate::model::ids::ProcessName, u16>, Rejection> {
+        let mut ports = App::clone(app);
+        for number in wanted.keys() {
+            let release = self.check_release(app, *number)?;
+            check_bears_second(&release)?;
+            ports.tcp_ports = crate::model::internal::allot_ports(&ports, &release.spec)?;
+        }
+        // Those that now run are joined by the others.
+        if let Some(serving) = app.serving.and_then(|number| self.release(&app.key, number)) {
+            check_bears_second(serving)?;
+        }
+        Ok(ports.tcp_ports)
+    }
+
+    /// A split takes effect: all that it takes is ready.
+    pub(in crate::model) fn share_requests(&mut self, fx: &mut Effects<'_>, key: &AppKey) {
+        let app = self.living_app(key).ok();
+        let Some((mut app, mut split)) = app.and_then(|app| app.split.clone().map(|split| (app, split)))
+        else {
+            fx.refused += 1;
+            return;
+        };
+        split.live = split.wanted.clone();
+        if split.live.len() > 1 {
+            split.since = split.since.or(Some(fx.command.at));
+        }
+        let text = format!("traffic is split {}", spelled(&split.live));
+        fx.event(EventKind::TrafficChanged, Some(key), key.to_string(), text);
+        if app.deployment.is_none() {
+            // What the app's own rules are those of, and what a later deployment goes back to.
+            let first = split.live.iter().max_by_key(|(release, weight)| (**weight, Reverse(**release)));
+            let serving = app.serving.filter(|serving| split.live.contains_key(serving));
+            app.serving = serving.or(first.map(|(release, _)| *release));
+            app.target = app.serving;
+        }
+        let only = split.live.keys().next().copied().filter(|_| split.live.len() == 1);
+        app.split = Some(split).filter(|_| only.is_none());
+        self.put_app(fx, app);
+        if let Some(only) = only {
+            self.leave_to(fx, key, only, &format!("v{only} has all requests"), |i| i.release != only);
+        }
+    }
+
+    /// A release that there is and that can run: its secrets are kept, its routes are free.
+    pub(in crate::model) fn check_release(
+        &self,
+        app: &App,
+        number: ReleaseNumber,
+    ) -> Result<Arc<Release>, Rejection> {
+        let key = &app.key;
+        let release = self.release(key, number).cloned().ok_or_else(|| {
+            Rejection::NotFound(format!(
+                "app {key} has no release v{number}: `nodectl releases {key}` lists those that are kept"
+            ))
+        })?;
+        if let Some(secret) = self.missing_secret(&key.tenant, &release.spec) {
+            return Err(Rejection::Conflict(format!(
+                "v{number} was made with the secret {} (version {}), which was removed: deploy its manifest anew",
+                secret.name, secret.version
+            )));
+        }
+        self.check_routes(key, &release.spec)?;
+        Ok(release)
+    }
+}
+
+/// Each process may run beside one of another release.
+fn check_bears_second(release: &Release) -> Result<(), Rejection> {
+    let number = release.number;
+    for (name, process) in release.spec.processes.iter().filter(|(_, process)| !process.once) {
+        let why = if process.placement.exclusive {
+            "is exclusive"
+        } else if process.volumes().next().is_some() {
+            "has a volume, which bears one instance at a time"
+        } else if process.placement.extent.follows_nodes() {
+            "has its place on each node or in each zone"
+        } else {
+            continue;
+        };
+        return Err(Rejection::Invalid(format!(
+            "process {name} of v{number} {why}, so releases of this app can't run side by side: go to another with \
+             `nodectl rollback v{number}` or a deploy"
+        )));
+    }
+    Ok(())
+}

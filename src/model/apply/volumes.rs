@@ -1,0 +1,218 @@
+//! Applies volume changes and fences for exclusive processes.
+
+use super::Effects;
+use crate::model::app::placement::{EXCLUSIVE_DEADLINE, Extent};
+use crate::model::app::volume::{VolumeKey, VolumeRecord};
+use crate::model::app::{App, ProcessSpec};
+use crate::model::cluster::node::NodeStatus;
+use crate::model::command::{Rejection, Reply};
+use crate::model::event::EventKind;
+use crate::model::ids::{AppKey, NodeId, ProcessKey, ProcessName};
+use crate::model::instance::{Desired, Instance, Phase};
+use crate::model::state::ClusterState;
+use crate::model::time::Timestamp;
+use std::sync::Arc;
+
+impl ClusterState {
+    pub fn volume(&self, app: &AppKey, name: &str, slot: u32) -> Option<&Arc<VolumeRecord>> {
+        self.volumes.get(&VolumeKey { app: app.clone(), name: name.to_owned(), slot })
+    }
+
+    /// In the order of their names and slots.
+    pub fn volumes_of<'a>(&'a self, app: &'a AppKey) -> impl Iterator<Item = &'a Arc<VolumeRecord>> {
+        let first = VolumeKey { app: app.clone(), name: String::new(), slot: 0 };
+        self.volumes.range(first..).take_while(move |(key, _)| key.app == *app).map(|(_, record)| record)
+    }
+
+    /// What a node has to keep. What lies there and is not among these, it may delete.
+    pub fn volumes_on(&self, node: NodeId) -> impl Iterator<Item = &Arc<VolumeRecord>> {
+        self.volumes.values().filter(move |record| record.node == node)
+    }
+
+    /// The instance that has the volume in use: one of its slot of which something may be left.
+    pub fn user_of(&self, record: &VolumeRecord) -> Option<&Arc<Instance>> {
+        let key = &record.key;
+        let spec = |i: &Instance| self.release(&i.app, i.release)?.spec.processes.get(&i.process).cloned();
+        self.instances_of(&key.app).find(|i| {
+            i.slot == key.slot
+                && i.observed.phase != Phase::Stopped
+                && spec(i).is_some_and(|spec| spec.volumes().any(|name| name == key.name))
+        })
+    }
+
+    /// Whether no copy of an exclusive process is left of `instance` at `at`: it was reported
+    /// gone, or its node has been away for longer than the shim lets it live.
+    pub fn is_surely_gone(&self, instance: &Instance, at: Timestamp) -> bool {
+        if instance.observed.phase == Phase::Stopped {
+            return true;
+        }
+        self.nodes.get(&instance.node).is_some_and(|node| {
+            node.status == NodeStatus::Down
+                && node.down_since.is_some_and(|since| since.saturating_add(EXCLUSIVE_DEADLINE) <= at)
+        })
+    }
+
+    /// Whether a place may be taken: volumes bind it to their node, exclusive to its being alone.
+    pub(in crate::model) fn may_place(
+        &self,
+        app: &AppKey,
+        process: &ProcessName,
+        spec: &ProcessSpec,
+        slot: u32,
+        node: NodeId,
+        at: Timestamp,
+    ) -> bool {
+        let bound_elsewhere =
+            spec.volumes().any(|name| self.volume(app, name, slot).is_some_and(|record| record.node != node));
+        if bound_elsewhere {
+            return false;
+        }
+        if !spec.placement.exclusive {
+            return true;
+        }
+        let key = ProcessKey { app: app.clone(), process: process.clone() };
+        self.fences.get(&key).is_none_or(|until| *until <= at)
+            && self.instances_of(app).filter(|i| i.process == *process).all(|i| {
+                // One whose node comes back after all must find that it is to stop.
+                self.is_surely_gone(i, at)
+                    && (i.desired == Desired::Stop || i.observed.phase == Phase::Stopped)
+            })
+    }
+
+    /// Notes where the data of a slot that was just placed lies.
+    pub(in crate::model) fn bind_volumes(
+        &mut self,
+        fx: &mut Effects<'_>,
+        spec: &ProcessSpec,
+        instance: &Instance,
+    ) {
+        let key = ProcessKey { app: instance.app.clone(), process: instance.process.clone() };
+        self.fences.remove(&key);
+        for name in spec.volumes() {
+            let key = VolumeKey { app: instance.app.clone(), name: name.to_owned(), slot: instance.slot };
+            if self.volumes.contains_key(&key) {
+                continue;
+            }
+            let node = self.nodes.get(&instance.node).map(|n| n.name.to_string()).unwrap_or_default();
+            fx.event(
+                EventKind::VolumeChanged,
+                Some(&instance.app),
+                instance.name(),
+                format!("volume {key} is on {node}"),
+            )
+            .node = Some(instance.node);
+            let record = VolumeRecord {
+                key: key.clone(),
+                process: instance.process.clone(),
+                node: instance.node,
+                created_at: fx.command.at,
+                modified: fx.index,
+            };
+            self.volumes.insert(key, Arc::new(record));
+        }
+    }
+
+    /// Before an instance is forgotten of which nobody said that it is gone: an exclusive one
+    /// may live on until its shim's deadline.
+    pub(in crate::model) fn fence(&mut self, fx: &Effects<'_>, instance: &Instance) {
+        let at = fx.command.at;
+        let exclusive = self
+            .release(&instance.app, instance.release)
+            .and_then(|release| release.spec.processes.get(&instance.process))
+            .is_some_and(|spec| spec.placement.exclusive);
+        if exclusive && !self.is_surely_gone(instance, at) {
+            let key = ProcessKey { app: instance.app.clone(), process: instance.process.clone() };
+            self.fences.insert(key, at.saturating_add(EXCLUSIVE_DEADLINE));
+        }
+    }
+
+    pub(in crate::model) fn remove_volumes(
+        &mut self,
+        fx: &mut Effects<'_>,
+        app: &AppKey,
+        name: &str,
+        slot: Option<u32>,
+    ) -> Result<Reply, Rejection> {
+        let chosen: Vec<_> = self
+            .volumes_of(app)
+            .filter(|record| record.key.name == name && slot.is_none_or(|slot| slot == record.key.slot))
+            .cloned()
+            .collect();
+        if chosen.is_empty() {
+            let slot = slot.map(|slot| format!(".{slot}")).unwrap_or_default();
+            return Err(Rejection::NotFound(format!(
+                "app {app} has no volume {name}{slot}: see `nodectl volume ls`"
+            )));
+        }
+        if let Some((record, user)) = chosen.iter().find_map(|record| Some((record, self.user_of(record)?))) {
+            return Err(Rejection::Conflict(format!(
+                "volume {} is in use by {}: stop it first, with `nodectl stop {app}` or `nodectl scale`",
+                record.key,
+                user.name()
+            )));
+        }
+        for record in chosen {
+            self.drop_volume(fx, &record);
+        }
+        // Its slots may be placed anywhere now.
+        fx.touch(app);
+        Ok(Reply::Done)
+    }
+
+    fn drop_volume(&mut self, fx: &mut Effects<'_>, record: &VolumeRecord) {
+        self.volumes.remove(&record.key);
+        fx.touched.nodes.insert(record.node);
+        let app = &record.key.app;
+        let text = format!("volume {} removed", record.key);
+        fx.event(EventKind::VolumeChanged, Some(app), record.key.to_string(), text).node = Some(record.node);
+    }
+
+    /// What else is forgotten with an app.
+    pub(in crate::model) fn forget_volumes(&mut self, fx: &mut Effects<'_>, app: &App) {
+        let fences: Vec<_> = self.fences.keys().filter(|key| key.app == app.key).cloned().collect();
+        // A fence outlives its app: one deployed again under the name must wait as well.
+        for key in fences {
+            if self.fences.get(&key).is_some_and(|until| *until <= fx.command.at) {
+                self.fences.remove(&key);
+            }
+        }
+        if app.discard {
+            let records: Vec<_> = self.volumes_of(&app.key).cloned().collect();
+            for record in records {
+                self.drop_volume(fx, &record);
+            }
+        }
+    }
+
+    /// Whether a live count makes sense for the process.
+    pub(in crate::model) fn check_scale(
+        &self,
+        app: &App,
+        process: &ProcessName,
+        count: u32,
+    ) -> Result<(), Rejection> {
+        let release = app.target.and_then(|n| self.release(&app.key, n));
+        let Some(spec) = release.and_then(|release| release.spec.processes.get(process)) else {
+            return Ok(());
+        };
+        match spec.placement.extent {
+            _ if spec.once => Err(Rejection::Invalid(format!(
+                "{}/{process} runs once with each deploy: it has no count",
+                app.key
+            ))),
+            Extent::Everywhere => Err(Rejection::Invalid(format!(
+                "{}/{process} runs everywhere, once on each node: it has no count",
+                app.key
+            ))),
+            Extent::PerZone(n) => Err(Rejection::Invalid(format!(
+                "{}/{process} runs {n} in each zone: change per_zone in its manifest and deploy it",
+                app.key
+            ))),
+            Extent::Count if spec.placement.exclusive && count > 1 => Err(Rejection::Invalid(format!(
+                "{}/{process} is exclusive: there is at most one of it",
+                app.key
+            ))),
+            Extent::Count => Ok(()),
+        }
+    }
+}

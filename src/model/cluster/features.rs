@@ -1,0 +1,157 @@
+//! Feature levels, which let nodes of different versions share one log.
+//!
+//! An older server halts on an unknown command and drops unknown fields. The cluster therefore has a
+//! level that every node supports, and commands that need a higher one are refused before they reach
+//! the log (`proto::levels`). A node's level follows from the version that it reports: a separate
+//! field would itself be dropped by older servers.
+
+use crate::model::apply::Effects;
+use crate::model::command::{NodeFacts, Rejection, Reply};
+use crate::model::event::EventKind;
+use crate::model::state::ClusterState;
+
+/// The commands and fields added in version 0.2.
+pub(crate) const LEVEL_2: u32 = 2;
+
+/// The highest level that this binary supports.
+pub(crate) const NEWEST: u32 = FIRST_VERSIONS.len() as u32;
+
+/// The first (major, minor) version of each level, starting with level 1.
+const FIRST_VERSIONS: [(u32, u32); 2] = [(0, 1), (0, 2)];
+
+/// The highest known level that `version` supports. An unreadable version supports level 1.
+pub(crate) fn supported_by(version: &str) -> u32 {
+    let mut numbers = version.split('.').map_while(|number| number.parse::<u32>().ok());
+    let version = numbers.next().zip(numbers.next()).unwrap_or_default();
+    FIRST_VERSIONS.iter().filter(|first| **first <= version).count().max(1) as u32
+}
+
+fn required_version(level: u32) -> String {
+    match FIRST_VERSIONS.get(level.saturating_sub(1) as usize) {
+        Some((major, minor)) => format!("nodectl {major}.{minor} or later"),
+        None => "a newer nodectl".to_owned(),
+    }
+}
+
+impl ClusterState {
+    /// The level to raise the cluster to, if every node supports a higher one. Nodes that are down
+    /// count too, because they replay the log when they return.
+    pub(crate) fn next_feature_level(&self) -> Option<u32> {
+        if self.feature_level >= NEWEST {
+            return None;
+        }
+        let common = self.nodes.values().map(|node| supported_by(&node.version)).min();
+        common.filter(|level| *level > self.feature_level)
+    }
+
+    /// Checks that the cluster may use `feature`, which was added at `level`.
+    ///
+    /// # Errors
+    /// Names the nodes to upgrade.
+    pub(crate) fn require_level(&self, level: u32, feature: &str) -> Result<(), Rejection> {
+        if self.feature_level >= level {
+            return Ok(());
+        }
+        let advice = self.upgrade_advice(level).unwrap_or_else(|| "try again in a moment".to_owned());
+        Err(Rejection::Conflict(format!(
+            "{feature} needs feature level {level}, but the cluster is at level {}: {advice}",
+            self.feature_level
+        )))
+    }
+
+    fn upgrade_advice(&self, level: u32) -> Option<String> {
+        let outdated = self.nodes.values().filter(|node| supported_by(&node.version) < level);
+        let mut names: Vec<&str> = outdated.map(|node| node.name.as_str()).collect();
+        names.sort_unstable();
+        (!names.is_empty()).then(|| format!("upgrade {} to {}", names.join(", "), required_version(level)))
+    }
+
+    pub(in crate::model) fn raise_feature_level(
+        &mut self,
+        fx: &mut Effects<'_>,
+        level: u32,
+    ) -> Result<Reply, Rejection> {
+        if level <= self.feature_level {
+            return Ok(Reply::Unchanged);
+        }
+        if let Some(advice) = self.upgrade_advice(level) {
+            return Err(Rejection::Conflict(format!("cannot raise the feature level to {level}: {advice}")));
+        }
+        self.feature_level = level;
+        if !self.nodes.is_empty() {
+            fx.event(
+                EventKind::NodeChanged,
+                None,
+                "cluster".into(),
+                format!("feature level raised to {level}"),
+            );
+        }
+        Ok(Reply::Done)
+    }
+
+    /// Refuses a node whose version cannot read this cluster's state.
+    pub(in crate::model) fn check_node_version(&self, facts: &NodeFacts) -> Result<(), Rejection> {
+        // Hypothetical nodes, as `simulate` adds them, have no version.
+        if facts.version.is_empty() || supported_by(&facts.version) >= self.feature_level {
+            return Ok(());
+        }
+        Err(Rejection::Invalid(format!(
+            "node {} runs nodectl {}, but the cluster is at feature level {}: install {} on it",
+            facts.name,
+            facts.version,
+            self.feature_level,
+            required_version(self.feature_level)
+        )))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::command::{Action, Command};
+    use crate::model::ids::NodeId;
+
+    fn apply(state: &mut ClusterState, action: Action) -> Result<Reply, String> {
+        let (outcome, _) = state.apply(state.index + 1, &Command::new(state.now, "test", action));
+        outcome.into_result().map_err(|rejection| rejection.to_string())
+    }
+
+    fn register(id: u128, version: &str) -> Action {
+        let facts = NodeFacts::plain(NodeId(id), &format!("node-{id}"));
+        Action::RegisterNode(NodeFacts { version: version.into(), ..facts })
+    }
+
+    #[test]
+    fn a_version_determines_its_level() {
+        for (version, level) in [("0.1.9", 1), ("0.2.0", 2), ("0.2.1-rc.1", 2), ("10.0.0", NEWEST), ("x", 1)]
+        {
+            assert_eq!(supported_by(version), level, "{version}");
+        }
+        assert_eq!(supported_by(env!("CARGO_PKG_VERSION")), NEWEST);
+    }
+
+    #[test]
+    fn the_level_rises_after_the_last_upgrade_and_then_keeps_old_nodes_out() {
+        let mut state = ClusterState::default();
+        apply(&mut state, Action::InitCluster { cluster_id: 1, timing: Default::default() }).unwrap();
+        for (id, version) in [(1, "0.1.0"), (2, "0.2.0"), (3, "0.1.0")] {
+            apply(&mut state, register(id, version)).unwrap();
+        }
+        assert_eq!(state.next_feature_level(), None);
+        assert_eq!(
+            state.require_level(LEVEL_2, "tls").unwrap_err().to_string(),
+            "tls needs feature level 2, but the cluster is at level 1: \
+             upgrade node-1, node-3 to nodectl 0.2 or later"
+        );
+        apply(&mut state, register(1, "0.2.0")).unwrap();
+        let raise = Action::RaiseFeatureLevel { level: LEVEL_2 };
+        assert!(apply(&mut state, raise.clone()).unwrap_err().contains("upgrade node-3 to"));
+
+        apply(&mut state, register(3, "0.2.0")).unwrap();
+        assert_eq!(state.next_feature_level(), Some(LEVEL_2));
+        apply(&mut state, raise).unwrap();
+        assert_eq!(state.require_level(LEVEL_2, "tls"), Ok(()));
+        assert_eq!(apply(&mut state, Action::RaiseFeatureLevel { level: 1 }), Ok(Reply::Unchanged));
+        assert!(apply(&mut state, register(4, "0.1.0")).unwrap_err().contains("install nodectl 0.2"));
+    }
+}

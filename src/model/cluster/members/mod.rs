@@ -1,0 +1,436 @@
+//! Cluster membership: tokens, operators, joins and removals. Only hashes of token secrets are
+//! stored.
+
+use super::node::{Node, NodeStatus};
+use crate::model::app::placement::EXCLUSIVE_DEADLINE;
+use crate::model::apply::Effects;
+use crate::model::command::{NodeFacts, Rejection, Reply};
+use crate::model::event::EventKind;
+use crate::model::ids::{NodeId, NodeName, ProcessKey, RaftId};
+use crate::model::resources::Resources;
+use crate::model::state::ClusterState;
+use crate::model::time::Timestamp;
+use std::sync::Arc;
+
+/// A plain join makes a server until there are so many; and no more than these, whoever asks.
+pub const SERVERS_WANTED: usize = 5;
+pub const SERVERS_MAX: usize = 9;
+
+/// What a token lets in.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum TokenKind {
+    Server,
+    Worker,
+    Operator,
+    /// Lets nobody in: who has it may read metrics, again and again.
+    Metrics,
+    /// Pushes and pulls over HTTPS, any number of times.
+    Push,
+}
+
+impl TokenKind {
+    pub fn as_str(self) -> &'static str {
+        match self {
+            TokenKind::Server => "server",
+            TokenKind::Worker => "worker",
+            TokenKind::Operator => "operator",
+            TokenKind::Metrics => "metrics",
+            TokenKind::Push => "push",
+        }
+    }
+}
+
+/// A token as the cluster knows it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Token {
+    pub id: String,
+    pub kind: TokenKind,
+    pub secret_hash: [u8; 32],
+    pub created_at: Timestamp,
+    pub created_by: String,
+    /// `None`: never.
+    pub expires_at: Option<Timestamp>,
+    /// `None`: any number.
+    pub uses_left: Option<u32>,
+    pub used: u32,
+}
+
+/// A person who logged in, or a program.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Operator {
+    /// In its certificate.
+    pub id: u128,
+    pub name: String,
+    /// Of the token that it came with; revoked with it.
+    pub token: String,
+    pub created_at: Timestamp,
+}
+
+/// The role that a joining node asks for.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub enum RequestedRole {
+    /// A server while they are few, else a worker.
+    #[default]
+    Any,
+    Server,
+    Worker,
+}
+
+/// How long the cluster's network may take.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub enum Timing {
+    #[default]
+    Lan,
+    Wan,
+}
+
+/// More than any server can lag behind in ids of instances and deployments.
+const LEAP: u64 = 1 << 24;
+/// And in servers that joined.
+const LEAP_OF_SERVERS: u64 = 1000;
+
+impl ClusterState {
+    pub fn servers(&self) -> impl Iterator<Item = &Arc<Node>> {
+        self.nodes.values().filter(|node| node.raft_id.is_some())
+    }
+
+    pub(in crate::model) fn create_token(
+        &mut self,
+        fx: &mut Effects<'_>,
+        token: &Token,
+    ) -> Result<Reply, Rejection> {
+        if self.tokens.contains_key(&token.id) {
+            return Err(Rejection::Conflict(format!("there is a token {} already", token.id)));
+        }
+        let token = Token {
+            created_at: fx.command.at,
+            created_by: fx.command.by.clone(),
+            used: 0,
+            ..Token::clone(token)
+        };
+        let message = format!("{} token {} created", token.kind.as_str(), token.id);
+        fx.event(EventKind::AccessChanged, None, token.id.clone(), message);
+        self.tokens.insert(token.id.clone(), Arc::new(token));
+        fx.touched.members = true;
+        Ok(Reply::Done)
+    }
+
+    /// With it go the operators that it let in.
+    pub(in crate::model) fn revoke_token(
+        &mut self,
+        fx: &mut Effects<'_>,
+        id: &str,
+    ) -> Result<Reply, Rejection> {
+        let with_it: Vec<u128> = self.operators.values().filter(|o| o.token == id).map(|o| o.id).collect();
+        let was = self.tokens.remove(id);
+        if was.is_none() && with_it.is_empty() {
+            return Err(Rejection::NotFound(format!("there is no token {id}: see `nodectl token ls`")));
+        }
+        for operator in &with_it {
+            self.operators.remove(operator);
+        }
+        let message = match with_it.len() {
+            0 => format!("token {id} revoked"),
+            n => format!("token {id} revoked, along with {n} operator logins"),
+        };
+        fx.event(EventKind::AccessChanged, None, id.to_owned(), message);
+        fx.touched.members = true;
+        Ok(Reply::Done)
+    }
+
+    /// Takes a use of the token, if it is good for `kinds` now.
+    fn use_token(
+        &mut self,
+        id: &str,
+        secret_hash: &[u8; 32],
+        kinds: &[TokenKind],
+    ) -> Result<TokenKind, Rejection> {
+        let fresh = "make another with `nodectl token create`";
+        let token =
+            self.tokens.get(id).filter(|token| token.secret_hash == *secret_hash).ok_or_else(|| {
+                Rejection::Invalid(format!("the token is not known here, or was revoked: {fresh}"))
+            })?;
+        if token.expires_at.is_some_and(|at| at <= self.now) {
+            return Err(Rejection::Invalid(format!("the token {id} has expired: {fresh}")));
+        }
+        if token.uses_left == Some(0) {
+            return Err(Rejection::Invalid(format!("the token {id} has been used up: {fresh}")));
+        }
+        if !kinds.contains(&token.kind) {
+            return Err(Rejection::Invalid(format!(
+                "the token {id} is for a {}, not for a {}: make the right one with `nodectl token create`",
+                token.kind.as_str(),
+                kinds[0].as_str()
+            )));
+        }
+        let mut token = Token::clone(token);
+        token.uses_left = token.uses_left.map(|left| left - 1);
+        token.used += 1;
+        let kind = token.kind;
+        self.tokens.insert(id.to_owned(), Arc::new(token));
+        Ok(kind)
+    }
+
+    pub(in crate::model) fn join(
+        &mut self,
+        fx: &mut Effects<'_>,
+        token: &str,
+        secret_hash: &[u8; 32],
+        wish: RequestedRole,
+        facts: &NodeFacts,
+        may_rename: bool,
+    ) -> Result<Reply, Rejection> {
+        // What is refused half way is taken back: the state as it was costs nothing to keep.
+        let before = self.clone();
+        let joined = self.try_join(fx, token, secret_hash, wish, facts, may_rename);
+        if joined.is_err() {
+            *self = before;
+            fx.touched = crate::model::command::Touched::default();
+        }
+        joined
+    }
+
+    fn try_join(
+        &mut self,
+        fx: &mut Effects<'_>,
+        token: &str,
+        secret_hash: &[u8; 32],
+        wish: RequestedRole,
+        facts: &NodeFacts,
+        may_rename: bool,
+    ) -> Result<Reply, Rejection> {
+        let kinds: &[TokenKind] = match wish {
+            RequestedRole::Server => &[TokenKind::Server],
+            RequestedRole::Any | RequestedRole::Worker => &[TokenKind::Worker, TokenKind::Server],
+        };
+        let is_known = self.tokens.get(token).is_some_and(|token| token.secret_hash == *secret_hash);
+        if let Some(node) = self.nodes.get(&facts.id).filter(|_| is_known) {
+            // It did not hear that it is in.
+            return Ok(Reply::Joined { node: node.id, raft_id: node.raft_id });
+        }
+        let kind = self.use_token(token, secret_hash, kinds)?;
+        let mut facts = facts.clone();
+        let mut replaced = None;
+        if let Some(other) = self.nodes.values().find(|node| node.name == facts.name).cloned() {
+            if other.status == NodeStatus::Down {
+                // The same machine with an empty disk, or its successor.
+                replaced = Some(other);
+            } else if may_rename {
+                facts.name = self.free_name(&facts.name)?;
+            } else {
+                return Err(Rejection::Conflict(format!(
+                    "another node is named {}: choose another name with --name",
+                    facts.name
+                )));
+            }
+        }
+        if let Some(old) = &replaced {
+            self.forget_node(fx, old, "it was replaced by a node that joined with the same name");
+        }
+        let servers = self.servers().count();
+        let server = match wish {
+            RequestedRole::Worker => false,
+            RequestedRole::Server => true,
+            RequestedRole::Any => kind == TokenKind::Server && servers < SERVERS_WANTED,
+        };
+        if server && servers >= SERVERS_MAX {
+            return Err(Rejection::Invalid(format!(
+                "the cluster has {SERVERS_MAX} servers, and more would only slow it down: join as a worker"
+            )));
+        }
+        if facts.witness && !server {
+            return Err(Rejection::Invalid("a witness is a server: join it with a server token".into()));
+        }
+        facts.raft_id = server.then(|| self.fresh_raft_id());
+        let (node, raft_id) = (facts.id, facts.raft_id);
+        // It has room once it runs, and says so itself: it may be long until somebody starts it.
+        facts.capacity = Resources::default();
+        self.register_node(fx, &facts)?;
+        fx.touched.members = true;
+        Ok(Reply::Joined { node, raft_id })
+    }
+
+    /// One that no store ever had.
+    pub fn fresh_raft_id(&mut self) -> RaftId {
+        self.last_raft_id = self.highest_raft_id() + 1;
+        RaftId(self.last_raft_id)
+    }
+
+    fn highest_raft_id(&self) -> u64 {
+        let of_nodes = self.servers().filter_map(|node| node.raft_id).map(|id| id.0).max();
+        self.last_raft_id.max(of_nodes.unwrap_or(0))
+    }
+
+    pub(crate) fn free_name(&self, taken: &NodeName) -> Result<NodeName, Rejection> {
+        let base: String = taken.as_str().chars().take(34).collect();
+        (2..10_000)
+            .filter_map(|n| NodeName::new(&format!("{}-{n}", base.trim_end_matches('-'))).ok())
+            .find(|name| !self.nodes.values().any(|node| node.name == *name))
+            .ok_or_else(|| Rejection::Conflict(format!("another node is named {taken}: choose another name")))
+    }
+
+    /// A server whose store is new: it must not vote as what it was.
+    pub(in crate::model) fn new_incarnation(
+        &mut self,
+        fx: &mut Effects<'_>,
+        id: NodeId,
+    ) -> Result<Reply, Rejection> {
+        let old = self.nodes.get(&id).filter(|node| node.raft_id.is_some()).cloned();
+        let old = old.ok_or_else(|| Rejection::NotFound(format!("there is no server {id}")))?;
+        let raft_id = self.fresh_raft_id();
+        let mut node = Node::clone(&old);
+        node.raft_id = Some(raft_id);
+        node.modified = fx.index;
+        let message = format!("node {} starts with an empty store, as server {raft_id}", node.name);
+        fx.event(EventKind::NodeChanged, None, node.name.to_string(), message).node = Some(id);
+        fx.touched.nodes.insert(id);
+        fx.touched.members = true;
+        self.nodes.insert(id, Arc::new(node));
+        Ok(Reply::Joined { node: id, raft_id: Some(raft_id) })
+    }
+
+    pub(in crate::model) fn login(
+        &mut self,
+        fx: &mut Effects<'_>,
+        token: &str,
+        secret_hash: &[u8; 32],
+        operator: u128,
+        name: &str,
+    ) -> Result<Reply, Rejection> {
+        if self.operators.contains_key(&operator) {
+            return Err(Rejection::Conflict("an operator with this id has logged in already".into()));
+        }
+        self.use_token(token, secret_hash, &[TokenKind::Operator])?;
+        let created_at = fx.command.at;
+        let made = Operator { id: operator, name: name.to_owned(), token: token.to_owned(), created_at };
+        self.operators.insert(operator, Arc::new(made));
+        fx.event(
+            EventKind::AccessChanged,
+            None,
+            name.to_owned(),
+            format!("{name} logged in with token {token}"),
+        );
+        fx.touched.members = true;
+        Ok(Reply::Done)
+    }
+
+    /// `leaving`: the node itself asks, and has stopped what it ran.
+    pub(in crate::model) fn remove_node(
+        &mut self,
+        fx: &mut Effects<'_>,
+        id: NodeId,
+        leaving: bool,
+    ) -> Result<Reply, Rejection> {
+        let node = self.nodes.get(&id).cloned();
+        let node = node.ok_or_else(|| Rejection::NotFound(format!("there is no node {id}")))?;
+        if node.status == NodeStatus::Up && !leaving {
+            return Err(Rejection::Conflict(format!(
+                "node {} is up: let it go with `nodectl leave --node {}`, or end it first and wait until it is seen to be down",
+                node.name, node.name
+            )));
+        }
+        let left = self.instances_on(id).count();
+        if leaving && left > 0 {
+            return Err(Rejection::Conflict(format!(
+                "{left} instances are on node {}: move them first, with `nodectl node drain {}`",
+                node.name, node.name
+            )));
+        }
+        if node.raft_id.is_some() && self.servers().count() == 1 {
+            return Err(Rejection::Conflict(format!(
+                "node {} is the only server: without it there is no cluster",
+                node.name
+            )));
+        }
+        self.forget_node(fx, &node, if leaving { "it left" } else { "it was removed" });
+        fx.touched.members = true;
+        Ok(Reply::Done)
+    }
+
+    pub(in crate::model) fn set_recovery_key(
+        &mut self,
+        fx: &mut Effects<'_>,
+        key: [u8; 32],
+    ) -> Result<Reply, Rejection> {
+        if self.recovery_key == Some(key) {
+            return Ok(Reply::Unchanged);
+        }
+        self.recovery_key = Some(key);
+        let message = "recovery key replaced; new backups use the new key".to_owned();
+        fx.event(EventKind::AccessChanged, None, "cluster".into(), message);
+        fx.touched.members = true;
+        Ok(Reply::Done)
+    }
+
+    pub(in crate::model) fn reincarnate(
+        &mut self,
+        fx: &mut Effects<'_>,
+        survivor: Option<NodeId>,
+    ) -> Result<Reply, Rejection> {
+        if let Some(id) = survivor
+            && self.nodes.get(&id).is_none_or(|node| node.raft_id.is_none())
+        {
+            return Err(Rejection::NotFound(format!("there is no server {id}")));
+        }
+        self.incarnation += 1;
+        self.callers = Default::default();
+        // What is not known here any more may live on elsewhere, and must not be taken for another.
+        self.last_raft_id = self.highest_raft_id() + LEAP_OF_SERVERS;
+        self.next_instance += LEAP;
+        self.next_deployment += LEAP;
+        self.fence_all(fx);
+        let message = format!("cluster recovered as incarnation {}", self.incarnation);
+        fx.event(EventKind::NodeChanged, None, "cluster".into(), message);
+        // Who survives as a server keeps the workers: they hold no state of their own.
+        let goes = |node: &Node| survivor != Some(node.id) && (survivor.is_none() || node.raft_id.is_some());
+        for node in self.nodes.values().filter(|node| goes(node)).cloned().collect::<Vec<_>>() {
+            self.forget_node(fx, &node, "it was removed during recovery");
+        }
+        match survivor {
+            Some(id) => {
+                self.new_incarnation(fx, id)?;
+            }
+            // What was revoked since the backup was made would be good again.
+            None => {
+                self.tokens = Default::default();
+                self.operators = Default::default();
+            }
+        }
+        fx.touched.members = true;
+        Ok(Reply::Done)
+    }
+
+    /// A copy of an exclusive process may live that this state knows nothing of, until its shim ends it.
+    fn fence_all(&mut self, fx: &Effects<'_>) {
+        let until = fx.command.at.saturating_add(EXCLUSIVE_DEADLINE);
+        let keys: Vec<ProcessKey> = self
+            .releases
+            .values()
+            .flat_map(|release| {
+                let exclusive = release.spec.processes.iter().filter(|(_, spec)| spec.placement.exclusive);
+                exclusive.map(|(name, _)| ProcessKey { app: release.app.clone(), process: name.clone() })
+            })
+            .collect();
+        for key in keys {
+            self.fences.insert(key, until);
+        }
+    }
+
+    fn forget_node(&mut self, fx: &mut Effects<'_>, node: &Node, why: &str) {
+        for instance in self.instances_on(node.id).cloned().collect::<Vec<_>>() {
+            fx.touch(&instance.app);
+        }
+        self.nodes.remove(&node.id);
+        self.forget_holder(node.id);
+        self.removed_nodes.insert(node.id);
+        fx.touched.nodes.insert(node.id);
+        let message = format!("node {} is no longer in the cluster: {why}", node.name);
+        fx.event(EventKind::NodeChanged, None, node.name.to_string(), message).node = Some(node.id);
+    }
+}
+
+#[cfg(test)]
+mod tests;
+
+#[doc(hidden)]
+pub use self::RequestedRole as Wish;

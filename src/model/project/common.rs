@@ -1,0 +1,210 @@
+//! The part of the routing table shared by all nodes, computed once per change. Each node's table
+//! then adds the addresses of local backends, omits the node from its peers, and sets its zone.
+//!
+//! ```text
+//!   ClusterState ─ Changed::between ─► CommonTable::follow        once a state
+//!   two CommonTables ─ difference(node) ─► TableDelta             for each stream: what changed, no more
+//! ```
+//! `project::routing_table` says what a node's table is, in one look at the whole state; a
+//! property test (`scheduler::tests::properties_shared`) holds that this comes to the same.
+
+use super::routing::in_order;
+use super::{AppPart, Standing, app_part, peer};
+use crate::model::ids::{AppKey, NodeId, ProcessKey, ProcessName, ViewVersion};
+use crate::model::instance::{Desired, Instance};
+use crate::model::routes::{Peer, RoutingTable, Rule, TableDelta};
+use crate::model::state::ClusterState;
+use imbl::OrdMap;
+use imbl::ordmap::DiffItem;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+/// Where two states differ, as far as projections read them.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Changed {
+    /// Their rules, services and backends.
+    pub apps: BTreeSet<AppKey>,
+    /// What the others' tables say of them.
+    pub nodes: BTreeSet<NodeId>,
+    /// Their assignments.
+    pub assigned: BTreeSet<NodeId>,
+}
+
+impl Changed {
+    /// Exact whatever lies between the two, a snapshot too: it compares the persistent maps, and
+    /// passes over what they share. So it costs what changed, and nobody has to have kept account.
+    pub fn between(old: &ClusterState, new: &ClusterState) -> Self {
+        let mut changed = Changed::default();
+        if crate::model::ingress::domain_differs(old, new) {
+            changed.apps.extend(new.apps.keys().cloned());
+        }
+        changed.apps.extend(differing(&old.apps, &new.apps).map(|(key, _)| key.clone()));
+        changed.nodes.extend(differing(&old.nodes, &new.nodes).map(|(id, _)| *id));
+        // Who leaves a node is waited for only while that is up.
+        let leaving = changed.nodes.iter().flat_map(|node| new.instances_on(*node));
+        let leaving = leaving.filter(|instance| instance.desired == Desired::Stop);
+        changed.apps.extend(leaving.map(|instance| instance.app.clone()));
+        for instance in old.instances_differing(new) {
+            changed.apps.insert(instance.app.clone());
+            changed.assigned.insert(instance.node);
+        }
+        for ((app, number), _) in differing(&old.releases, &new.releases) {
+            changed.apps.insert(app.clone());
+            let is_of = |instance: &&Arc<Instance>| instance.release == *number;
+            changed.assigned.extend(new.instances_of(app).filter(is_of).map(|instance| instance.node));
+        }
+        changed.assigned.extend(differing(&old.volumes, &new.volumes).map(|(_, record)| record.node));
+        changed
+    }
+}
+
+/// What is in one map and not in the other; of a value that was replaced, both.
+pub(in crate::model) fn differing<'a, K: Ord, V: PartialEq>(
+    old: &'a OrdMap<K, V>,
+    new: &'a OrdMap<K, V>,
+) -> impl Iterator<Item = (&'a K, &'a V)> {
+    old.diff(new).flat_map(|item| {
+        let (old, new) = match item {
+            DiffItem::Add(key, value) => (None, Some((key, value))),
+            DiffItem::Update { old, new } => (Some(old), Some(new)),
+            DiffItem::Remove(key, value) => (Some((key, value)), None),
+        };
+        old.into_iter().chain(new)
+    })
+}
+
+/// The base of all nodes' tables. Cheap to clone: what did not change is shared with the one
+/// before it.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct CommonTable {
+    parts: OrdMap<AppKey, Arc<AppPart>>,
+    /// Those of all parts, in the order in which they match.
+    rules: Arc<Vec<Rule>>,
+    /// Every node of the cluster.
+    nodes: OrdMap<NodeId, Arc<Peer>>,
+}
+
+impl CommonTable {
+    pub fn of(state: &ClusterState) -> Self {
+        let mut table = CommonTable::default();
+        table.follow(state, &Changed::between(&ClusterState::default(), state));
+        table
+    }
+
+    /// Takes over what `changed` names; what comes out the same stays the same value.
+    pub fn follow(&mut self, state: &ClusterState, changed: &Changed) {
+        let mut has_new_rules = false;
+        for key in &changed.apps {
+            let new = app_part(state, key).map(Arc::new);
+            let old = self.parts.get(key);
+            if old == new.as_ref() {
+                continue;
+            }
+            has_new_rules |= old.map(|part| &part.rules) != new.as_ref().map(|part| &part.rules);
+            match new {
+                Some(part) => self.parts.insert(key.clone(), part),
+                None => self.parts.remove(key),
+            };
+        }
+        if has_new_rules {
+            let all = self.parts.values().flat_map(|part| part.rules.iter().cloned());
+            self.rules = Arc::new(in_order(all.collect()));
+        }
+        for id in &changed.nodes {
+            match state.nodes.get(id).map(|node| peer(node)) {
+                None => drop(self.nodes.remove(id)),
+                Some(new) if self.nodes.get(id).is_some_and(|old| **old == new) => {}
+                Some(new) => drop(self.nodes.insert(*id, Arc::new(new))),
+            }
+        }
+    }
+
+    /// Whether it is a node of the cluster.
+    pub fn has_node(&self, node: NodeId) -> bool {
+        self.nodes.contains_key(&node)
+    }
+
+    /// The whole table of one node.
+    pub fn table(&self, node: NodeId, version: ViewVersion) -> RoutingTable {
+        let services = self.parts.iter().flat_map(|(app, part)| services(app, part));
+        RoutingTable {
+            version,
+            rules: Vec::clone(&self.rules),
+            services: services.map(|(key, standing)| (key, standing.seen_from(node))).collect(),
+            node: Some(node),
+            zone: self.nodes.get(&node).map(|own| own.zone.clone()),
+            peers: self.peers_of(node),
+            internal: self.parts.iter().map(|(app, part)| (app.clone(), part.internal.clone())).collect(),
+        }
+    }
+
+    /// What turns the node's table of here, which it has as `base`, into that of `newer`.
+    ///
+    /// `None` when nothing of any node's table changed. Where only another's did, the difference
+    /// has nothing but the version: so whose tables change with a view is the same on all nodes,
+    /// and their proxies can tell who knows more.
+    pub fn difference(
+        &self,
+        newer: &CommonTable,
+        node: NodeId,
+        base: ViewVersion,
+        version: ViewVersion,
+    ) -> Option<TableDelta> {
+        let mut delta = TableDelta {
+            base,
+            version,
+            node: Some(node),
+            zone: newer.nodes.get(&node).map(|own| own.zone.clone()),
+            ..TableDelta::default()
+        };
+        let mut is_news = false;
+        for item in self.parts.diff(&newer.parts) {
+            is_news = true;
+            match item {
+                DiffItem::Add(app, part) => {
+                    delta.internal_changed.insert(app.clone(), part.internal.clone());
+                    delta.changed.extend(services(app, part).map(|(key, s)| (key, s.seen_from(node))));
+                }
+                DiffItem::Remove(app, part) => {
+                    delta.internal_removed.push(app.clone());
+                    delta.removed.extend(services(app, part).map(|(key, _)| key));
+                }
+                DiffItem::Update { old: (app, old), new: (_, new) } => {
+                    if old.internal != new.internal {
+                        delta.internal_changed.insert(app.clone(), new.internal.clone());
+                    }
+                    let gone = services(app, old).filter(|(key, _)| !new.services.contains_key(&key.process));
+                    delta.removed.extend(gone.map(|(key, _)| key));
+                    for (key, standing) in services(app, new) {
+                        let service = standing.seen_from(node);
+                        if old.services.get(&key.process).map(|old| old.seen_from(node))
+                            != Some(service.clone())
+                        {
+                            delta.changed.insert(key, service);
+                        }
+                    }
+                }
+            }
+        }
+        if !Arc::ptr_eq(&self.rules, &newer.rules) && self.rules != newer.rules {
+            is_news = true;
+            delta.rules = Some(Vec::clone(&newer.rules));
+        }
+        let mut moved = differing(&self.nodes, &newer.nodes).map(|(id, _)| *id).peekable();
+        is_news |= moved.peek().is_some();
+        if moved.any(|id| id != node) {
+            delta.peers = Some(newer.peers_of(node));
+        }
+        is_news.then_some(delta)
+    }
+
+    fn peers_of(&self, node: NodeId) -> BTreeMap<NodeId, Peer> {
+        let others = self.nodes.iter().filter(|(id, _)| **id != node);
+        others.map(|(id, peer)| (*id, Peer::clone(peer))).collect()
+    }
+}
+
+fn services<'a>(app: &'a AppKey, part: &'a AppPart) -> impl Iterator<Item = (ProcessKey, &'a Standing)> {
+    let key = |process: &ProcessName| ProcessKey { app: app.clone(), process: process.clone() };
+    part.services.iter().map(move |(process, standing)| (key(process), standing))
+}

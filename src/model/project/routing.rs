@@ -1,0 +1,115 @@
+//! Derives routing rules from an app's routes, and orders the rules of all apps.
+
+use super::public_process;
+use crate::model::app::{AppSpec, RouteSpec};
+use crate::model::ids::{AppKey, ProcessKey};
+use crate::model::routes::options::{RouteOptions, TlsMode};
+use crate::model::routes::{Rule, path_matches};
+use std::cmp::Reverse;
+use std::sync::Arc;
+
+/// Returns an app's rules in manifest order, followed by those for `APP.localhost`.
+pub(in crate::model) fn rules(key: &AppKey, spec: &AppSpec) -> Vec<Rule> {
+    let written = spec.routes.iter().map(|route| rule(key, route));
+    written.chain(implicit_rules(key, spec, &format!("{key}.localhost"))).collect()
+}
+
+/// Returns the rules for a host that the app gets without a route, such as `APP.localhost`.
+///
+/// Any client can name that host, so it must not be a way around the access restrictions of the app's routes.
+pub(in crate::model) fn implicit_rules(key: &AppKey, spec: &AppSpec, host: &str) -> Vec<Rule> {
+    let is_claimed =
+        spec.routes.iter().any(|route| route.host.as_deref() == Some(host) && is_catch_all(route));
+    let Some(main) = public_process(spec).filter(|_| !is_claimed) else { return Vec::new() };
+    let to_main =
+        || spec.routes.iter().filter(|route| route.process == *main && route.options.redirect.is_none());
+    let catch_all = |options| RouteSpec {
+        host: None,
+        path: "/".into(),
+        process: main.clone(),
+        options: Arc::new(options),
+    };
+    let protocol = to_main().map(|route| route.options.protocol).next().unwrap_or_default();
+
+    let mut routes = Vec::new();
+    let is_restricted = |route: &&RouteSpec| {
+        route.host.as_deref().is_some_and(|other| other != host) && route.options.restricts_access()
+    };
+    routes.extend(to_main().filter(is_restricted).cloned());
+    // A route that rewrites paths may protect any path of the process, so its restriction covers them all.
+    let rewriting = to_main().find(|route| route.options.restricts_access() && route.options.changes_path());
+    routes.extend(rewriting.map(|route| {
+        let (basic_auth, allow) = (route.options.basic_auth.clone(), route.options.allow.clone());
+        catch_all(RouteOptions { basic_auth, allow, protocol, ..RouteOptions::default() })
+    }));
+    // In an app with only hosts and prefixes, the whole implicit host goes to the main process.
+    let without_host = || spec.routes.iter().filter(|route| route.host.is_none());
+    if without_host().any(|route| !route.options.is_default()) {
+        routes.extend(without_host().cloned());
+    }
+    routes.extend(to_main().find(|route| is_catch_all(route)).cloned());
+    routes.push(catch_all(RouteOptions { protocol, ..RouteOptions::default() }));
+
+    let mut rules: Vec<Rule> = Vec::new();
+    for route in routes {
+        if rules
+            .iter()
+            .any(|rule| rule.path == route.path && rule.options.has_same_conditions(&route.options))
+        {
+            continue;
+        }
+        // The route's certificate does not cover this host.
+        let options =
+            RouteOptions { tls: TlsMode::Off, https_redirect: None, hsts: None, ..(*route.options).clone() };
+        rules.push(Rule { host: Some(host.to_owned()), options: Arc::new(options), ..rule(key, &route) });
+    }
+    rules
+}
+
+fn is_catch_all(route: &RouteSpec) -> bool {
+    route.path == "/" && !route.options.has_conditions()
+}
+
+fn rule(key: &AppKey, route: &RouteSpec) -> Rule {
+    Rule {
+        host: route.host.clone(),
+        path: route.path.clone(),
+        to: ProcessKey { app: key.clone(), process: route.process.clone() },
+        options: Arc::clone(&route.options),
+    }
+}
+
+/// Sorts rules for first-match lookup: exact hosts, then wildcards from longest to shortest, then rules without
+/// a host. Rules of one host keep their order, except that a rule moves ahead of one that would hide it.
+pub(in crate::model) fn in_order(mut rules: Vec<Rule>) -> Vec<Rule> {
+    let rank = |rule: &Rule| match &rule.host {
+        Some(host) if host.starts_with('*') => (1, Reverse(host.len())),
+        Some(_) => (0, Reverse(0)),
+        None => (2, Reverse(0)),
+    };
+    rules.sort_by(|a, b| (rank(a), &a.host).cmp(&(rank(b), &b.host)));
+    for group in rules.chunk_by_mut(|a, b| a.host == b.host) {
+        if group.iter().any(|rule| rule.options.has_conditions()) {
+            lift_hidden_rules(group);
+        } else {
+            // Without conditions this resolves the same way, and is not quadratic.
+            group.sort_by(|a, b| (Reverse(a.path.len()), &a.path).cmp(&(Reverse(b.path.len()), &b.path)));
+        }
+    }
+    rules
+}
+
+fn lift_hidden_rules(rules: &mut [Rule]) {
+    // Between apps there is no written order: the longer prefix wins, with or without conditions.
+    let hides = |wide: &Rule, narrow: &Rule| {
+        path_matches(&wide.path, &narrow.path)
+            && (wide.path != narrow.path || narrow.options.has_conditions())
+            && (!wide.options.has_conditions() || wide.to.app != narrow.to.app)
+    };
+    for at in 1..rules.len() {
+        let (earlier, rule) = (&rules[..at], &rules[at]);
+        let Some(first_hiding) = earlier.iter().position(|other| hides(other, rule)) else { continue };
+        let after_hidden = earlier.iter().rposition(|other| hides(rule, other)).map_or(0, |last| last + 1);
+        rules[first_hiding.max(after_hidden)..=at].rotate_right(1);
+    }
+}

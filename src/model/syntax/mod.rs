@@ -1,0 +1,5 @@
+//! Parsers for values that users type.
+
+pub mod quantity;
+pub mod suggest;
+pub mod target;

@@ -1,0 +1,389 @@
+//! Converts routing tables between model and wire types, validating all input.
+
+use super::wire;
+use crate::model::ids::{
+    AppKey, AppName, InstanceId, NodeId, ProcessKey, ProcessName, ReleaseNumber, TenantName, ViewVersion,
+    Zone,
+};
+use crate::model::routes::internal::Internal;
+use crate::model::routes::options::RouteOptions;
+use crate::model::routes::{Backend, BackendLocation, Peer, RoutingTable, Rule, Service, TableDelta};
+use crate::pki::Credentials;
+use crate::proxy::Limits;
+use crate::proxy::by_release::ReleaseStats;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// Something on the wire is no value of the model.
+#[derive(Debug, thiserror::Error)]
+pub enum Malformed {
+    #[error(transparent)]
+    Name(#[from] crate::model::ids::NameError),
+    #[error("{0:?} is not an address and port")]
+    Address(String),
+    #[error("{0} is no port, or no app's number")]
+    Number(u32),
+    #[error("an id of {0} bytes, not 16")]
+    Id(usize),
+    #[error("invalid route options: {0}")]
+    Options(#[from] serde_json::Error),
+    #[error(transparent)]
+    Identity(#[from] crate::pki::Error),
+}
+
+pub fn version_to_wire(version: ViewVersion) -> wire::Version {
+    wire::Version { incarnation: version.incarnation, index: version.index, own: version.own }
+}
+
+pub fn version_from_wire(version: &wire::Version) -> ViewVersion {
+    ViewVersion { incarnation: version.incarnation, index: version.index, own: version.own }
+}
+
+pub fn key_to_wire(key: &ProcessKey) -> wire::Process {
+    wire::Process {
+        tenant: key.app.tenant.as_str().to_owned(),
+        app: key.app.app.as_str().to_owned(),
+        process: key.process.as_str().to_owned(),
+    }
+}
+
+pub fn key_from_wire(key: &wire::Process) -> Result<ProcessKey, Malformed> {
+    Ok(ProcessKey {
+        app: AppKey { tenant: TenantName::new(&key.tenant)?, app: AppName::new(&key.app)? },
+        process: ProcessName::new(&key.process)?,
+    })
+}
+
+fn app_to_wire(app: &AppKey) -> wire::App {
+    wire::App { tenant: app.tenant.as_str().to_owned(), app: app.app.as_str().to_owned() }
+}
+
+fn app_from_wire(app: &wire::App) -> Result<AppKey, Malformed> {
+    Ok(AppKey { tenant: TenantName::new(&app.tenant)?, app: AppName::new(&app.app)? })
+}
+
+fn internal_to_wire((app, internal): (&AppKey, &Internal)) -> wire::Internal {
+    let tcp = internal.tcp.iter().map(|(port, process)| (u32::from(*port), process.to_string()));
+    wire::Internal {
+        app: app_to_wire(app),
+        number: internal.number.into(),
+        main: internal.main.as_ref().map(ToString::to_string),
+        tcp: tcp.collect(),
+    }
+}
+
+fn internals_from_wire(wire: Vec<wire::Internal>) -> Result<BTreeMap<AppKey, Internal>, Malformed> {
+    let narrow = |number: u32| u16::try_from(number).map_err(|_| Malformed::Number(number));
+    let read = |wire: wire::Internal| {
+        let tcp = wire.tcp.iter().map(|(port, to)| Ok((narrow(*port)?, ProcessName::new(to)?)));
+        let internal = Internal {
+            number: narrow(wire.number)?,
+            main: wire.main.as_deref().map(ProcessName::new).transpose()?,
+            tcp: tcp.collect::<Result<_, Malformed>>()?,
+        };
+        Ok((app_from_wire(&wire.app)?, internal))
+    };
+    wire.into_iter().map(read).collect()
+}
+
+fn rule_to_wire(rule: &Rule) -> wire::Rule {
+    wire::Rule {
+        host: rule.host.clone(),
+        path: rule.path.clone(),
+        to: key_to_wire(&rule.to),
+        options_json: rule.options.encode(),
+    }
+}
+
+fn rule_from_wire(rule: wire::Rule) -> Result<Rule, Malformed> {
+    Ok(Rule {
+        host: rule.host,
+        path: rule.path,
+        to: key_from_wire(&rule.to)?,
+        options: RouteOptions::decode(&rule.options_json)?,
+    })
+}
+
+/// 16 bytes, big endian.
+pub fn id_to_wire(id: u128) -> Vec<u8> {
+    id.to_be_bytes().to_vec()
+}
+
+pub fn id_from_wire(bytes: &[u8]) -> Result<u128, Malformed> {
+    bytes.try_into().map(u128::from_be_bytes).map_err(|_| Malformed::Id(bytes.len()))
+}
+
+fn own_to_wire(node: Option<NodeId>) -> Vec<u8> {
+    node.map(|node| id_to_wire(node.0)).unwrap_or_default()
+}
+
+fn own_from_wire(bytes: &[u8]) -> Result<Option<NodeId>, Malformed> {
+    if bytes.is_empty() { Ok(None) } else { Ok(Some(NodeId(id_from_wire(bytes)?))) }
+}
+
+fn zone_to_wire(zone: Option<&Zone>) -> String {
+    zone.map(|zone| zone.as_str().to_owned()).unwrap_or_default()
+}
+
+fn zone_from_wire(zone: &str) -> Result<Option<Zone>, Malformed> {
+    if zone.is_empty() { Ok(None) } else { Ok(Some(Zone::new(zone)?)) }
+}
+
+fn peer_to_wire((node, peer): (&NodeId, &Peer)) -> wire::Peer {
+    let zone = peer.zone.as_str().to_owned();
+    wire::Peer { node: id_to_wire(node.0), hops: peer.hops.clone(), zone, up: peer.up }
+}
+
+fn peer_from_wire(peer: wire::Peer) -> Result<(NodeId, Peer), Malformed> {
+    let node = NodeId(id_from_wire(&peer.node)?);
+    Ok((node, Peer { hops: peer.hops, zone: Zone::new(&peer.zone)?, up: peer.up }))
+}
+
+fn service_to_wire((key, service): (&ProcessKey, &Service)) -> wire::Service {
+    let mut sent = wire::Service {
+        key: key_to_wire(key),
+        expected: service.expected,
+        leaving: service.leaving,
+        shares: service.shares.iter().map(|(release, share)| (release.0, *share)).collect(),
+        sticky: service.sticky,
+        ..wire::Service::default()
+    };
+    for backend in &service.backends {
+        let (instance, attempt) = (backend.instance.0, backend.attempt);
+        let release = backend.release.0;
+        match backend.place {
+            BackendLocation::Here(address) => {
+                let address = address.to_string();
+                sent.backends.push(wire::Backend { instance, attempt, address, release });
+            }
+            BackendLocation::On(node) => {
+                let node = id_to_wire(node.0);
+                sent.remote.push(wire::Remote { instance, attempt, node, release });
+            }
+        }
+    }
+    sent
+}
+
+fn service_from_wire(service: wire::Service) -> Result<(ProcessKey, Service), Malformed> {
+    let here = |backend: wire::Backend| {
+        let address = backend.address.parse().map_err(|_| Malformed::Address(backend.address))?;
+        Ok(Backend {
+            instance: InstanceId(backend.instance),
+            attempt: backend.attempt,
+            place: BackendLocation::Here(address),
+            release: ReleaseNumber(backend.release),
+        })
+    };
+    let there = |backend: wire::Remote| {
+        Ok(Backend {
+            instance: InstanceId(backend.instance),
+            attempt: backend.attempt,
+            place: BackendLocation::On(NodeId(id_from_wire(&backend.node)?)),
+            release: ReleaseNumber(backend.release),
+        })
+    };
+    let here = service.backends.into_iter().map(here);
+    let mut backends =
+        here.chain(service.remote.into_iter().map(there)).collect::<Result<Vec<_>, Malformed>>()?;
+    // As they were sent: in the order of their ids.
+    backends.sort();
+    let shares = service.shares.into_iter().map(|(release, share)| (ReleaseNumber(release), share)).collect();
+    let (expected, leaving, sticky) = (service.expected, service.leaving, service.sticky);
+    Ok((key_from_wire(&service.key)?, Service { backends, expected, leaving, shares, sticky }))
+}
+
+pub fn release_to_wire((release, stats): (&ReleaseNumber, &ReleaseStats)) -> wire::ReleaseStats {
+    wire::ReleaseStats {
+        release: release.0,
+        requests: stats.counted.requests,
+        errors: stats.counted.errors,
+        latency: stats.counted.latency.to_vec(),
+        latency_sum_us: stats.latency_sum_us,
+        waiting: stats.counted.waiting,
+    }
+}
+
+pub fn release_from_wire(wire: wire::ReleaseStats) -> (ReleaseNumber, ReleaseStats) {
+    let mut stats = ReleaseStats { latency_sum_us: wire.latency_sum_us, ..Default::default() };
+    (stats.counted.requests, stats.counted.errors) = (wire.requests, wire.errors);
+    stats.counted.waiting = wire.waiting;
+    stats.counted.latency.iter_mut().zip(wire.latency).for_each(|(to, from)| *to = from);
+    (ReleaseNumber(wire.release), stats)
+}
+
+pub fn table_to_wire(table: &RoutingTable) -> wire::Table {
+    wire::Table {
+        version: version_to_wire(table.version),
+        rules: table.rules.iter().map(rule_to_wire).collect(),
+        services: table.services.iter().map(service_to_wire).collect(),
+        node: own_to_wire(table.node),
+        zone: zone_to_wire(table.zone.as_ref()),
+        peers: table.peers.iter().map(peer_to_wire).collect(),
+        internal: table.internal.iter().map(internal_to_wire).collect(),
+    }
+}
+
+pub fn table_from_wire(table: wire::Table) -> Result<RoutingTable, Malformed> {
+    Ok(RoutingTable {
+        version: version_from_wire(&table.version),
+        rules: table.rules.into_iter().map(rule_from_wire).collect::<Result<_, _>>()?,
+        services: table.services.into_iter().map(service_from_wire).collect::<Result<_, _>>()?,
+        node: own_from_wire(&table.node)?,
+        zone: zone_from_wire(&table.zone)?,
+        peers: table.peers.into_iter().map(peer_from_wire).collect::<Result<_, _>>()?,
+        internal: internals_from_wire(table.internal)?,
+    })
+}
+
+pub fn delta_to_wire(delta: &TableDelta) -> wire::Delta {
+    wire::Delta {
+        base: version_to_wire(delta.base),
+        version: version_to_wire(delta.version),
+        rules: delta
+            .rules
+            .as_ref()
+            .map(|rules| wire::Rules { rules: rules.iter().map(rule_to_wire).collect() }),
+        changed: delta.changed.iter().map(service_to_wire).collect(),
+        removed: delta.removed.iter().map(key_to_wire).collect(),
+        node: own_to_wire(delta.node),
+        zone: zone_to_wire(delta.zone.as_ref()),
+        peers: delta
+            .peers
+            .as_ref()
+            .map(|peers| wire::Peers { peers: peers.iter().map(peer_to_wire).collect() }),
+        internal_changed: delta.internal_changed.iter().map(internal_to_wire).collect(),
+        internal_removed: delta.internal_removed.iter().map(app_to_wire).collect(),
+    }
+}
+
+pub fn delta_from_wire(delta: wire::Delta) -> Result<TableDelta, Malformed> {
+    let rules = match delta.rules {
+        Some(rules) => Some(rules.rules.into_iter().map(rule_from_wire).collect::<Result<_, _>>()?),
+        None => None,
+    };
+    let peers = match delta.peers {
+        Some(peers) => Some(peers.peers.into_iter().map(peer_from_wire).collect::<Result<_, _>>()?),
+        None => None,
+    };
+    Ok(TableDelta {
+        base: version_from_wire(&delta.base),
+        version: version_from_wire(&delta.version),
+        rules,
+        changed: delta.changed.into_iter().map(service_from_wire).collect::<Result<BTreeMap<_, _>, _>>()?,
+        removed: delta.removed.iter().map(key_from_wire).collect::<Result<_, _>>()?,
+        node: own_from_wire(&delta.node)?,
+        zone: zone_from_wire(&delta.zone)?,
+        peers,
+        internal_changed: internals_from_wire(delta.internal_changed)?,
+        internal_removed: delta.internal_removed.iter().map(app_from_wire).collect::<Result<_, _>>()?,
+    })
+}
+
+pub fn identity_to_wire(credentials: &Credentials) -> wire::Identity {
+    let bytes = |certificates: &[CertificateDer<'_>]| certificates.iter().map(|c| c.to_vec()).collect();
+    wire::Identity {
+        chain: bytes(credentials.chain()),
+        key: credentials.key().secret_der().to_vec(),
+        roots: bytes(credentials.roots()),
+    }
+}
+
+pub fn identity_from_wire(identity: wire::Identity) -> Result<Credentials, Malformed> {
+    let certificates = |all: Vec<Vec<u8>>| all.into_iter().map(CertificateDer::from).collect();
+    let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(identity.key));
+    Ok(Credentials::new(certificates(identity.chain), key, certificates(identity.roots))?)
+}
+
+pub fn limits_to_wire(limits: &Limits) -> wire::Limits {
+    let ms = |duration: Duration| duration.as_millis() as u64;
+    wire::Limits {
+        head_timeout_ms: ms(limits.head_timeout),
+        idle_timeout_ms: ms(limits.idle_timeout),
+        stall_timeout_ms: ms(limits.stall_timeout),
+        connect_timeout_ms: ms(limits.connect_timeout),
+        response_timeout_ms: ms(limits.response_timeout),
+        max_connections: limits.max_connections as u64,
+        shutdown_drain_ms: ms(limits.shutdown_drain),
+        ping_interval_ms: ms(limits.ping_interval),
+        suspect_after_ms: ms(limits.suspect_after),
+        instance_timeout_ms: ms(limits.instance_timeout),
+    }
+}
+
+pub fn limits_from_wire(limits: &wire::Limits) -> Limits {
+    let duration = Duration::from_millis;
+    let or = |ms: u64, default: Duration| if ms == 0 { default } else { duration(ms) };
+    Limits {
+        head_timeout: duration(limits.head_timeout_ms),
+        idle_timeout: duration(limits.idle_timeout_ms),
+        stall_timeout: duration(limits.stall_timeout_ms),
+        connect_timeout: duration(limits.connect_timeout_ms),
+        response_timeout: duration(limits.response_timeout_ms),
+        max_connections: limits.max_connections as usize,
+        shutdown_drain: duration(limits.shutdown_drain_ms),
+        // 0 from a node that knows no hops.
+        ping_interval: or(limits.ping_interval_ms, Limits::default().ping_interval),
+        suspect_after: or(limits.suspect_after_ms, Limits::default().suspect_after),
+        instance_timeout: or(limits.instance_timeout_ms, Limits::default().instance_timeout),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tables_and_deltas_come_back_as_they_went() {
+        let key = |app: &str| ProcessKey {
+            app: AppKey { tenant: TenantName::default_tenant(), app: AppName::new(app).unwrap() },
+            process: ProcessName::new("web").unwrap(),
+        };
+        let backend =
+            |id, place| Backend { instance: InstanceId(id), attempt: 2, place, release: ReleaseNumber(7) };
+        let here = backend(4, BackendLocation::Here("[::1]:80".parse().unwrap()));
+        let there = backend(3, BackendLocation::On(NodeId(5)));
+        let zone = Zone::new("a").unwrap();
+        let peer = Peer { hops: vec!["10.0.0.1:7443".into()], zone: zone.clone(), up: true };
+        let web = key("a").process;
+        let internal = Internal { number: 7, main: Some(web.clone()), tcp: [(5432, web)].into() };
+        let table = RoutingTable {
+            version: ViewVersion { incarnation: 1, index: 9, own: 0 },
+            rules: vec![
+                Rule {
+                    host: Some("a.localhost".into()),
+                    path: "/x".into(),
+                    to: key("a"),
+                    options: Default::default(),
+                },
+                Rule { host: None, path: "/".into(), to: key("b"), options: Default::default() },
+            ],
+            services: [
+                (
+                    key("a"),
+                    Service {
+                        backends: vec![there, here],
+                        shares: [(ReleaseNumber(3), 7)].into(),
+                        sticky: true,
+                        ..Default::default()
+                    },
+                ),
+                (key("b"), Service { expected: true, ..Default::default() }),
+            ]
+            .into(),
+            node: Some(NodeId(1)),
+            zone: Some(zone),
+            peers: [(NodeId(5), peer)].into(),
+            internal: [(key("a").app, internal)].into(),
+        };
+        assert_eq!(table_from_wire(table_to_wire(&table)).unwrap(), table);
+        for delta in [RoutingTable::default().difference(&table), table.difference(&RoutingTable::default())]
+        {
+            assert_eq!(delta_from_wire(delta_to_wire(&delta)).unwrap(), delta);
+        }
+        let mut wrong = table_to_wire(&table);
+        wrong.rules[0].to.app = "No Name".into();
+        assert!(table_from_wire(wrong).is_err());
+    }
+}

@@ -1,0 +1,426 @@
+//! The proxy's end of the control socket. Holds the latest routing table and forwards tables, gates
+//! and queries to the workers. A new connection replaces the old one; without one, the proxy keeps
+//! serving.
+
+use super::sockets::{self, Sockets};
+use super::{convert, descriptors, wire};
+use crate::model::ids::InstanceId;
+use crate::model::routes::{DeltaRefused, RoutingTable};
+use crate::proxy::edge::Edge;
+use crate::proxy::edge::listeners::{Listener, ListenerSet};
+use crate::proxy::hop::{Pinger, Tls};
+use crate::proxy::stats::Stats;
+use crate::proxy::worker::{self, ToWorker};
+use crate::proxy::{AccessPage, AccessQuery, Limits};
+use std::io;
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::io::AsyncWriteExt;
+use tokio::net::UnixStream;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::AbortHandle;
+
+/// A node knows its first table within some milliseconds of its start; one that does not is in
+/// trouble, and its clients should hear an answer.
+const TABLE_WITHIN: Duration = Duration::from_secs(10);
+
+/// What the process has when it comes up.
+pub struct Control {
+    pub sockets: Sockets,
+    /// Where names inside come from.
+    pub names: watch::Sender<Option<Arc<RoutingTable>>>,
+    pub workers: Vec<worker::Handle>,
+    pub table: Option<Arc<RoutingTable>>,
+    pub node_uid: u32,
+    pub limits: Limits,
+    /// Who this proxy is among proxies; handed on to the pinger.
+    pub tls: watch::Sender<Option<Arc<Tls>>>,
+    pub edge: Arc<Edge>,
+    /// Added after the start; see `proxy/edge/listeners.rs`.
+    pub listeners: ListenerSet,
+    /// The digest of this binary, as the node computed it.
+    pub program: String,
+}
+
+/// What a proxy must know from its first request on.
+pub struct First {
+    pub table: Option<RoutingTable>,
+    pub closed_gates: Vec<wire::CloseGate>,
+    pub identity: Option<wire::Identity>,
+    pub edge: Option<wire::Edge>,
+}
+
+/// The connection to the node.
+struct Link {
+    number: u64,
+    /// Answers on their way; bounded, since a node that does not read gets no more.
+    out: mpsc::Sender<wire::Body>,
+    tasks: [AbortHandle; 2],
+}
+
+impl Drop for Link {
+    fn drop(&mut self) {
+        self.tasks.iter().for_each(AbortHandle::abort);
+    }
+}
+
+/// Runs until asked to end; calls `ready` once it can be told of tables. Clients wait in the
+/// listeners' queues until there is one, [`TABLE_WITHIN`] at most.
+///
+/// # Errors
+/// The control socket or the signals can't be had.
+pub async fn run(
+    mut control: Control,
+    first: First,
+    mut troubles: mpsc::Receiver<wire::Trouble>,
+    ready: impl FnOnce(),
+) -> io::Result<()> {
+    control.sockets.control.set_nonblocking(true)?;
+    let listener = tokio::net::UnixListener::from_std(control.sockets.control.try_clone()?)?;
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    // Caught and let go: a closed terminal is no reason to end. (SIGPIPE is ignored by std.)
+    let mut hangup = signal(SignalKind::hangup())?;
+    let (mut pinger, mut verdicts) = Pinger::new(&control.limits, control.tls.subscribe());
+    if let Some(identity) = first.identity {
+        control.take_identity(identity);
+    }
+    if let Some(edge) = first.edge {
+        control.take_edge(&edge);
+    }
+    for gate in &first.closed_gates {
+        control.tell_all(|| ToWorker::CloseGate {
+            instance: InstanceId(gate.instance),
+            attempt: gate.attempt,
+            closed: oneshot::channel().0,
+        });
+    }
+    if let Some(table) = first.table {
+        pinger.update(&table);
+        control.serve(table).await;
+    }
+    // Not before there is a table: who waited while there was no proxy must find it.
+    let mut is_open = control.table.is_some();
+    if is_open {
+        control.tell_all(|| ToWorker::Accept);
+    }
+    let patience = tokio::time::sleep(TABLE_WITHIN);
+    tokio::pin!(patience);
+    ready();
+
+    let (frames, mut incoming) = mpsc::channel(64);
+    let mut link: Option<Link> = None;
+    let mut links = 0;
+    let drain = loop {
+        tokio::select! {
+            accepted = listener.accept() => {
+                let Ok((stream, _)) = accepted else {
+                    tokio::time::sleep(Duration::from_millis(50)).await;
+                    continue;
+                };
+                if !control.is_node(&stream) {
+                    continue;
+                }
+                links += 1;
+                match control.greet(stream, links, frames.clone()).await {
+                    Ok(fresh) => link = Some(fresh),
+                    Err(error) => tracing::debug!(%error, "could not send the handshake to the node"),
+                }
+            }
+            Some((number, frame, sockets)) = incoming.recv() => {
+                let Some(current) = link.as_ref().filter(|link| link.number == number) else { continue };
+                match frame {
+                    Some(wire::Body::Shutdown(drain)) => break Duration::from_millis(drain.value),
+                    Some(wire::Body::Listen(frame)) => control.add_listener(&frame, sockets),
+                    Some(body) => {
+                        let before = control.table.as_ref().map(|table| table.version);
+                        control.handle(body, &current.out).await;
+                        if let Some(table) = control.table.as_ref().filter(|table| Some(table.version) != before) {
+                            pinger.update(table);
+                        }
+                    }
+                    None => link = None,
+                }
+                if !is_open && control.table.is_some() {
+                    is_open = true;
+                    control.tell_all(|| ToWorker::Accept);
+                }
+            }
+            () = &mut patience, if !is_open => {
+                is_open = true;
+                control.tell_all(|| ToWorker::Accept);
+            }
+            Some((node, suspected)) = verdicts.recv() => {
+                control.tell_all(|| ToWorker::Suspect { node, suspected });
+            }
+            Some(trouble) = troubles.recv() => {
+                if let Some(link) = &link {
+                    // A hint: the node loses nothing when it does not keep up.
+                    let _ = link.out.try_send(wire::Body::Trouble(trouble));
+                }
+            }
+            _ = hangup.recv() => {}
+            _ = terminate.recv() => break control.limits.shutdown_drain,
+            _ = interrupt.recv() => break control.limits.shutdown_drain,
+        }
+    };
+    control.drain(drain).await;
+    Ok(())
+}
+
+impl Control {
+    /// Whether the process at the other end runs as the node did that started this proxy.
+    fn is_node(&self, stream: &UnixStream) -> bool {
+        stream.peer_cred().is_ok_and(|peer| peer.uid() == self.node_uid || peer.uid() == 0)
+    }
+
+    /// Says hello, with a copy of every listener.
+    async fn greet(
+        &self,
+        stream: UnixStream,
+        number: u64,
+        frames: mpsc::Sender<(u64, Option<wire::Body>, Vec<OwnedFd>)>,
+    ) -> io::Result<Link> {
+        let hello = wire::Hello {
+            protocol: wire::PROTOCOL,
+            pid: std::process::id(),
+            table: self.table.as_ref().map(|table| convert::version_to_wire(table.version)),
+            listeners: sockets::names(&self.sockets.http),
+            hops: sockets::names(&self.sockets.hop),
+            inside: sockets::names(&self.sockets.inside),
+            names_udp: sockets::names_of_udp(&self.sockets.names_udp),
+            names_tcp: sockets::names(&self.sockets.names_tcp),
+            release: env!("CARGO_PKG_VERSION").to_owned(),
+            program: self.program.clone(),
+            added_listeners: self.listeners.len() as u32,
+        };
+        let (mut reader, mut writer) = stream.into_split();
+        descriptors::write_frame(&mut writer, wire::Body::Hello(hello), &self.sockets.descriptors()).await?;
+        for (body, sockets) in self.listeners.values().map(|listener| listener.to_frame()) {
+            descriptors::write_frame(&mut writer, body, &sockets).await?;
+        }
+        let (out, mut outgoing) = mpsc::channel::<wire::Body>(1024);
+        let writes = tokio::spawn(async move {
+            while let Some(body) = outgoing.recv().await {
+                if writer.write_all(&wire::encode(body)).await.is_err() {
+                    return;
+                }
+            }
+        });
+        let reads = tokio::spawn(async move {
+            loop {
+                let (body, sockets) = match descriptors::read_frame(&mut reader).await {
+                    Ok((None, _)) => continue,
+                    Ok(frame) => frame,
+                    Err(_) => (None, Vec::new()),
+                };
+                let ended = body.is_none();
+                if frames.send((number, body, sockets)).await.is_err() || ended {
+                    return;
+                }
+            }
+        });
+        Ok(Link { number, out, tasks: [writes.abort_handle(), reads.abort_handle()] })
+    }
+
+    async fn handle(&mut self, body: wire::Body, out: &mpsc::Sender<wire::Body>) {
+        let answer = match body {
+            wire::Body::Ping(number) => Some(wire::Body::Pong(number)),
+            wire::Body::Table(table) => match convert::table_from_wire(table) {
+                Ok(table) => self.take_table(table).await,
+                Err(error) => {
+                    tracing::error!(%error, "rejected a routing table");
+                    None
+                }
+            },
+            wire::Body::Delta(delta) => self.take_delta(delta).await,
+            wire::Body::CloseGate(gate) => {
+                self.close_gate(gate, out.clone());
+                None
+            }
+            wire::Body::AskStats(number) => Some(wire::Body::Stats(self.stats().await.to_wire(number.value))),
+            wire::Body::AccessQuery(query) => Some(wire::Body::AccessPage(self.access_log(&query).await)),
+            wire::Body::Identity(identity) => {
+                self.take_identity(identity);
+                None
+            }
+            wire::Body::Edge(edge) => {
+                self.take_edge(&edge);
+                None
+            }
+            wire::Body::KeepListeners(keep) => {
+                self.listeners.retain(|address, _| keep.addresses.contains(&address.to_string()));
+                self.share_listeners();
+                None
+            }
+            // What only a proxy says, or a later version.
+            _ => None,
+        };
+        if let Some(answer) = answer {
+            // The writer is gone only when the link is.
+            let _ = out.send(answer).await;
+        }
+    }
+
+    fn take_edge(&mut self, edge: &wire::Edge) {
+        match self.edge.updated(&edge.json) {
+            Ok(edge) => self.edge = Arc::new(edge),
+            Err(error) => return tracing::error!(%error, "refused an edge configuration"),
+        }
+        self.tell_all(|| ToWorker::Edge(Arc::clone(&self.edge)));
+        self.share_listeners();
+    }
+
+    fn add_listener(&mut self, frame: &wire::Listen, sockets: Vec<OwnedFd>) {
+        let Some(listener) = Listener::from_frame(frame, sockets) else {
+            return tracing::error!("refused a listener without sockets or of an unknown protocol");
+        };
+        self.listeners.insert(listener.address, Arc::new(listener));
+        self.share_listeners();
+    }
+
+    /// Until the certificates and TCP targets have arrived, clients wait in the listeners' queues.
+    fn share_listeners(&self) {
+        for (worker_index, worker) in self.workers.iter().enumerate().filter(|_| self.edge.is_loaded()) {
+            worker.tell(ToWorker::Listeners { worker_index, listeners: self.listeners.clone() });
+        }
+    }
+
+    fn take_identity(&self, identity: wire::Identity) {
+        let tls = convert::identity_from_wire(identity).map_err(|error| error.to_string());
+        match tls.and_then(|credentials| Tls::new(credentials).map_err(|error| error.to_string())) {
+            Ok(tls) => {
+                let tls = Arc::new(tls);
+                self.tell_all(|| ToWorker::Identity(Arc::clone(&tls)));
+                self.tls.send_replace(Some(tls));
+            }
+            Err(error) => tracing::error!(error, "refused an identity"),
+        }
+    }
+
+    async fn take_table(&mut self, table: RoutingTable) -> Option<wire::Body> {
+        let held = self.table.as_ref().map(|table| table.version);
+        match held {
+            Some(held) if held >= table.version => Some(held),
+            _ => Some(self.serve(table).await),
+        }
+        .map(|version| wire::Body::TableServed(convert::version_to_wire(version)))
+    }
+
+    async fn take_delta(&mut self, delta: wire::Delta) -> Option<wire::Body> {
+        let Ok(delta) = convert::delta_from_wire(delta) else {
+            tracing::error!("rejected a routing table delta");
+            return None;
+        };
+        let mut table = self.table.as_deref().cloned().unwrap_or_default();
+        let version = match table.apply(delta) {
+            Ok(()) => self.serve(table).await,
+            Err(DeltaRefused::Stale { held, .. }) => held,
+            Err(DeltaRefused::OtherBase { held, .. }) => {
+                return Some(wire::Body::NeedTable(convert::version_to_wire(held)));
+            }
+        };
+        Some(wire::Body::TableServed(convert::version_to_wire(version)))
+    }
+
+    /// Hands the table to every worker and waits until each serves it.
+    async fn serve(&mut self, table: RoutingTable) -> crate::model::ids::ViewVersion {
+        let version = table.version;
+        let table = Arc::new(table);
+        self.table = Some(Arc::clone(&table));
+        self.names.send_replace(Some(Arc::clone(&table)));
+        let mut served = Vec::new();
+        self.tell_all(|| {
+            let (done, wait) = oneshot::channel();
+            served.push(wait);
+            ToWorker::Table { table: Arc::clone(&table), done }
+        });
+        for worker in served {
+            // Lost only with the worker.
+            let _ = worker.await;
+        }
+        version
+    }
+
+    /// Closes the gate on every worker; the answer follows when nothing is in flight.
+    fn close_gate(&self, gate: wire::CloseGate, out: mpsc::Sender<wire::Body>) {
+        let (instance, attempt) = (InstanceId(gate.instance), gate.attempt);
+        let mut waits = Vec::new();
+        self.tell_all(|| {
+            let (closed, wait) = oneshot::channel();
+            waits.push(wait);
+            ToWorker::CloseGate { instance, attempt, closed }
+        });
+        let workers = self.workers.clone();
+        tokio::spawn(async move {
+            let all = async {
+                for wait in waits {
+                    let _ = wait.await;
+                }
+            };
+            let mut in_flight = 0;
+            if tokio::time::timeout(Duration::from_millis(gate.drain_ms), all).await.is_err() {
+                for worker in &workers {
+                    let (reply, count) = oneshot::channel();
+                    worker.tell(ToWorker::InFlight { instance, attempt, reply });
+                    in_flight += count.await.unwrap_or(0);
+                }
+            }
+            let answer = wire::GateClosed { request: gate.request, in_flight };
+            // The node asks again on its next connection.
+            let _ = out.send(wire::Body::GateClosed(answer)).await;
+        });
+    }
+
+    async fn stats(&self) -> Stats {
+        let mut sum = Stats::default();
+        for worker in &self.workers {
+            let (reply, stats) = oneshot::channel();
+            worker.tell(ToWorker::Stats { reply });
+            if let Ok(stats) = stats.await {
+                sum.add(stats);
+            }
+        }
+        sum
+    }
+
+    async fn access_log(&self, query: &AccessQuery) -> AccessPage {
+        let mut page = AccessPage::new(query.request);
+        for worker in &self.workers {
+            let (reply, entries) = oneshot::channel();
+            worker.tell(ToWorker::AccessLog { query: query.clone(), reply });
+            page.add(entries.await.unwrap_or_default());
+        }
+        page
+    }
+
+    fn tell_all(&self, mut message: impl FnMut() -> ToWorker) {
+        for worker in &self.workers {
+            worker.tell(message());
+        }
+    }
+
+    /// No new connections; what is there ends, or is ended after `patience`.
+    async fn drain(&mut self, patience: Duration) {
+        self.sockets.http.clear();
+        self.sockets.hop.clear();
+        self.sockets.inside.clear();
+        self.listeners.clear();
+        self.share_listeners();
+        let mut ends = Vec::new();
+        self.tell_all(|| {
+            let (drained, wait) = oneshot::channel();
+            ends.push(wait);
+            ToWorker::Drain { drained }
+        });
+        let all = async {
+            for end in ends {
+                let _ = end.await;
+            }
+        };
+        // Either way the process ends now.
+        let _ = tokio::time::timeout(patience, all).await;
+    }
+}

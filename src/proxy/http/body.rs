@@ -1,0 +1,471 @@
+//! Concrete body types for proxied requests and responses. Frames are handed on one at a time, so
+//! that each side's flow control reaches the other, and nothing is kept.
+
+use super::guard::Watched;
+use super::headers;
+use crate::proxy::hop::{Raw, Stream};
+use crate::proxy::routing::access_log::{Outcome, Pending};
+use crate::proxy::routing::compress::Gzip;
+use crate::proxy::stats::{ServiceCounters, count};
+use crate::proxy::tick;
+use crate::proxy::upstream::backend::{Lease, Sender};
+use crate::proxy::upstream::exchange::error_chain;
+use crate::proxy::upstream::h2c;
+use crate::proxy::upstream::idle_timeout::IdleTimeout;
+use bytes::Bytes;
+use http::HeaderMap;
+use http_body::{Body, Frame, SizeHint};
+use hyper::body::Incoming;
+use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+/// How much of an upload is kept so that it can be sent again. A hop's owner takes nothing from
+/// a stream before its gate has admitted the request, so no more than the stream's window, the
+/// piece that overran it and the one that waits behind it can have left before a refusal.
+const REPLAY_BYTES: usize = crate::proxy::hop::STREAM_WINDOW as usize + 2 * super::connection::MAX_HEAD_BYTES;
+/// For all uploads of a worker together; who comes later can't be sent again once it was begun.
+const REPLAY_BYTES_IN_ALL: usize = 32 << 20;
+
+/// A frame as it is passed on: what proxies say to each other is said in no trailer.
+fn passed(frame: Frame<Bytes>) -> Frame<Bytes> {
+    match frame.into_trailers() {
+        Ok(mut trailers) => {
+            headers::remove_ours(&mut trailers);
+            Frame::trailers(trailers)
+        }
+        Err(frame) => frame,
+    }
+}
+
+/// Why a body that is sent ends early.
+#[derive(Debug, thiserror::Error)]
+pub enum Cut {
+    #[error(transparent)]
+    Client(#[from] hyper::Error),
+    /// The request goes on elsewhere.
+    #[error("another attempt has taken over")]
+    Abandoned,
+    #[error("the body exceeds the route's max_body")]
+    TooLarge,
+    #[error("the app sent nothing within the route's idle_timeout")]
+    Idle,
+    #[error("the connection broke")]
+    Raw(#[from] std::io::Error),
+}
+
+/// A client's body on its way to a backend. Shared with the request's own task, which has it
+/// sent again from its beginning while all that was taken is still kept.
+#[derive(Debug)]
+pub struct Upload {
+    body: RefCell<Incoming>,
+    length: Option<u64>,
+    kept: RefCell<Kept>,
+    /// Of those that were begun, the one that may take from the body.
+    attempt: Cell<u32>,
+    /// The kept piece that it sends next; beyond them comes the body itself.
+    next: Cell<usize>,
+    touched: Cell<bool>,
+    broken: Cell<bool>,
+    max_bytes: u64,
+    too_large: Cell<bool>,
+    progress_ms: Cell<u64>,
+    counters: Rc<ServiceCounters>,
+}
+
+/// The beginning of an upload.
+#[derive(Debug)]
+struct Kept {
+    pieces: Vec<Piece>,
+    bytes: usize,
+    /// Nothing that was taken is missing.
+    whole: bool,
+    in_all: Rc<Cell<usize>>,
+}
+
+#[derive(Clone, Debug)]
+enum Piece {
+    Data(Bytes),
+    Trailers(HeaderMap),
+}
+
+impl Kept {
+    fn keep(&mut self, frame: &Frame<Bytes>) {
+        if !self.whole {
+            return;
+        }
+        let length = frame.data_ref().map_or(0, Bytes::len);
+        if self.bytes + length > REPLAY_BYTES || self.in_all.get() + length > REPLAY_BYTES_IN_ALL {
+            self.whole = false;
+            return self.forget();
+        }
+        self.bytes += length;
+        self.in_all.set(self.in_all.get() + length);
+        if let Some(data) = frame.data_ref() {
+            self.pieces.push(Piece::Data(data.clone()));
+        } else if let Some(trailers) = frame.trailers_ref() {
+            self.pieces.push(Piece::Trailers(trailers.clone()));
+        }
+    }
+
+    fn forget(&mut self) {
+        self.in_all.set(self.in_all.get() - self.bytes);
+        self.bytes = 0;
+        self.pieces = Vec::new();
+    }
+}
+
+impl Drop for Kept {
+    fn drop(&mut self) {
+        self.forget();
+    }
+}
+
+impl Upload {
+    /// `in_all` counts what all uploads of the worker keep.
+    pub fn new(body: Incoming, counters: Rc<ServiceCounters>, in_all: Rc<Cell<usize>>) -> Self {
+        let length = body.size_hint().exact();
+        let kept = Kept { pieces: Vec::new(), bytes: 0, whole: true, in_all };
+        Self {
+            body: RefCell::new(body),
+            length,
+            kept: RefCell::new(kept),
+            attempt: Cell::new(0),
+            next: Cell::new(0),
+            touched: Cell::new(false),
+            broken: Cell::new(false),
+            max_bytes: u64::MAX,
+            too_large: Cell::new(false),
+            progress_ms: Cell::new(tick::now_ms()),
+            counters,
+        }
+    }
+
+    /// Makes the body fail before it passes on more than `max_bytes`.
+    pub fn limited_to(self, max_bytes: Option<u64>) -> Self {
+        Self { max_bytes: max_bytes.unwrap_or(u64::MAX), ..self }
+    }
+
+    /// Whether part of the announced length has not been sent yet.
+    pub fn is_unfinished(&self) -> bool {
+        self.length.is_some() && !self.body.borrow().is_end_stream()
+    }
+
+    pub fn is_too_large(&self) -> bool {
+        self.too_large.get()
+    }
+
+    /// The body from its beginning, for one more attempt; those before it end.
+    pub fn begin(self: &Rc<Self>) -> Outgoing {
+        self.attempt.set(self.attempt.get() + 1);
+        self.next.set(0);
+        Outgoing::Upload { upload: Rc::clone(self), attempt: self.attempt.get(), sent: 0 }
+    }
+
+    /// In bytes, if the client has said it.
+    pub fn length(&self) -> Option<u64> {
+        self.length
+    }
+
+    /// The client broke it off, or framed it wrongly: no backend is to blame for what follows.
+    pub fn is_broken(&self) -> bool {
+        self.broken.get()
+    }
+
+    /// Some of it was taken.
+    pub fn is_touched(&self) -> bool {
+        self.touched.get()
+    }
+
+    /// Whether all that was taken can be sent again.
+    pub fn is_whole(&self) -> bool {
+        self.kept.borrow().whole
+    }
+
+    /// It was answered: nothing will be sent again.
+    pub fn settle(&self) {
+        let mut kept = self.kept.borrow_mut();
+        kept.whole = false;
+        // What was answered before it was all sent again is still to be sent.
+        let left = kept.pieces.split_off(self.next.replace(0));
+        kept.forget();
+        kept.pieces = left;
+    }
+
+    /// Since bytes were last taken.
+    pub fn quiet_ms(&self) -> u64 {
+        tick::now_ms().saturating_sub(self.progress_ms.get())
+    }
+}
+
+/// What a backend is sent.
+#[derive(Debug)]
+pub enum Outgoing {
+    Empty,
+    Upload {
+        upload: Rc<Upload>,
+        attempt: u32,
+        sent: u64,
+    },
+    /// What is not HTTP any more.
+    Raw(Raw),
+}
+
+impl Body for Outgoing {
+    type Data = Bytes;
+    type Error = Cut;
+
+    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Cut>>> {
+        let (upload, attempt, sent) = match self.get_mut() {
+            Outgoing::Empty => return Poll::Ready(None),
+            Outgoing::Raw(raw) => return raw.poll(cx).map(|frame| frame.map(|f| f.map_err(Cut::from))),
+            Outgoing::Upload { upload, attempt, sent } => (upload, attempt, sent),
+        };
+        if *attempt != upload.attempt.get() {
+            return Poll::Ready(Some(Err(Cut::Abandoned)));
+        }
+        let again = upload.kept.borrow().pieces.get(upload.next.get()).cloned();
+        if let Some(piece) = again {
+            upload.next.set(upload.next.get() + 1);
+            return Poll::Ready(Some(Ok(match piece {
+                Piece::Data(data) => {
+                    *sent += data.len() as u64;
+                    Frame::data(data)
+                }
+                Piece::Trailers(trailers) => Frame::trailers(trailers),
+            })));
+        }
+        let frame = ready!(Pin::new(&mut *upload.body.borrow_mut()).poll_frame(cx));
+        let frame = frame.map(|frame| frame.map(passed));
+        upload.touched.set(true);
+        upload.progress_ms.set(tick::now_ms());
+        upload.broken.set(matches!(frame, Some(Err(_))) || upload.is_broken());
+        if let Some(Ok(frame)) = &frame {
+            let mut kept = upload.kept.borrow_mut();
+            kept.keep(frame);
+            upload.next.set(kept.pieces.len());
+            if let Some(data) = frame.data_ref() {
+                *sent += data.len() as u64;
+                count(&upload.counters.bytes_in, data.len() as u64);
+            }
+            if *sent > upload.max_bytes {
+                upload.too_large.set(true);
+                upload.broken.set(true);
+                kept.whole = false;
+                return Poll::Ready(Some(Err(Cut::TooLarge)));
+            }
+        }
+        Poll::Ready(frame.map(|frame| frame.map_err(Cut::from)))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        match self {
+            Outgoing::Empty => true,
+            Outgoing::Raw(_) => false,
+            Outgoing::Upload { upload, .. } => {
+                upload.next.get() >= upload.kept.borrow().pieces.len() && upload.body.borrow().is_end_stream()
+            }
+        }
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        match self {
+            Outgoing::Empty => SizeHint::with_exact(0),
+            Outgoing::Raw(_) => SizeHint::default(),
+            Outgoing::Upload { upload, sent, .. } => match upload.length {
+                Some(length) => SizeHint::with_exact(length.saturating_sub(*sent)),
+                None => SizeHint::default(),
+            },
+        }
+    }
+}
+
+/// A request being answered: counted until the last byte of its answer has been handed on.
+#[derive(Debug)]
+pub struct Active {
+    watched: Arc<Watched>,
+    counters: Option<Rc<ServiceCounters>>,
+    pub log: Option<Box<Pending>>,
+}
+
+impl Active {
+    pub fn new(watched: Arc<Watched>) -> Self {
+        Self { watched, counters: None, log: None }
+    }
+
+    /// Updates the request's access log record, if it has one.
+    pub fn record(&mut self, update: impl FnOnce(&mut Outcome)) {
+        if let Some(log) = &mut self.log {
+            update(&mut log.outcome);
+        }
+    }
+
+    /// It is this service's.
+    pub fn belongs_to(&mut self, counters: &Rc<ServiceCounters>) {
+        count(&counters.in_flight, 1);
+        self.counters = Some(Rc::clone(counters));
+    }
+}
+
+impl Drop for Active {
+    fn drop(&mut self) {
+        self.watched.request_ends();
+        if let Some(counters) = &self.counters {
+            counters.in_flight.set(counters.in_flight.get().saturating_sub(1));
+        }
+    }
+}
+
+/// What an answer comes on, held until its body has ended.
+#[derive(Debug)]
+pub enum Source {
+    /// Given back to the backend's pool if it ended well.
+    Here(Sender),
+    Multiplexed(#[expect(dead_code, reason = "the reference counts the stream")] Rc<h2c::Connection>),
+    There(#[expect(dead_code, reason = "it counts for as long as it is held")] Stream),
+}
+
+/// A backend's body on its way to the client. Holds what it comes from.
+#[derive(Debug)]
+pub struct Download {
+    /// What was taken of the body already; it comes first.
+    held: VecDeque<Bytes>,
+    body: Incoming,
+    source: Option<(Source, Lease)>,
+    counters: Rc<ServiceCounters>,
+    active: Active,
+}
+
+impl Download {
+    pub fn new(
+        (held, body): (Vec<Bytes>, Incoming),
+        source: Source,
+        lease: Lease,
+        counters: Rc<ServiceCounters>,
+        active: Active,
+    ) -> Self {
+        Self { held: held.into(), body, source: Some((source, lease)), counters, active }
+    }
+
+    pub fn record_error(&mut self, error: &dyn std::error::Error) {
+        self.active
+            .record(|outcome| outcome.cause = Some(format!("incomplete response: {}", error_chain(error))));
+    }
+
+    fn count(&mut self, data: &Bytes) {
+        count(&self.counters.bytes_out, data.len() as u64);
+        self.active.record(|outcome| outcome.bytes += data.len() as u64);
+    }
+
+    fn finish(&mut self) {
+        let Some((Source::Here(mut sender), lease)) = self.source.take() else { return };
+        if !sender.is_reusable {
+            return;
+        }
+        if sender.is_ready() {
+            lease.backend().give_back(sender);
+        } else if !sender.is_closed() {
+            // Its task has not come round yet, or still writes the request: see it through,
+            // uncounted, for a moment.
+            let backend = Rc::clone(lease.backend());
+            tokio::task::spawn_local(async move {
+                if let Ok(Ok(())) = tokio::time::timeout(Duration::from_secs(1), sender.ready()).await {
+                    backend.give_back(sender);
+                }
+            });
+        }
+    }
+}
+
+impl Drop for Download {
+    fn drop(&mut self) {
+        if self.body.is_end_stream() {
+            self.finish();
+        }
+        // Else the connection has more to say that nobody wants: it closes with its sender.
+    }
+}
+
+/// What a client is sent.
+#[derive(Debug)]
+pub enum Reply {
+    Empty {
+        _active: Active,
+    },
+    /// Written by the proxy itself.
+    Page {
+        page: Option<Bytes>,
+        _active: Active,
+    },
+    Download(Download),
+    Gzip(Box<Gzip>),
+    Timed(Box<IdleTimeout>),
+    /// What is not HTTP any more, to a proxy.
+    Raw(Raw),
+}
+
+impl Body for Reply {
+    type Data = Bytes;
+    type Error = Cut;
+
+    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Cut>>> {
+        match self.get_mut() {
+            Reply::Empty { .. } => Poll::Ready(None),
+            Reply::Gzip(gzip) => gzip.poll(cx),
+            Reply::Timed(timed) => timed.poll(cx),
+            Reply::Raw(raw) => raw.poll(cx).map(|frame| frame.map(|f| f.map_err(Cut::from))),
+            Reply::Page { page, .. } => Poll::Ready(page.take().map(|page| Ok(Frame::data(page)))),
+            Reply::Download(download) => {
+                if let Some(data) = download.held.pop_front() {
+                    download.count(&data);
+                    return Poll::Ready(Some(Ok(Frame::data(data))));
+                }
+                let frame = ready!(Pin::new(&mut download.body).poll_frame(cx));
+                match &frame {
+                    Some(Ok(frame)) => {
+                        if let Some(data) = frame.data_ref() {
+                            download.count(data);
+                        }
+                    }
+                    None => download.finish(),
+                    // The connection is broken: it goes with its sender.
+                    Some(Err(error)) => {
+                        download.record_error(error);
+                        download.source = None;
+                    }
+                }
+                Poll::Ready(frame.map(|frame| frame.map(passed).map_err(Cut::from)))
+            }
+        }
+    }
+
+    fn is_end_stream(&self) -> bool {
+        match self {
+            Reply::Empty { .. } => true,
+            Reply::Raw(_) | Reply::Gzip(_) => false,
+            Reply::Timed(timed) => timed.inner.is_end_stream(),
+            Reply::Page { page, .. } => page.is_none(),
+            Reply::Download(download) => download.held.is_empty() && download.body.is_end_stream(),
+        }
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        match self {
+            Reply::Empty { .. } => SizeHint::with_exact(0),
+            Reply::Raw(_) | Reply::Gzip(_) => SizeHint::default(),
+            Reply::Timed(timed) => timed.inner.size_hint(),
+            Reply::Page { page, .. } => {
+                SizeHint::with_exact(page.as_ref().map_or(0, |page| page.len() as u64))
+            }
+            Reply::Download(download) => {
+                let held = download.held.iter().map(|data| data.len() as u64).sum::<u64>();
+                let left = download.body.size_hint();
+                left.exact().map_or(left, |left| SizeHint::with_exact(held + left))
+            }
+        }
+    }
+}

@@ -1,0 +1,364 @@
+//! One request's way at the edge: matched to a route (`routing/`), made ready for its backends, sent
+//! (`proxy/upstream/exchange.rs`), and the answer made ready for the client.
+
+use super::body::{Active, Download, Reply, Source, Upload};
+use super::guard::Watched;
+use super::headers::{self, Peer, X_REQUEST_ID};
+use super::host::Host;
+use super::pages::{self, Problem};
+use super::{host, tunnel};
+use crate::model::routes::matcher::RequestFacts;
+use crate::model::routes::path;
+use crate::proxy::hop;
+use crate::proxy::inside::Entered;
+use crate::proxy::routing::forwarded::Origin;
+use crate::proxy::routing::{Route, compress};
+use crate::proxy::stats::{Unanswered, count};
+use crate::proxy::table::Service;
+use crate::proxy::upstream;
+use crate::proxy::upstream::exchange::{Backends, Exchanged, Failed, UpstreamRequest, exchange};
+use crate::proxy::upstream::idle_timeout::IdleTimeout;
+use crate::proxy::upstream::{pending, sticky};
+use crate::proxy::worker::{ConnectionRegistration, Worker};
+use http::header::{CONNECTION, EXPECT, UPGRADE};
+use http::request::Parts;
+use http::{HeaderValue, Request, Response, StatusCode, Version};
+use http_body::Body;
+use hyper::body::Incoming;
+use hyper::upgrade::OnUpgrade;
+use std::convert::Infallible;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+const BROKEN_BODY: Problem = Problem::Malformed("its body has invalid framing");
+
+const CUT_SHORT: Problem = Problem::Malformed("its body is truncated, or its trailers are too large");
+
+/// The client behind a request.
+#[derive(Debug)]
+pub struct Client {
+    pub peer: Peer,
+    pub watched: Arc<Watched>,
+    /// A container that connected to the app of that number, which alone it may ask for.
+    pub inside: Option<Entered>,
+    /// Taken for as long as anything of the connection is left.
+    pub _place: ConnectionRegistration,
+}
+
+/// Answers one request, whatever happens.
+///
+/// # Errors
+/// Never: hyper's signature has it.
+pub async fn handle(
+    worker: Rc<Worker>,
+    client: Rc<Client>,
+    request: Request<Incoming>,
+) -> Result<Response<Reply>, Infallible> {
+    let number = client.watched.request_begins();
+    let mut active = Active::new(Arc::clone(&client.watched));
+    let (mut parts, body) = request.into_parts();
+    let is_http2 = parts.version == Version::HTTP_2;
+    if client.inside.is_none()
+        && let Some((status, text)) = worker.edge().answer(parts.uri.path(), worker.table().is_some())
+    {
+        return Ok(pages::plain_text(status, text, active));
+    }
+    let origin = client.peer.origin(&parts.headers, |ip| worker.edge().is_trusted(ip));
+    let mut response = match find_route(&worker, &client, &parts, origin, number) {
+        Ok((host, route)) => {
+            let (began, id) =
+                (Instant::now(), headers::request_id(&parts.headers, || worker.fresh_request_id()));
+            let (service, only_failures) = (&route.service, route.options().access_log == Some(false));
+            active.belongs_to(&service.counters);
+            active.log =
+                Some(service.log.begin(&parts, &host.name, id.as_bytes(), origin, began, only_failures));
+            let call = Call { worker: &worker, client: &client, route: &route, origin, number, began };
+            let admitted = match route.is_plain {
+                true => Ok(()),
+                false => Box::pin(call.admit(&mut parts, &host, &body)).await,
+            };
+            let mut response = match admitted {
+                Ok(()) => {
+                    let on_upgrade = parts.extensions.remove();
+                    let ask = call.prepare(parts, body, host, id.clone());
+                    call.forward(&ask, on_upgrade, active).await
+                }
+                Err(problem) => call.refuse(&problem, None, active),
+            };
+            response.headers_mut().entry(X_REQUEST_ID).or_insert(id);
+            route.edit_response(response.headers_mut(), origin);
+            response
+        }
+        Err(problem) => {
+            count(&worker.unrouted, 1);
+            problem.response(active)
+        }
+    };
+    if is_http2 {
+        response.headers_mut().remove(CONNECTION);
+    }
+    Ok(response)
+}
+
+/// Validates the head of the connection's request `number`, and returns its host and route.
+fn find_route(
+    worker: &Worker,
+    client: &Client,
+    parts: &Parts,
+    origin: Origin,
+    number: u64,
+) -> Result<(Host, Rc<Route>), Problem> {
+    // A body that arrived together with its head has been scanned already.
+    if client.watched.broke_body_of(number) {
+        return Err(BROKEN_BODY);
+    }
+    if host::is_refused(&parts.method) {
+        return Err(Problem::MethodRefused);
+    }
+    if parts.headers.get(EXPECT).is_some_and(|e| !e.as_bytes().eq_ignore_ascii_case(b"100-continue")) {
+        return Err(Problem::ExpectationRefused);
+    }
+    let host = host::of_request(parts).map_err(Problem::Malformed)?;
+    if parts.version >= Version::HTTP_2 {
+        headers::check_length(&parts.headers).map_err(Problem::Malformed)?;
+    }
+    // Before the first table nothing is known of any host.
+    let table = worker.table().ok_or(Problem::NothingReady)?;
+    let path = path::normalize(parts.uri.path());
+    let request = facts(parts, &host, &path);
+    let draw = |route: &Route| route.draws(origin.ip, || worker.random());
+    let route = match client.inside.as_ref().map(|entered| table.inside(entered.number)) {
+        None => table.find(&request, draw)?,
+        Some(Some(app)) => app.routes.find(&request, draw)?,
+        Some(None) => return Err(Problem::NoRule { host: host.name }),
+    };
+    Ok((host, Rc::clone(route)))
+}
+
+fn facts<'a>(parts: &'a Parts, host: &'a Host, path: &'a [u8]) -> RequestFacts<'a> {
+    RequestFacts {
+        host: &host.name,
+        method: parts.method.as_str(),
+        raw_path: parts.uri.path(),
+        path,
+        query: parts.uri.query().unwrap_or_default(),
+        headers: &parts.headers,
+    }
+}
+
+/// A request that has a route.
+struct Call<'a> {
+    worker: &'a Rc<Worker>,
+    client: &'a Rc<Client>,
+    route: &'a Route,
+    origin: Origin,
+    /// Position among the requests of its connection.
+    number: u64,
+    began: Instant,
+}
+
+impl Call<'_> {
+    /// Applies the route's policies, and rewrites the target.
+    async fn admit(&self, parts: &mut Parts, host: &Host, body: &Incoming) -> Result<(), Problem> {
+        let path = path::normalize(parts.uri.path());
+        let request = facts(parts, host, &path);
+        if self.client.inside.is_none() {
+            self.route.admit(&request, self.origin, || self.https_port(host)).await?;
+        }
+        if self.route.options().max_body_bytes.is_some_and(|max| body.size_hint().lower() > max) {
+            return Err(Problem::BodyTooLarge);
+        }
+        if let Some(target) = self.route.matcher.rewritten_target(&request) {
+            parts.uri = target
+                .try_into()
+                .map_err(|_| Problem::Malformed("its rewritten target is not a valid URL"))?;
+        }
+        Ok(())
+    }
+
+    /// Returns the port at which this client reaches HTTPS.
+    fn https_port(&self, host: &Host) -> Option<u16> {
+        // A client that came through a load balancer does not see this node's ports.
+        let names_port =
+            host.authority.as_ref().is_some_and(|authority| authority.len() > host.name.len() + 1);
+        if self.client.peer.is_trusted && !names_port {
+            return Some(443);
+        }
+        self.worker.edge().https_port()
+    }
+
+    /// Turns the client's request into the one for the app.
+    fn prepare(&self, mut parts: Parts, body: Incoming, host: Host, id: HeaderValue) -> UpstreamRequest {
+        let (options, service) = (self.route.options(), &self.route.service);
+        let settings = upstream::Settings::new(options, &parts);
+        let has_body = !body.is_end_stream();
+        // A body before an upgrade is valid but unheard of, and mixes two framings: no upgrade then.
+        let protocol = headers::wanted_upgrade(&parts).filter(|_| !has_body);
+        let upgrade = protocol.is_some();
+        headers::prepare_request(&mut parts, host, &self.client.peer, self.origin, protocol, id);
+        let had = service.cookie.as_ref().and_then(|name| sticky::release(&parts.headers, name));
+        let pinned = options.sticky.then(|| sticky::instance(&parts.headers, &service.key)).flatten();
+        self.route.edit_request(&mut parts, || self.worker.random());
+        let upload = has_body.then(|| {
+            let upload = Upload::new(body, Rc::clone(&service.counters), Rc::clone(&self.worker.kept_bytes));
+            Rc::new(upload.limited_to(options.max_body_bytes))
+        });
+        let Parts { method, uri, headers, .. } = parts;
+        UpstreamRequest {
+            method,
+            uri,
+            headers,
+            upload,
+            upgrade,
+            had,
+            pinned,
+            settings,
+            ..UpstreamRequest::default()
+        }
+    }
+
+    async fn forward(
+        &self,
+        ask: &UpstreamRequest,
+        on_upgrade: Option<OnUpgrade>,
+        mut active: Active,
+    ) -> Response<Reply> {
+        let (worker, service, watched) = (self.worker, &self.route.service, &self.client.watched);
+        if let Some(log) = &mut active.log {
+            log.note_trace(&ask.headers);
+        }
+        // The rare paths are boxed, so that they do not enlarge the future of every request.
+        if worker.is_crowded_by(&service.counters) && Box::pin(worker.turns_away(&service.counters)).await {
+            return self.refuse(&Problem::Crowded, None, active);
+        }
+        let unanswered = Unanswered::new(&service.counters);
+        let result = if service.queue.moves() {
+            Err(Failed { problem: Problem::NothingReady, sent: false, nobody_left: true })
+        } else {
+            exchange(worker, Backends::Of(service), &service.counters, ask, Some(self.began)).await
+        };
+        let result = match result {
+            Err(failed) if pending::helps(worker, service, ask, &failed) => {
+                Box::pin(pending::wait(worker, watched, service, ask, self.began, failed)).await
+            }
+            result => result,
+        };
+        if result.is_ok() {
+            unanswered.answered();
+        }
+        active.record(|outcome| outcome.backend = ask.last_backend.get());
+        let problem = match (result, &ask.upload) {
+            (_, Some(_)) if watched.broke_body_of(self.number) => BROKEN_BODY,
+            (_, Some(upload)) if upload.is_too_large() => Problem::BodyTooLarge,
+            (Err(_), Some(upload)) if upload.is_broken() => CUT_SHORT,
+            (Err(failed), _) => failed.for_client(),
+            (Ok(exchanged), _) => {
+                return self.respond(ask, exchanged, on_upgrade.filter(|_| ask.upgrade), active);
+            }
+        };
+        self.refuse(&problem, ask.cause.take(), active)
+    }
+
+    /// Turns the app's response into the one for the client.
+    fn respond(
+        &self,
+        ask: &UpstreamRequest,
+        mut exchanged: Exchanged,
+        on_upgrade: Option<OnUpgrade>,
+        mut active: Active,
+    ) -> Response<Reply> {
+        let (options, service) = (self.route.options(), &self.route.service);
+        let (status, now) = (exchanged.response.status(), Instant::now());
+        std::mem::take(&mut exchanged.attempt).answered(status, now);
+        active.record(|outcome| {
+            outcome.status = Some(status.as_u16());
+            outcome.cause = status.is_server_error().then(|| "the app returned this status".to_owned());
+        });
+        let (instance, release) = (exchanged.lease.backend().key.0, exchanged.lease.backend().release);
+        let mut response = answer(self.client, service, exchanged, on_upgrade, active);
+        service.counters.answered(response.status(), now - self.began);
+        if let Some(name) = service.cookie.as_ref().filter(|_| ask.had != Some(release)) {
+            sticky::set(response.headers_mut(), name, release);
+        }
+        if options.sticky && ask.pinned != Some(instance) {
+            sticky::set_instance(response.headers_mut(), &service.key, instance);
+        }
+        if let Some(ms) = options.idle_timeout_ms {
+            response = response.map(|body| IdleTimeout::wrap(body, Duration::from_millis(ms)));
+        }
+        if options.compress && ask.method != http::Method::HEAD {
+            response = compress::apply(&ask.headers, response);
+        }
+        response
+    }
+
+    /// Returns the proxy's own response. `detail` is the error of the last attempt, if there was one.
+    fn refuse(&self, problem: &Problem, detail: Option<String>, mut active: Active) -> Response<Reply> {
+        let service = &self.route.service;
+        service.counters.answered(problem.status(), self.began.elapsed());
+        if let Some(summary) = problem.cause() {
+            let cause = detail.map_or_else(|| summary.to_owned(), |detail| format!("{summary}: {detail}"));
+            if !matches!(problem, Problem::Maintenance(_)) && service.log.should_warn() {
+                tracing::warn!(app = %service.key.app, status = problem.status().as_u16(), cause, "request failed");
+            }
+            active.record(|outcome| outcome.cause = Some(cause));
+        }
+        problem.response(active)
+    }
+}
+
+fn answer(
+    client: &Rc<Client>,
+    service: &Service,
+    exchanged: Exchanged,
+    on_upgrade: Option<OnUpgrade>,
+    mut active: Active,
+) -> Response<Reply> {
+    let Exchanged { mut response, source, lease, feed, held, .. } = exchanged;
+    let counters = Rc::clone(&service.counters);
+    let by_hop = hop::upgraded_to(response.headers()).filter(|_| matches!(source, Source::There(_)));
+    if let Some(protocol) = by_hop {
+        let (Some(on_upgrade), Some(feed)) = (on_upgrade, feed) else {
+            return Problem::Unreachable.response(active);
+        };
+        let (mut parts, body) = response.into_parts();
+        headers::prepare_response(&mut parts.headers, false);
+        active.record(|outcome| outcome.status = Some(StatusCode::SWITCHING_PROTOCOLS.as_u16()));
+        hop::carry(on_upgrade, feed, body, counters, (Rc::clone(client), lease, source, active));
+        return changing_over(client, parts, protocol);
+    }
+    let upgraded = response.status() == StatusCode::SWITCHING_PROTOCOLS;
+    headers::prepare_response(response.headers_mut(), upgraded);
+    if upgraded {
+        // A backend that changes protocol without having been asked is broken.
+        let Some(on_upgrade) = on_upgrade else { return Problem::Unreachable.response(active) };
+        let backend = hyper::upgrade::on(&mut response);
+        let (parts, _) = response.into_parts();
+        let protocol = parts.headers.get(UPGRADE).cloned().unwrap_or_else(|| HeaderValue::from_static(""));
+        tunnel::spawn(on_upgrade, backend, counters, (Rc::clone(client), lease, active));
+        return changing_over(client, parts, protocol);
+    }
+    let (mut parts, body) = response.into_parts();
+    parts.version = Version::HTTP_11;
+    parts.extensions.clear();
+    Response::from_parts(parts, Reply::Download(Download::new((held, body), source, lease, counters, active)))
+}
+
+/// The 101 for the client.
+fn changing_over(
+    client: &Rc<Client>,
+    mut parts: http::response::Parts,
+    protocol: HeaderValue,
+) -> Response<Reply> {
+    parts.status = StatusCode::SWITCHING_PROTOCOLS;
+    parts.version = Version::HTTP_11;
+    parts.extensions.clear();
+    parts.headers.insert(UPGRADE, protocol);
+    parts.headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));
+    let reply = Reply::Empty { _active: Active::new(Arc::clone(&client.watched)) };
+    client.watched.request_begins();
+    // Before the client can see the 101, and so before it can send what is not HTTP.
+    client.watched.becomes_raw();
+    Response::from_parts(parts, reply)
+}

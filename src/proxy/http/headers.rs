@@ -1,0 +1,367 @@
+//! Rewrites hop-by-hop and forwarding headers (RFC 9110 §7.6, RFC 7239, X-Forwarded-*). A single
+//! scan finds the headers to remove; most requests have none.
+
+use super::host::Host;
+use crate::proxy::hop;
+use crate::proxy::routing::forwarded::Origin;
+use http::header::{
+    self, CONNECTION, COOKIE, EXPECT, HOST, HeaderMap, HeaderName, HeaderValue, PROXY_AUTHENTICATE,
+    PROXY_AUTHORIZATION, TE, TRANSFER_ENCODING, UPGRADE,
+};
+use http::request::Parts;
+use http::{Method, Uri, Version};
+
+pub use crate::proxy::routing::forwarded::Peer;
+
+pub const X_REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
+const KEEP_ALIVE: HeaderName = HeaderName::from_static("keep-alive");
+const PROXY_CONNECTION: HeaderName = HeaderName::from_static("proxy-connection");
+const HTTP2_SETTINGS: HeaderName = HeaderName::from_static("http2-settings");
+
+/// The forwarded headers and the request id.
+const ADDED_HEADERS: usize = 6;
+/// Some frameworks take the client's address, or the real target of a request, from these.
+const CLAIMS: [&str; 9] = [
+    "x-real-ip",
+    "x-original-for",
+    "x-original-host",
+    "x-original-method",
+    "x-original-prefix",
+    "x-original-proto",
+    "x-original-uri",
+    "x-original-url",
+    "x-rewrite-url",
+];
+
+/// Returns the client's request id, or a new one.
+pub fn request_id(headers: &HeaderMap, fresh: impl FnOnce() -> HeaderValue) -> HeaderValue {
+    headers.get(X_REQUEST_ID).filter(|id| !id.is_empty()).cloned().unwrap_or_else(fresh)
+}
+
+/// The protocol that the client asks to change to, if the request may do that: `h2c` is not
+/// passed on, for a backend that took it up would get frames that this proxy can't read.
+pub fn wanted_upgrade(parts: &Parts) -> Option<HeaderValue> {
+    let wanted = parts.headers.get(UPGRADE)?;
+    let is_h2c = |text: &str| text.split(',').any(|p| p.trim().eq_ignore_ascii_case("h2c"));
+    let fits = parts.version == Version::HTTP_11
+        && lists(&parts.headers, "upgrade")
+        && wanted.to_str().is_ok_and(|text| !is_h2c(text));
+    fits.then(|| wanted.clone())
+}
+
+fn lists(headers: &HeaderMap, option: &str) -> bool {
+    let names = |value: &HeaderValue| {
+        value.to_str().is_ok_and(|text| text.split(',').any(|name| name.trim().eq_ignore_ascii_case(option)))
+    };
+    headers.get_all(CONNECTION).iter().any(names)
+}
+
+/// Makes a client's request into the one for the backend.
+pub fn prepare_request(
+    parts: &mut Parts,
+    host: Host,
+    peer: &Peer,
+    origin: Origin,
+    upgrade: Option<HeaderValue>,
+    id: HeaderValue,
+) {
+    let wants_trailers = parts.headers.get(TE).is_some_and(|te| {
+        te.to_str().is_ok_and(|te| te.split(',').any(|part| part.trim().eq_ignore_ascii_case("trailers")))
+    });
+    let headers = &mut parts.headers;
+    remove_hop_by_hop(headers);
+    remove_claims(headers, peer.is_trusted);
+    if parts.version >= Version::HTTP_2 {
+        join_cookies(headers);
+    }
+    if wants_trailers {
+        headers.insert(TE, HeaderValue::from_static("trailers"));
+        headers.insert(CONNECTION, HeaderValue::from_static("te"));
+    }
+    if let Some(upgrade) = upgrade {
+        headers.insert(UPGRADE, upgrade);
+        headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));
+    }
+    let authority = host.authority.unwrap_or_else(|| HeaderValue::from_static(""));
+    headers.reserve(ADDED_HEADERS);
+    peer.set_headers(headers, origin, authority.clone());
+    headers.insert(HOST, authority);
+    headers.insert(X_REQUEST_ID, id);
+    if parts.uri.authority().is_some() {
+        parts.uri = origin_form(&parts.method, &parts.uri);
+    }
+    parts.version = Version::HTTP_11;
+}
+
+/// The target without scheme and host (RFC 9112 §3.2.1, §3.2.4).
+fn origin_form(method: &Method, uri: &Uri) -> Uri {
+    match uri.path_and_query() {
+        Some(_) if *method == Method::OPTIONS && uri.path() == "*" => Uri::from_static("*"),
+        Some(path) if path.as_str().starts_with('/') => Uri::from(path.clone()),
+        // `http://host?query`
+        Some(path) => format!("/{}", path.as_str()).parse().unwrap_or_default(),
+        None => Uri::from_static("/"),
+    }
+}
+
+/// Makes a backend's answer into the one for the client.
+pub fn prepare_response(headers: &mut HeaderMap, upgraded: bool) {
+    let upgrade = if upgraded { headers.remove(UPGRADE) } else { None };
+    remove_hop_by_hop(headers);
+    remove_ours(headers);
+    if let Some(upgrade) = upgrade {
+        headers.insert(UPGRADE, upgrade);
+        headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));
+    }
+}
+
+/// What proxies say to each other is for nobody else, and nobody else's to say.
+pub fn remove_ours(headers: &mut HeaderMap) {
+    if headers.keys().any(hop::is_ours) {
+        let ours: Vec<HeaderName> = headers.keys().filter(|name| hop::is_ours(name)).cloned().collect();
+        for name in ours {
+            headers.remove(name);
+        }
+    }
+}
+
+/// HTTP/1's scanner has looked at this; HTTP/2 comes by another way, and leaves here as HTTP/1,
+/// where two lengths mean two things.
+///
+/// # Errors
+/// There are several, or it is no number.
+pub fn check_length(headers: &HeaderMap) -> Result<(), &'static str> {
+    let mut lengths = headers.get_all(header::CONTENT_LENGTH).iter();
+    let Some(length) = lengths.next() else { return Ok(()) };
+    let digits = (1..=18).contains(&length.len()) && length.as_bytes().iter().all(u8::is_ascii_digit);
+    if !digits {
+        return Err("Content-Length is not a number");
+    }
+    if lengths.next().is_some() { Err("two Content-Lengths") } else { Ok(()) }
+}
+
+/// What is meant for the next hop alone, and what `Connection` lists as such. `Trailer` stays:
+/// trailers are passed on.
+pub fn remove_hop_by_hop(headers: &mut HeaderMap) {
+    let mut found = [false; HOPS];
+    for name in headers.keys() {
+        if let Some(at) = HOP_BY_HOP.iter().position(|hop| hop == name) {
+            found[at] = true;
+        }
+    }
+    if found[0] {
+        remove_listed(headers);
+    }
+    for (name, _) in HOP_BY_HOP.iter().zip(found).filter(|(_, found)| *found) {
+        headers.remove(name);
+    }
+}
+
+/// `Connection` first. `Expect` is met by this hop: hyper says 100 when the body is wanted.
+const HOPS: usize = 10;
+static HOP_BY_HOP: [HeaderName; HOPS] = [
+    CONNECTION,
+    TE,
+    TRANSFER_ENCODING,
+    UPGRADE,
+    EXPECT,
+    PROXY_AUTHENTICATE,
+    PROXY_AUTHORIZATION,
+    KEEP_ALIVE,
+    PROXY_CONNECTION,
+    HTTP2_SETTINGS,
+];
+
+fn remove_listed(headers: &mut HeaderMap) {
+    let listed: Vec<HeaderName> = headers
+        .get_all(CONNECTION)
+        .iter()
+        .filter_map(|value| value.to_str().ok())
+        .flat_map(|text| text.split(','))
+        .map(str::trim)
+        // The usual words name no header, or one that goes anyway.
+        .filter(|name| {
+            !["close", "keep-alive", "upgrade", "te", ""].iter().any(|w| name.eq_ignore_ascii_case(w))
+        })
+        .filter_map(|name| name.parse().ok())
+        .collect();
+    for name in listed {
+        // Framing is not the client's to remove: without a length the message has another end.
+        if name != header::CONTENT_LENGTH && name != HOST {
+            headers.remove(name);
+        }
+    }
+}
+
+/// What only a proxy may claim: set anew afterwards, or not at all. Underscores count as
+/// hyphens, since CGI-like backends take them for the same.
+fn remove_claims(headers: &mut HeaderMap, is_trusted: bool) {
+    let is_claim = |name: &&HeaderName| {
+        let bytes = name.as_str().as_bytes();
+        let starts = |with: &str| {
+            bytes.len() >= with.len()
+                && bytes.iter().zip(with.bytes()).all(|(b, w)| *b == w || (*b == b'_' && w == b'-'))
+        };
+        match bytes.first() {
+            // A trusted proxy cleans the usual spelling only.
+            Some(b'x' | b'f') if is_trusted && !bytes.contains(&b'_') => false,
+            Some(b'x') => {
+                starts("x-forwarded")
+                    || starts("x-original-forwarded")
+                    || CLAIMS.iter().any(|claim| bytes.len() == claim.len() && starts(claim))
+            }
+            Some(b'f') => bytes == b"forwarded",
+            // No such field exists, but CGI programs take it for their HTTP_PROXY (CVE-2016-5385).
+            Some(b'p') => bytes == b"proxy",
+            Some(b'n') => hop::is_ours(name),
+            _ => false,
+        }
+    };
+    let claims: Vec<HeaderName> = headers.keys().filter(is_claim).cloned().collect();
+    for name in claims {
+        headers.remove(name);
+    }
+}
+
+/// HTTP/2 may send each cookie on its own; HTTP/1 has one field (RFC 9113 §8.2.3).
+pub fn join_cookies(headers: &mut HeaderMap) {
+    if headers.get_all(COOKIE).iter().nth(1).is_none() {
+        return;
+    }
+    let parts: Vec<&[u8]> = headers.get_all(COOKIE).iter().map(HeaderValue::as_bytes).collect();
+    if let Ok(joined) = HeaderValue::from_bytes(&parts.join(&b"; "[..])) {
+        headers.insert(COOKIE, joined);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use http::Request;
+
+    fn prepared(request: http::request::Builder) -> Parts {
+        let mut parts = request.body(()).unwrap().into_parts().0;
+        let upgrade = wanted_upgrade(&parts);
+        let host = crate::proxy::http::host::of_request(&parts).unwrap();
+        let id = request_id(&parts.headers, || HeaderValue::from_static("fresh"));
+        let peer = Peer::new([192, 0, 2, 1].into());
+        let origin = peer.origin(&parts.headers, |_| false);
+        prepare_request(&mut parts, host, &peer, origin, upgrade, id);
+        parts
+    }
+
+    fn text<'a>(parts: &'a Parts, name: &str) -> Vec<&'a str> {
+        parts.headers.get_all(name).iter().map(|value| value.to_str().unwrap()).collect()
+    }
+
+    #[test]
+    fn spoofed_claims_are_replaced_however_they_are_spelled() {
+        let parts = prepared(
+            Request::get("/x")
+                .header("host", "a:8080")
+                .header("x-forwarded-for", "6.6.6.6")
+                .header("x-forwarded-for", "7.7.7.7")
+                .header("x_forwarded_for", "6.6.6.6")
+                .header("x-forwarded-proto", "https")
+                .header("x-forwarded-port", "443")
+                .header("x-forwarded", "for=6.6.6.6")
+                .header("forwarded", "for=6.6.6.6")
+                .header("x_real-ip", "6.6.6.6")
+                .header("proxy", "http://6.6.6.6")
+                .header("nodectl-hop", "6.6.6.6")
+                .header("nodectl_upgrade", "6.6.6.6")
+                .header("x-request-id", "theirs")
+                .header("x-original-url", "/6.6.6.6")
+                .header("x-original-filename", "stays"),
+        );
+        assert_eq!(text(&parts, "x-forwarded-for"), ["192.0.2.1"]);
+        assert_eq!(text(&parts, "x-real-ip"), ["192.0.2.1"]);
+        assert_eq!(text(&parts, "x-forwarded-proto"), ["http"]);
+        assert_eq!(text(&parts, "x-forwarded-host"), ["a:8080"]);
+        assert_eq!(text(&parts, "forwarded"), ["for=192.0.2.1;proto=http"]);
+        assert_eq!(text(&parts, "x-request-id"), ["theirs"]);
+        assert_eq!(text(&parts, "x-original-filename"), ["stays"]);
+        let spoofed =
+            parts.headers.values().any(|value| value.as_bytes().windows(7).any(|w| w == b"6.6.6.6"));
+        assert!(!spoofed, "{:?}", parts.headers);
+        assert!(!parts.headers.contains_key("x-forwarded-port"));
+    }
+
+    #[test]
+    fn hop_by_hop_headers_end_here() {
+        let parts = prepared(
+            Request::post("/")
+                .header("host", "a")
+                .header("connection", "close, X-Secret, Content-Length, Host")
+                .header("connection", "x-more")
+                .header("x-secret", "1")
+                .header("x-more", "1")
+                .header("content-length", "3")
+                .header("keep-alive", "1")
+                .header("proxy-connection", "keep-alive")
+                .header("proxy-authorization", "x")
+                .header("te", "gzip")
+                .header("upgrade", "h2c")
+                .header("http2-settings", "x")
+                .header("expect", "100-continue"),
+        );
+        for gone in
+            ["connection", "x-secret", "x-more", "keep-alive", "proxy-connection", "te", "upgrade", "expect"]
+        {
+            assert!(!parts.headers.contains_key(gone), "{gone}");
+        }
+        assert_eq!(text(&parts, "content-length"), ["3"]);
+        assert_eq!(text(&parts, "host"), ["a"]);
+    }
+
+    #[test]
+    fn upgrade_and_te_trailers_are_made_anew_for_the_next_hop() {
+        let asked = |upgrade: &str| {
+            Request::get("/").header("host", "a").header("connection", "Upgrade").header("upgrade", upgrade)
+        };
+        let parts = prepared(asked("websocket"));
+        assert_eq!(
+            (text(&parts, "upgrade"), text(&parts, "connection")),
+            (vec!["websocket"], vec!["upgrade"])
+        );
+        let parts = prepared(asked("websocket, h2c"));
+        assert_eq!((text(&parts, "upgrade"), text(&parts, "connection")), (vec![], vec![]));
+        let parts = prepared(Request::get("/").header("host", "a").header("te", "trailers, deflate"));
+        assert_eq!((text(&parts, "te"), text(&parts, "connection")), (vec!["trailers"], vec!["te"]));
+    }
+
+    #[test]
+    fn length_is_one_number_or_none() {
+        for (lengths, expected) in [
+            (&[][..], true),
+            (&["0"], true),
+            (&["123"], true),
+            (&["1", "1"], false),
+            (&["1", "2"], false),
+            (&["1, 1"], false),
+            (&["+1"], false),
+            (&["-1"], false),
+            (&[""], false),
+            (&["9999999999999999999"], false),
+        ] {
+            let mut headers = HeaderMap::new();
+            for length in lengths {
+                headers.append("content-length", HeaderValue::from_static(length));
+            }
+            assert_eq!(check_length(&headers).is_ok(), expected, "{lengths:?}");
+        }
+    }
+
+    #[test]
+    fn targets_become_origin_form_and_cookies_one_field() {
+        for (target, expected) in
+            [("http://a/x?y", "/x?y"), ("http://a", "/"), ("http://a?y", "/?y"), ("/x", "/x")]
+        {
+            let parts = prepared(Request::get(target).header("host", "a"));
+            assert_eq!(parts.uri.to_string(), expected, "{target}");
+        }
+        let request = Request::get("http://a/").version(Version::HTTP_2);
+        let parts = prepared(request.header("cookie", "a=1").header("cookie", "b=2"));
+        assert_eq!((text(&parts, "cookie"), text(&parts, "host")), (vec!["a=1; b=2"], vec!["a"]));
+    }
+}

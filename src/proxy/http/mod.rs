@@ -1,0 +1,12 @@
+//! HTTP towards clients: connections, framing, headers and bodies.
+
+pub(super) mod body;
+pub(super) mod connection;
+pub(super) mod forward;
+pub mod framing;
+pub(super) mod guard;
+pub(super) mod headers;
+pub(super) mod host;
+pub(super) mod pages;
+#[doc(hidden)] // public for the fuzz target
+pub(super) mod tunnel;

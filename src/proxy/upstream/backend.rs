@@ -1,0 +1,359 @@
+//! Per-worker backend state: route, load, connection pool, gate and recent refusals. Nothing here
+//! is shared between threads.
+
+use super::h2c;
+use super::health::Health;
+use super::informational::{Bounded, Heads};
+use crate::model::ids::InstanceId;
+use crate::model::ids::ReleaseNumber;
+use crate::model::routes;
+use crate::proxy::hop::Peer;
+use crate::proxy::http::body::Outgoing;
+use crate::proxy::http::connection::MAX_HEADER_FIELDS;
+use crate::proxy::tick;
+use http::{Request, Response};
+use hyper::body::Incoming;
+use hyper::client::conn::TrySendError;
+use hyper::client::conn::http1::{self, SendRequest};
+use hyper_util::rt::TokioIo;
+use std::cell::{Cell, RefCell};
+use std::io;
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::time::Duration;
+use tokio::net::TcpStream;
+use tokio::sync::{Notify, oneshot};
+
+/// (instance, attempt): what names a backend. An address alone never does.
+pub type Key = (InstanceId, u32);
+
+/// A connection to an app, for one request after another.
+#[derive(Debug)]
+pub struct Sender {
+    requests: SendRequest<Outgoing>,
+    heads: Heads,
+    /// It may go back to the pool after the current exchange.
+    pub is_reusable: bool,
+}
+
+impl Sender {
+    /// The answer; an error may have the request with it, if nothing of it was sent.
+    pub fn try_send_request(
+        &mut self,
+        request: Request<Outgoing>,
+    ) -> impl Future<Output = Result<Response<Incoming>, TrySendError<Request<Outgoing>>>> + use<> {
+        self.heads.expect();
+        let (heads, answer) = (self.heads.clone(), self.requests.try_send_request(request));
+        async move {
+            let answer = answer.await;
+            heads.found();
+            answer
+        }
+    }
+
+    pub fn is_closed(&self) -> bool {
+        self.requests.is_closed()
+    }
+
+    pub fn is_ready(&self) -> bool {
+        self.requests.is_ready()
+    }
+
+    /// Waits for the end of what came before.
+    pub async fn ready(&mut self) -> hyper::Result<()> {
+        self.requests.ready().await
+    }
+}
+
+/// Idle connections are kept this long. A request that meets the app's own close is sent again.
+const IDLE_MS: u64 = 4_000;
+/// A request that cannot be sent twice must not meet that close (gunicorn: 2 s), so it reuses a connection
+/// only this soon. Under load all are that fresh; otherwise a new local connection costs little.
+const FRESH_MS: u64 = 250;
+/// Beyond this many idle connections to one backend a worker keeps no more.
+const MAX_IDLE: usize = 256;
+/// A refusal sets a backend aside for this long, doubled with each that follows at once.
+const SET_ASIDE_MS: u64 = 200;
+const SET_ASIDE_MAX_MS: u64 = 10_000;
+
+/// The kernel takes a connection before its app does. One that was just made may not be the app's yet
+/// when it is signalled, and would be lost with it: for so long a gate waits for it as for a request.
+const YOUNG: Duration = Duration::from_secs(1);
+
+/// How a backend is reached.
+#[derive(Clone, Debug)]
+pub enum Way {
+    Here(SocketAddr),
+    /// By a hop to its node's proxy.
+    There(Rc<Peer>),
+}
+
+impl PartialEq for Way {
+    fn eq(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Way::Here(one), Way::Here(two)) => one == two,
+            (Way::There(one), Way::There(two)) => Rc::ptr_eq(one, two),
+            _ => false,
+        }
+    }
+}
+
+#[derive(Debug)]
+pub struct Backend {
+    pub key: Key,
+    pub way: Way,
+    pub release: ReleaseNumber,
+    pub requests: Cell<u64>,
+    in_flight: Cell<u64>,
+    /// TCP connections: a load like requests, but their end is the app's own to decide, so a gate
+    /// that closes does not wait for them, unless they are young.
+    streams: Cell<u64>,
+    young: Cell<u64>,
+    idle: RefCell<Vec<(Sender, u64)>>,
+    pub h2c: h2c::Pool,
+    /// The owner's gate: no request may be sent any more.
+    closed: Cell<bool>,
+    /// No longer in the table: connections are not kept.
+    gone: Cell<bool>,
+    refusals: Cell<u32>,
+    set_aside_until_ms: Cell<u64>,
+    /// Its owner has said that it is gone: not asked again before there is a newer table.
+    stale: Cell<bool>,
+    pub health: Health,
+    idles: Notify,
+}
+
+impl Backend {
+    /// `is_new`: it comes to others, which this worker knows already.
+    pub fn new(backend: &routes::Backend, way: Way, closed: bool, is_new: bool) -> Self {
+        Self {
+            key: (backend.instance, backend.attempt),
+            way,
+            release: backend.release,
+            requests: Cell::new(0),
+            in_flight: Cell::new(0),
+            streams: Cell::new(0),
+            young: Cell::new(0),
+            idle: RefCell::new(Vec::new()),
+            h2c: h2c::Pool::default(),
+            closed: Cell::new(closed),
+            gone: Cell::new(false),
+            refusals: Cell::new(0),
+            set_aside_until_ms: Cell::new(0),
+            stale: Cell::new(false),
+            health: Health::new(tick::now_ms(), is_new),
+            idles: Notify::new(),
+        }
+    }
+
+    /// Whether requests may be sent there at all.
+    pub fn is_open(&self) -> bool {
+        !self.closed.get() && !self.stale.get()
+    }
+
+    /// Whether nothing speaks against it: neither it nor its node has failed lately.
+    pub fn is_good(&self) -> bool {
+        let node = match &self.way {
+            Way::Here(_) => true,
+            Way::There(peer) => peer.is_good(),
+        };
+        node && self.is_open() && !self.is_set_aside() && !self.health.is_left_out(tick::now_ms())
+    }
+
+    pub fn is_here(&self) -> bool {
+        matches!(self.way, Way::Here(_))
+    }
+
+    pub fn set_stale(&self, stale: bool) {
+        self.stale.set(stale);
+    }
+
+    /// Requests and TCP connections.
+    pub fn in_flight(&self) -> u64 {
+        self.in_flight.get() + self.streams.get()
+    }
+
+    /// What a gate that closes waits for.
+    pub fn requests_in_flight(&self) -> u64 {
+        self.in_flight.get() + self.young.get()
+    }
+
+    /// See [`Health::warmth`].
+    pub fn warmth(&self) -> u32 {
+        self.health.warmth(tick::now_ms())
+    }
+
+    /// Counts a request until the lease is dropped.
+    pub fn lease(self: &Rc<Self>) -> Lease {
+        self.in_flight.set(self.in_flight.get() + 1);
+        Lease(Rc::clone(self))
+    }
+
+    /// Counts a TCP connection until the lease is dropped.
+    pub fn lease_stream(self: &Rc<Self>) -> StreamLease {
+        self.streams.set(self.streams.get() + 1);
+        let (alive, ended) = oneshot::channel();
+        if self.is_here() {
+            self.young.set(self.young.get() + 1);
+            let backend = Rc::clone(self);
+            tokio::task::spawn_local(async move {
+                let _ = tokio::time::timeout(YOUNG, ended).await;
+                backend.young.set(backend.young.get() - 1);
+                backend.idles.notify_waiters();
+            });
+        }
+        StreamLease { backend: Rc::clone(self), _alive: alive }
+    }
+
+    pub fn close(&self) {
+        self.closed.set(true);
+        self.h2c.clear();
+        self.idle.borrow_mut().clear();
+    }
+
+    /// It left the table.
+    pub fn leave(&self) {
+        self.gone.set(true);
+        self.h2c.clear();
+        self.idle.borrow_mut().clear();
+    }
+
+    /// Ends when nothing is in flight that a gate waits for.
+    pub async fn idle(&self) {
+        while self.requests_in_flight() > 0 {
+            self.idles.notified().await;
+        }
+    }
+
+    /// A connection that is open and free; the one used last, so that others may age.
+    pub fn take_idle(&self, is_repeatable: bool) -> Option<Sender> {
+        let max_idle_ms = if is_repeatable { IDLE_MS } else { FRESH_MS };
+        let mut idle = self.idle.borrow_mut();
+        loop {
+            let (sender, since) = idle.pop()?;
+            if !sender.is_closed() && sender.is_ready() && tick::now_ms().saturating_sub(since) < max_idle_ms
+            {
+                return Some(sender);
+            }
+        }
+    }
+
+    /// Keeps a connection whose exchange has ended.
+    pub fn give_back(&self, sender: Sender) {
+        let mut idle = self.idle.borrow_mut();
+        if !self.gone.get() && !self.closed.get() && idle.len() < MAX_IDLE && !sender.is_closed() {
+            idle.push((sender, tick::now_ms()));
+        }
+    }
+
+    /// Closes connections that were idle for too long.
+    pub fn sweep(&self) {
+        let now = tick::now_ms();
+        self.h2c.sweep(now);
+        self.idle.borrow_mut().retain(|(sender, since)| !sender.is_closed() && now - since < IDLE_MS);
+    }
+
+    pub fn is_set_aside(&self) -> bool {
+        self.set_aside_until_ms.get() > tick::now_ms()
+    }
+
+    /// It refused or broke a connection; gives whether that is news.
+    pub fn refused(&self) -> bool {
+        let news = !self.is_set_aside();
+        if news {
+            let refusals = self.refusals.get();
+            self.refusals.set(refusals.saturating_add(1));
+            let pause = (SET_ASIDE_MS << refusals.min(10)).min(SET_ASIDE_MAX_MS);
+            self.set_aside_until_ms.set(tick::now_ms() + pause);
+            self.idle.borrow_mut().clear();
+        }
+        news
+    }
+
+    /// It answered.
+    pub fn answered(&self) {
+        if self.refusals.get() > 0 {
+            self.refusals.set(0);
+            self.set_aside_until_ms.set(0);
+        }
+    }
+
+    /// A new connection.
+    ///
+    /// # Errors
+    /// Refused, reset, or not there within `timeout`.
+    pub async fn connect(&self, timeout: Duration) -> io::Result<Sender> {
+        let (stream, heads) = Bounded::new(self.connect_stream(timeout).await?, false);
+        let (requests, connection) = http1::Builder::new()
+            .max_headers(MAX_HEADER_FIELDS)
+            .handshake(TokioIo::new(stream))
+            .await
+            .map_err(io::Error::other)?;
+        tokio::task::spawn_local(async move {
+            // What went wrong is told to whoever waits for an answer.
+            let _ = connection.await;
+        });
+        Ok(Sender { requests, heads, is_reusable: true })
+    }
+
+    /// A new connection for one request that may leave HTTP.
+    ///
+    /// # Errors
+    /// As [`Backend::connect`].
+    pub async fn connect_for_upgrade(&self, timeout: Duration) -> io::Result<Sender> {
+        let (stream, heads) = Bounded::new(self.connect_stream(timeout).await?, true);
+        let (requests, connection) = http1::Builder::new()
+            .max_headers(MAX_HEADER_FIELDS)
+            .handshake(TokioIo::new(stream))
+            .await
+            .map_err(io::Error::other)?;
+        tokio::task::spawn_local(async move {
+            let _ = connection.with_upgrades().await;
+        });
+        Ok(Sender { requests, heads, is_reusable: true })
+    }
+
+    /// # Errors
+    /// As [`Backend::connect`].
+    pub async fn connect_stream(&self, timeout: Duration) -> io::Result<TcpStream> {
+        let Way::Here(address) = self.way else { return Err(io::ErrorKind::AddrNotAvailable.into()) };
+        let connecting = TcpStream::connect(address);
+        let stream =
+            tokio::time::timeout(timeout, connecting).await.map_err(|_| io::ErrorKind::TimedOut)??;
+        stream.set_nodelay(true)?;
+        Ok(stream)
+    }
+}
+
+/// One request in flight to a backend.
+#[derive(Debug)]
+pub struct Lease(Rc<Backend>);
+
+impl Lease {
+    pub fn backend(&self) -> &Rc<Backend> {
+        &self.0
+    }
+}
+
+/// One TCP connection to a backend.
+#[derive(Debug)]
+pub struct StreamLease {
+    backend: Rc<Backend>,
+    _alive: oneshot::Sender<()>,
+}
+
+impl Drop for StreamLease {
+    fn drop(&mut self) {
+        self.backend.streams.set(self.backend.streams.get() - 1);
+    }
+}
+
+impl Drop for Lease {
+    fn drop(&mut self) {
+        let left = self.0.in_flight.get() - 1;
+        self.0.in_flight.set(left);
+        if left == 0 {
+            self.0.idles.notify_waiters();
+        }
+    }
+}

@@ -1,0 +1,315 @@
+//! Load balancing: selects a backend for a request. Pure; randomness is an argument.
+//!
+//! ```text
+//! shares? ─► the release whose turn it is ─┐
+//!                                          ├─► this zone: the less loaded of two ─► new? busy? ─► another
+//! none ────► all releases alike ───────────┘        (none will do: other zones)
+//! ```
+//! Zones are preferred within a release only, so that its share holds wherever its instances are.
+//! A backend on this node and one on another of the same zone differ by their load alone; at the
+//! same load the one that costs no hop is taken.
+
+use super::backend::{Backend, Key};
+use super::health::{Record, WARM};
+use crate::model::ids::{InstanceId, ReleaseNumber};
+use crate::proxy::tick;
+use std::cell::Cell;
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+/// A request leaves its zone when the backend that was picked in it has more than twice the
+/// requests in flight of one in another zone, and this many more: a handful in flight says
+/// nothing of a backend's load, and the way to another zone costs a millisecond or two. Each
+/// worker counts its own requests only.
+const SPILL_OVER: u64 = 8;
+/// One in so many backends may be left out for its failures, and one at least.
+const LEFT_OUT_PART: usize = 3;
+/// Turns that a balance may have behind it when it begins. Shares are small numbers, mostly of a
+/// hundred: with more, workers begin less far apart.
+const MAX_PHASE: u64 = 10_000;
+
+/// The backends of a service, as they are picked from.
+#[derive(Debug)]
+pub struct Balance {
+    /// One for all, or one for each release that has a share, the largest first, and then one for all
+    /// others: they get nothing while any of those before is there.
+    groups: Vec<Group>,
+    shared: usize,
+    count: usize,
+}
+
+/// Backends among which a request's share has no say.
+#[derive(Debug)]
+struct Group {
+    release: Option<ReleaseNumber>,
+    share: i64,
+    /// How much it is owed (smooth weighted round-robin, as nginx has it).
+    owed: Cell<i64>,
+    near: Tier,
+    far: Tier,
+}
+
+/// Backends of the own zone, or of all others.
+#[derive(Debug, Default)]
+struct Tier(Vec<Rc<Backend>>);
+
+/// The release that is to have a request: drawn once, however often it is tried.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Drawn(usize);
+
+impl Balance {
+    /// Each with whether it is in the own zone. `phase` is by chance: workers begin at different turns,
+    /// so that they are exact together, too.
+    pub fn new(
+        backends: Vec<(Rc<Backend>, bool)>,
+        shares: &BTreeMap<ReleaseNumber, u32>,
+        phase: impl FnOnce() -> u64,
+    ) -> Self {
+        let count = backends.len();
+        let mut shares: Vec<(ReleaseNumber, i64)> = shares
+            .iter()
+            .filter(|(_, share)| **share > 0)
+            .map(|(of, share)| (*of, (*share).into()))
+            .collect();
+        if shares.is_empty() {
+            return Self { groups: vec![Group::new(None, 1, backends)], shared: 1, count };
+        }
+        shares.sort_by_key(|(release, share)| (-share, *release));
+        let divisor = shares.iter().fold(0, |divisor, (_, share)| greatest_common_divisor(divisor, *share));
+        let mut rest = backends;
+        let mut groups = Vec::with_capacity(shares.len() + 1);
+        for (release, share) in shares {
+            let (own, others) = rest.into_iter().partition(|(backend, _)| backend.release == release);
+            rest = others;
+            groups.push(Group::new(Some(release), share / divisor, own));
+        }
+        let shared = groups.len();
+        groups.push(Group::new(None, 0, rest));
+        let balance = Self { groups, shared, count };
+        balance.begin_at(phase());
+        balance
+    }
+
+    /// Of one backend that was chosen elsewhere.
+    pub fn of_one(backend: Rc<Backend>) -> Self {
+        Self { groups: vec![Group::new(None, 1, vec![(backend, true)])], shared: 1, count: 1 }
+    }
+
+    pub fn iter(&self) -> impl Iterator<Item = &Rc<Backend>> {
+        self.groups.iter().flat_map(Group::iter)
+    }
+
+    /// Whether requests are shared out between releases, so that it matters who got which.
+    pub fn is_split(&self) -> bool {
+        self.shared > 1
+    }
+
+    /// Whether nothing speaks against one that may have requests.
+    pub fn is_good(&self) -> bool {
+        self.has_other(&[])
+    }
+
+    /// Whether one that was not tried is good.
+    pub fn has_other(&self, tried: &[Key]) -> bool {
+        self.eligible().iter().any(|group| group.has_good(tried))
+    }
+
+    /// Whose turn it is. `wanted`: the release that this client has had.
+    pub fn draw(&self, wanted: Option<ReleaseNumber>) -> Drawn {
+        if self.shared < 2 {
+            return Drawn(0);
+        }
+        let groups = &self.groups[..self.shared];
+        if wanted.is_some()
+            && let Some(at) = groups.iter().position(|group| group.release == wanted)
+            && groups[at].has_good(&[])
+        {
+            return Drawn(at);
+        }
+        // A release of which none will do has no turns, and the others share what it would have had.
+        Drawn(next_turn(groups, |group| group.has_good(&[])).unwrap_or(0))
+    }
+
+    /// Returns the instance that a sticky cookie names, if it is healthy and its release receives traffic.
+    pub fn pinned(&self, instance: InstanceId, tried: &[Key]) -> Option<Rc<Backend>> {
+        let mut eligible = self.eligible().iter().flat_map(Group::iter);
+        eligible
+            .find(|backend| backend.key.0 == instance && backend.is_good() && !tried.contains(&backend.key))
+            .cloned()
+    }
+
+    /// A backend for one attempt; those that failed lately only when there is no other.
+    pub fn pick(&self, drawn: Drawn, tried: &[Key], mut random: impl FnMut() -> u64) -> Option<Rc<Backend>> {
+        let may = |backend: &Rc<Backend>| backend.is_open() && !tried.contains(&backend.key);
+        if self.count == 1 {
+            return self.iter().next().filter(|only| may(only)).cloned();
+        }
+        let good = |backend: &Rc<Backend>| backend.is_good() && !tried.contains(&backend.key);
+        let groups = self.eligible();
+        let picked = groups.get(drawn.0).and_then(|group| group.pick(&good, &mut random));
+        picked
+            // Its release has none that will do: better another release than no answer.
+            .or_else(|| groups.iter().find_map(|group| group.pick(&good, &mut random)))
+            .or_else(|| {
+                let all = groups.iter().flat_map(Group::iter);
+                all.filter(|backend| may(backend)).min_by_key(|b| (b.in_flight(), random()))
+            })
+            .cloned()
+    }
+
+    /// Takes note of how a backend answered. One that fails where others do not is left out for a
+    /// while, as long as enough are left; gives whether that happened now. Others are those of its
+    /// release where requests are shared out: one on trial fails in public, or its judge sees nothing.
+    pub fn answered(&self, backend: &Backend, well: bool) -> bool {
+        if self.count == 1 {
+            return false;
+        }
+        let now = tick::now_ms();
+        backend.health.answered(well, now);
+        if well || backend.health.is_left_out(now) || !backend.health.fails(now) {
+            return false;
+        }
+        let Some(group) = self.groups.iter().find(|group| group.iter().any(|b| b.key == backend.key)) else {
+            return false;
+        };
+        let (mut others, mut count, mut left_out) = (Record::default(), 1, 1);
+        for other in group.iter().filter(|other| other.key != backend.key) {
+            count += 1;
+            left_out += usize::from(other.health.is_left_out(now));
+            others = others.and(other.health.record(now));
+        }
+        let too_many = count == 1 || left_out > (count / LEFT_OUT_PART).max(1);
+        if too_many || !others.is_fine() {
+            return false;
+        }
+        backend.health.leave_out(now);
+        true
+    }
+
+    /// Those that may have requests: releases with a share while one of them is there.
+    fn eligible(&self) -> &[Group] {
+        let (shared, rest) = self.groups.split_at(self.shared);
+        let is_there = |group: &Group| group.iter().any(|backend| backend.is_open());
+        if rest.is_empty() || shared.iter().any(is_there) { shared } else { rest }
+    }
+
+    fn begin_at(&self, phase: u64) {
+        let groups = &self.groups[..self.shared];
+        let round: i64 = groups.iter().map(|group| group.share).sum();
+        for _ in 0..phase % round.unsigned_abs().clamp(1, MAX_PHASE) {
+            next_turn(groups, |_| true);
+        }
+    }
+}
+
+fn next_turn(groups: &[Group], may: impl Fn(&Group) -> bool) -> Option<usize> {
+    let (mut round, mut next) = (0, None);
+    for (at, group) in groups.iter().enumerate().filter(|(_, group)| may(group)) {
+        round += group.share;
+        group.owed.set(group.owed.get() + group.share);
+        if next.is_none_or(|next: usize| group.owed.get() > groups[next].owed.get()) {
+            next = Some(at);
+        }
+    }
+    let group = &groups[next?];
+    group.owed.set(group.owed.get() - round);
+    next
+}
+
+fn greatest_common_divisor(one: i64, two: i64) -> i64 {
+    if one == 0 { two } else { greatest_common_divisor(two % one, one) }
+}
+
+impl Group {
+    fn new(release: Option<ReleaseNumber>, share: i64, backends: Vec<(Rc<Backend>, bool)>) -> Self {
+        let (near, far): (Vec<_>, Vec<_>) = backends.into_iter().partition(|(_, near)| *near);
+        let tier = |of: Vec<(Rc<Backend>, bool)>| Tier(of.into_iter().map(|(b, _)| b).collect());
+        Self { release, share, owed: Cell::new(0), near: tier(near), far: tier(far) }
+    }
+
+    fn iter(&self) -> impl Iterator<Item = &Rc<Backend>> {
+        self.near.0.iter().chain(&self.far.0)
+    }
+
+    fn has_good(&self, tried: &[Key]) -> bool {
+        self.iter().any(|backend| backend.is_good() && !tried.contains(&backend.key))
+    }
+
+    fn pick(
+        &self,
+        good: &impl Fn(&Rc<Backend>) -> bool,
+        random: &mut impl FnMut() -> u64,
+    ) -> Option<&Rc<Backend>> {
+        let picked = self.by_load(good, random)?;
+        let warmth = picked.warmth();
+        if warmth == WARM {
+            return Some(picked);
+        }
+        // New, and so without load: it would have every request, were others not preferred to it, the more
+        // so the longer they have been there.
+        let near = self.near.warmer(warmth, good, random);
+        let other = near.or_else(|| self.far.warmer(warmth, good, random));
+        other.filter(|other| random() % u64::from(other.warmth()) >= u64::from(warmth)).or(Some(picked))
+    }
+
+    fn by_load(
+        &self,
+        good: &impl Fn(&Rc<Backend>) -> bool,
+        random: &mut impl FnMut() -> u64,
+    ) -> Option<&Rc<Backend>> {
+        let Some(near) = self.near.pick(good, random) else { return self.far.pick(good, random) };
+        if near.in_flight() <= SPILL_OVER {
+            return Some(near);
+        }
+        match self.far.pick(good, random) {
+            Some(far) if near.in_flight() > 2 * far.in_flight() + SPILL_OVER => Some(far),
+            _ => Some(near),
+        }
+    }
+}
+
+impl Tier {
+    /// The less loaded of two that chance picks (Mitzenmacher, "The Power of Two Choices"), of those
+    /// that are good.
+    fn pick(
+        &self,
+        good: &impl Fn(&Rc<Backend>) -> bool,
+        random: &mut impl FnMut() -> u64,
+    ) -> Option<&Rc<Backend>> {
+        match self.0.as_slice() {
+            [] => return None,
+            [only] => return good(only).then_some(only),
+            _ => {}
+        }
+        let mut draw = || &self.0[(random() % self.0.len() as u64) as usize];
+        let (one, two) = (draw(), draw());
+        match (good(one), good(two)) {
+            (true, true) => return Some(less_loaded(one, two)),
+            (true, false) => return Some(one),
+            (false, true) => return Some(two),
+            (false, false) => {}
+        }
+        // Chance hit none that will do: look at all.
+        self.0.iter().filter(|backend| good(backend)).min_by_key(|b| (b.in_flight(), random()))
+    }
+
+    /// The one that has been there longest, and of several the least loaded.
+    fn warmer(
+        &self,
+        than: u32,
+        good: &impl Fn(&Rc<Backend>) -> bool,
+        random: &mut impl FnMut() -> u64,
+    ) -> Option<&Rc<Backend>> {
+        let warmer = self.0.iter().filter(|backend| backend.warmth() > than && good(backend));
+        warmer.min_by_key(|backend| (Reverse(backend.warmth()), backend.in_flight(), random()))
+    }
+}
+
+fn less_loaded<'a>(one: &'a Rc<Backend>, two: &'a Rc<Backend>) -> &'a Rc<Backend> {
+    let cost = |backend: &Rc<Backend>| (backend.in_flight(), !backend.is_here());
+    if cost(two) < cost(one) { two } else { one }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,475 @@
+//! Tries a request against backends until one responds. Retries only when repeating the request is
+//! safe.
+//!
+//! ```text
+//! pick a backend ─► here: a connection (pooled or new)  ─► answered ─► done
+//!       ▲           there: a stream to its owner's proxy │
+//!       │                                                ├ nothing was sent, or the owner refused it: any method
+//!       └────────────────── try another ─────────────────┴ broken, or its node is in doubt: what may happen twice
+//! ```
+
+use super::backend::{Backend, Key, Lease, Way};
+use super::balance::{Balance, Drawn};
+use super::h2c;
+use crate::model::ids::{InstanceId, ReleaseNumber};
+use crate::proxy::by_release::Attempt;
+use crate::proxy::hop;
+use crate::proxy::http::body::{Outgoing, Source, Upload};
+use crate::proxy::http::pages::Problem;
+use crate::proxy::stats::{ServiceCounters, count};
+use crate::proxy::table::Service;
+use crate::proxy::upstream;
+use crate::proxy::worker::Worker;
+use bytes::Bytes;
+use http::header::TRANSFER_ENCODING;
+use http::{HeaderMap, HeaderValue, Method, Request, Response, Uri};
+use hyper::body::Incoming;
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+/// Backends that one request may be sent to and break; a bound for a day on which all are broken.
+const MAX_BROKEN: usize = 5;
+/// Backends that may refuse one before anything was sent: a release of many instances that has
+/// just been replaced.
+const MAX_REFUSED: usize = 24;
+/// Nodes hear of a change within milliseconds of each other, so who knows more waits for the one
+/// who knows less: a second in all, if there is nobody else to ask.
+const FIRST_WAIT: Duration = Duration::from_millis(8);
+const LAST_WAIT: Duration = Duration::from_millis(600);
+/// Connections to one backend that may have closed just before they were used.
+const MAX_CLOSED: usize = 3;
+
+/// A request prepared for a backend, which can be sent more than once.
+#[derive(Debug, Default)]
+pub struct UpstreamRequest {
+    pub method: Method,
+    pub uri: Uri,
+    pub headers: HeaderMap,
+    pub upload: Option<Rc<Upload>>,
+    /// It wants to leave HTTP.
+    pub upgrade: bool,
+    /// The release that its client has had before, and is to keep.
+    pub had: Option<ReleaseNumber>,
+    /// The instance that its sticky cookie names.
+    pub pinned: Option<InstanceId>,
+    pub settings: upstream::Settings,
+    /// The backend of the last attempt, and its error: for the access log.
+    pub last_backend: Cell<Option<(InstanceId, ReleaseNumber)>>,
+    pub cause: RefCell<Option<String>>,
+}
+
+/// The backends that a request may go to.
+#[derive(Clone, Copy, Debug)]
+pub enum Backends<'a> {
+    /// Those in the newest table, so that a waiting request sees replacements as soon as they are ready.
+    Of(&'a Service),
+    /// Chosen by the node that the request came from.
+    Fixed(&'a Balance),
+}
+
+impl Backends<'_> {
+    fn with<T>(self, read: impl FnOnce(&Balance) -> T) -> T {
+        match self {
+            Backends::Of(service) => read(&service.newest().as_deref().unwrap_or(service).backends),
+            Backends::Fixed(balance) => read(balance),
+        }
+    }
+}
+
+impl UpstreamRequest {
+    fn request(&self) -> Request<Outgoing> {
+        let mut request = Request::new(self.body());
+        *request.method_mut() = self.method.clone();
+        *request.uri_mut() = self.uri.clone();
+        *request.headers_mut() = self.headers.clone();
+        // Without the header, hyper drops the body of a GET or HEAD whose length is unknown.
+        if self.upload.as_ref().is_some_and(|upload| upload.length().is_none()) {
+            request.headers_mut().insert(TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
+        }
+        request
+    }
+
+    pub fn timeout(&self, worker: &Worker) -> Duration {
+        self.settings.timeout.unwrap_or(worker.limits().response_timeout)
+    }
+
+    pub fn connect_timeout(&self, worker: &Worker) -> Duration {
+        self.settings.connect_timeout.unwrap_or(worker.limits().connect_timeout)
+    }
+
+    pub fn record_cause(&self, cause: String) {
+        self.cause.replace(Some(cause));
+    }
+
+    /// Attempts that may fail after the request was sent.
+    fn max_broken(&self) -> usize {
+        self.settings.retries.map_or(MAX_BROKEN, |retries| usize::from(retries) + 1)
+    }
+
+    /// Its body, from the beginning.
+    pub fn body(&self) -> Outgoing {
+        self.upload.as_ref().map_or(Outgoing::Empty, Upload::begin)
+    }
+
+    /// Whether all of it can be sent again.
+    pub fn is_whole(&self) -> bool {
+        self.upload.as_ref().is_none_or(|upload| upload.is_whole())
+    }
+
+    /// Whether it may be sent again although a backend may have acted on it (RFC 9110 §9.2.2).
+    pub fn may_happen_twice(&self) -> bool {
+        self.method.is_idempotent() && self.is_whole() && self.settings.retries != Some(0)
+    }
+
+    /// The client broke off its own body.
+    fn is_to_blame(&self) -> bool {
+        self.upload.as_ref().is_some_and(|upload| upload.is_broken())
+    }
+
+    /// A body of which nothing was taken: whoever broke off has not acted on it.
+    fn is_untouched_upload(&self) -> bool {
+        self.upload.as_ref().is_some_and(|upload| !upload.is_touched())
+    }
+}
+
+/// A backend's answer, and what it came on.
+#[derive(Debug)]
+pub struct Exchanged {
+    pub response: Response<Incoming>,
+    pub source: Source,
+    pub lease: Lease,
+    /// The beginning of its body, where that was waited for.
+    pub held: Vec<Bytes>,
+    /// To the backend's side, if it is to leave HTTP by a hop.
+    pub feed: Option<hop::Feed>,
+    /// To be told what came of it.
+    pub attempt: Attempt,
+}
+
+impl Exchanged {
+    pub fn new(response: Response<Incoming>, source: Source, lease: Lease, feed: Option<hop::Feed>) -> Self {
+        Self { response, source, lease, feed, held: Vec::new(), attempt: Attempt::default() }
+    }
+}
+
+/// How an attempt ended without an answer.
+#[derive(Debug)]
+pub enum Failure {
+    /// Nothing of it was processed: another backend may have it, whatever the method.
+    NotSent(Problem),
+    /// Nor was it: the app took no connection.
+    Refused,
+    /// Nor was anything of this: its own proxy has not heard of it yet, since we know more.
+    NotYet,
+    /// A connection that was kept had closed: nobody's fault, and nothing was sent.
+    Closed,
+    /// It broke after something was sent: the app, a connection that was kept, its node.
+    Broken(By),
+    /// Its node is in doubt, and there is another that may have it.
+    Doubted,
+    /// There is no use in another attempt.
+    Final(Problem),
+}
+
+/// Who broke off.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum By {
+    App,
+    Kept,
+    Node,
+}
+
+/// Why there is no answer.
+#[derive(Debug)]
+pub struct Failed {
+    pub problem: Problem,
+    /// A backend may have acted on it.
+    pub sent: bool,
+    /// There was nobody left to try, or enough have not taken it: who comes next may.
+    pub nobody_left: bool,
+}
+
+impl Failed {
+    /// What nobody has had may be tried again by its client, whatever it is: 503 says so.
+    pub fn for_client(self) -> Problem {
+        match self.problem {
+            Problem::Unreachable if !self.sent => Problem::NothingReady,
+            problem => problem,
+        }
+    }
+}
+
+/// `began`: when, where it is counted; `None` at the end of a hop, since it was counted at its beginning.
+///
+/// # Errors
+/// No backend has answered.
+pub async fn exchange(
+    worker: &Rc<Worker>,
+    backends: Backends<'_>,
+    counters: &ServiceCounters,
+    ask: &UpstreamRequest,
+    began: Option<Instant>,
+) -> Result<Exchanged, Failed> {
+    let mut drawn = backends.with(|balance| balance.draw(ask.had));
+    let (mut tried, mut broken, mut closed, mut sent) = (Vec::new(), 0, 0, false);
+    let mut problem = Problem::NothingReady;
+    // Those whose owners are a moment behind us, and how long to wait for the last of them.
+    let (mut early, mut wait) = (Vec::new(), FIRST_WAIT);
+    // One that was kept has failed: the next try is on a new connection.
+    let mut anew = ask.upgrade;
+    for attempt in 0..MAX_REFUSED {
+        if attempt > 0 {
+            count(&counters.retries, 1);
+        }
+        let pick = |balance: &Balance| {
+            let pinned = ask.pinned.and_then(|instance| balance.pinned(instance, &tried));
+            pinned.or_else(|| balance.pick(drawn, &tried, || worker.random()))
+        };
+        let Some(backend) = backends.with(pick) else {
+            if early.is_empty() {
+                return Err(Failed { problem, sent, nobody_left: true });
+            }
+            tokio::time::sleep(wait).await;
+            wait *= 2;
+            tried.retain(|key| !early.contains(key));
+            early.clear();
+            continue;
+        };
+        let since = if attempt == 0 { began } else { began.map(|_| Instant::now()) };
+        let heard = counters.releases.attempt(backend.release, since, ask.upload.is_some());
+        let failure = match send(worker, backends, &backend, &tried, ask, anew).await {
+            Ok(exchanged) => {
+                if let Some(upload) = &ask.upload {
+                    upload.settle();
+                }
+                worker.budget_earned();
+                note(worker, backends, counters, &backend, !exchanged.response.status().is_server_error());
+                return Ok(Exchanged { attempt: heard, ..exchanged });
+            }
+            Err(failure) => failure,
+        };
+        if ask.is_to_blame() || !failure.is_of_app(ask) {
+            heard.forget();
+        } else {
+            note(worker, backends, counters, &backend, false);
+            if matches!(failure, Failure::Final(Problem::TimedOut)) { heard.late() } else { heard.failed() }
+        }
+        match failure {
+            Failure::NotYet => {
+                problem = Problem::NothingReady;
+                tried.push(backend.key);
+                if wait < LAST_WAIT {
+                    early.push(backend.key);
+                }
+            }
+            Failure::NotSent(why) => {
+                problem = why;
+                tried.push(backend.key);
+            }
+            Failure::Refused => {
+                problem = Problem::Unreachable;
+                tried.push(backend.key);
+            }
+            Failure::Closed => {
+                (problem, anew, closed) = (Problem::Unreachable, true, closed + 1);
+                if closed == MAX_CLOSED {
+                    tried.push(backend.key);
+                }
+            }
+            Failure::Doubted => {
+                (problem, sent, broken) = (Problem::Unreachable, true, broken + 1);
+                tried.push(backend.key);
+                if broken >= ask.max_broken() || (broken > 1 && !worker.budget_spent()) {
+                    break;
+                }
+            }
+            Failure::Broken(by) => {
+                (problem, sent, anew, broken) = (Problem::Unreachable, true, true, broken + 1);
+                if !backend.is_here() {
+                    tried.push(backend.key);
+                }
+                if by == By::App {
+                    // Whatever is wrong with this release, the one that most people have is the better bet.
+                    drawn = Drawn::default();
+                }
+                // A kept connection that died costs nothing: the next try is on a new one, so it
+                // happens once to a request, and an app that closes after each answer is not down.
+                // Nor does a node that went, the first time: whoever is left has its whole load,
+                // and nobody gets the load of a request twice.
+                let free = by == By::Kept || (by == By::Node && broken == 1);
+                let again = ask.may_happen_twice() || ask.is_untouched_upload();
+                if !again || broken >= ask.max_broken() || !(free || worker.budget_spent()) {
+                    break;
+                }
+            }
+            Failure::Final(why) => {
+                (problem, sent) = (why, true);
+                break;
+            }
+        }
+        if !ask.is_whole() {
+            break;
+        }
+    }
+    // While all instances are replaced, they may all be asked again and again before the first takes it.
+    Err(Failed { problem, sent, nobody_left: !sent })
+}
+
+/// Makes one attempt. The paths that a local HTTP/1 app does not need are boxed, to keep every request's future small.
+async fn send(
+    worker: &Rc<Worker>,
+    backends: Backends<'_>,
+    backend: &Rc<Backend>,
+    tried: &[Key],
+    ask: &UpstreamRequest,
+    anew: bool,
+) -> Result<Exchanged, Failure> {
+    ask.last_backend.set(Some((backend.key.0, backend.release)));
+    let lease = backend.lease();
+    let ended = match &backend.way {
+        Way::Here(_) if ask.settings.is_h2c && !ask.upgrade => {
+            Box::pin(h2c::attempt(worker, lease, ask)).await
+        }
+        Way::Here(_) => here(worker, lease, ask, anew).await,
+        Way::There(peer) => {
+            // While no other backend is good, it is better to keep waiting for this one.
+            let another = || backends.with(|balance| balance.has_other(&[tried, &[backend.key]].concat()));
+            Box::pin(hop::attempt(worker, lease, peer, ask, another)).await
+        }
+    };
+    match ended {
+        Err(Failure::Final(Problem::TimedOut)) => {
+            ask.record_cause(format!("no response within {:?}", ask.timeout(worker)))
+        }
+        Err(Failure::Doubted) => ask.record_cause("the instance's node stopped responding".to_owned()),
+        _ => {}
+    }
+    ended
+}
+
+impl Failure {
+    /// Whether the app has had the request, or should have, and has not answered.
+    fn is_of_app(&self, ask: &UpstreamRequest) -> bool {
+        match self {
+            Failure::Refused | Failure::Broken(By::App) => true,
+            // What goes again at once has lost nothing but a connection that was idle.
+            Failure::Broken(By::Kept) => !ask.may_happen_twice(),
+            Failure::Final(problem) => matches!(problem, Problem::TimedOut | Problem::Unreachable),
+            _ => false,
+        }
+    }
+}
+
+/// Takes note of how a backend did; the node hears if it is left out from now on.
+fn note(worker: &Worker, backends: Backends<'_>, counters: &ServiceCounters, backend: &Backend, well: bool) {
+    if backends.with(|balance| balance.answered(backend, well)) {
+        count(&counters.left_out, 1);
+        if backend.is_here() {
+            worker.tell_trouble(backend, "it fails more often than other instances".to_owned());
+        }
+    }
+}
+
+/// One attempt at an instance of this node.
+async fn here(
+    worker: &Rc<Worker>,
+    lease: Lease,
+    ask: &UpstreamRequest,
+    anew: bool,
+) -> Result<Exchanged, Failure> {
+    let backend = Rc::clone(lease.backend());
+    let kept = if anew { None } else { backend.take_idle(ask.may_happen_twice() && ask.upload.is_none()) };
+    let was_kept = kept.is_some();
+    let mut sender = match kept {
+        Some(sender) => sender,
+        None => Box::pin(connect(worker, &backend, ask)).await?,
+    };
+    // The gate may have closed while the connection was made.
+    if !backend.is_open() {
+        return Err(Failure::NotSent(Problem::NothingReady));
+    }
+    count(&backend.requests, 1);
+    let sent = sender.try_send_request(ask.request());
+    let mut error = match in_time(sent, ask.timeout(worker), ask.upload.as_deref()).await {
+        None => return Err(Failure::Final(Problem::TimedOut)),
+        Some(Ok(response)) => {
+            backend.answered();
+            // An app that left a body unread may close the connection without announcing it, as gunicorn does.
+            sender.is_reusable = ask
+                .upload
+                .as_ref()
+                .is_none_or(|upload| response.status().as_u16() < 400 && !upload.is_unfinished());
+            return Ok(Exchanged::new(response, Source::Here(sender), lease, None));
+        }
+        Some(Err(error)) => error,
+    };
+    let hint =
+        if error.error().is_parse() { " (an HTTP/2 app needs protocol = \"h2c\" on its route)" } else { "" };
+    ask.record_cause(error_chain(error.error()) + hint);
+    if error.take_message().is_some() {
+        return Err(Failure::Closed);
+    }
+    let broke = error.error().is_incomplete_message() || error.error().is_canceled() || is_io(error.error());
+    if !broke {
+        return Err(Failure::Final(Problem::Unreachable));
+    }
+    if !was_kept {
+        worker.refused(&backend, || format!("broke a new connection: {}", error.error()));
+    }
+    Err(Failure::Broken(if was_kept { By::Kept } else { By::App }))
+}
+
+async fn connect(
+    worker: &Worker,
+    backend: &Backend,
+    ask: &UpstreamRequest,
+) -> Result<super::backend::Sender, Failure> {
+    let timeout = ask.connect_timeout(worker);
+    let connected =
+        if ask.upgrade { backend.connect_for_upgrade(timeout).await } else { backend.connect(timeout).await };
+    connected.map_err(|error| connect_failed(worker, backend, ask, &error))
+}
+
+/// Records that an app accepted no connection.
+pub fn connect_failed(
+    worker: &Worker,
+    backend: &Backend,
+    ask: &UpstreamRequest,
+    error: &std::io::Error,
+) -> Failure {
+    let cause = format!("could not connect: {error}");
+    worker.refused(backend, || cause.clone());
+    ask.record_cause(cause);
+    Failure::Refused
+}
+
+/// Returns an error and its sources on one line.
+pub fn error_chain(error: &dyn std::error::Error) -> String {
+    let sources = std::iter::successors(error.source(), |source| (*source).source());
+    sources.fold(error.to_string(), |text, source| format!("{text}: {source}"))
+}
+
+fn is_io(error: &hyper::Error) -> bool {
+    std::error::Error::source(error).is_some_and(|source| source.is::<std::io::Error>())
+}
+
+/// The answer, or `None` when there was none for `timeout`, beginning anew while the client
+/// still uploads.
+pub async fn in_time<T>(
+    sent: impl Future<Output = T>,
+    timeout: Duration,
+    upload: Option<&Upload>,
+) -> Option<T> {
+    let mut sent = std::pin::pin!(sent);
+    let mut wait = timeout;
+    loop {
+        match tokio::time::timeout(wait, &mut sent).await {
+            Ok(result) => return Some(result),
+            Err(_) => {
+                let quiet = Duration::from_millis(upload?.quiet_ms());
+                wait = timeout.checked_sub(quiet).filter(|left| !left.is_zero())?;
+            }
+        }
+    }
+}

@@ -1,0 +1,403 @@
+//! Queues requests while no instance is ready but one is expected: on first start, while replacing
+//! an exclusive process, or after a node failure.
+//!
+//! ```text
+//!  nothing took it ─► a place in the lot (of all workers) ─► the queue (of one service, one worker)
+//!                       │ none left                             │ an instance is ready: a few, then more
+//!                       ▼                                       ▼ with each answer
+//!                      503 ◄──────── time is over ───────────  sent, as any other
+//! ```
+//! Nothing is read of a body meanwhile: HTTP/1 leaves it in the socket, of HTTP/2 a window's worth may be
+//! here already, and counts. Only the proxy to which the client came lets it wait: the owner at the end of a hop
+//! answers at once.
+
+use super::exchange::{Backends, Exchanged, Failed, UpstreamRequest, exchange};
+use crate::model::ids::AppKey;
+use crate::proxy::hop::STREAM_WINDOW;
+use crate::proxy::http::guard::Watched;
+use crate::proxy::stats::{ServiceCounters, count};
+use crate::proxy::table::Service;
+use crate::proxy::tick;
+use crate::proxy::worker::Worker;
+use std::cell::{Cell, RefCell};
+use std::collections::{HashMap, VecDeque};
+use std::rc::Rc;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+use tokio::sync::oneshot;
+
+/// Of one app, so that one that never starts leaves room for others.
+const MOST_OF_AN_APP: usize = 100;
+const MOST: usize = 4096;
+const MOST_BYTES: usize = 64 << 20;
+/// How long one waits for those of before to finish, at most: they have 10 s, or as long as they asked for. With
+/// the 10 s of its own it is less than what a connection may stand still for.
+const MOST_FOR_OTHERS: Duration = Duration::from_secs(45);
+/// Let go at first: an instance that has just started is slow with its first answers. As many again with
+/// each look of the worker, since there are requests that are meant to be answered late.
+const FEW: usize = 4;
+
+/// Counts waiting requests across all workers. Only waiting requests take the lock.
+#[derive(Debug, Default)]
+pub struct PendingQueue(Mutex<Taken>);
+
+#[derive(Debug, Default)]
+struct Taken {
+    requests: usize,
+    bytes: usize,
+    by_app: HashMap<AppKey, usize>,
+}
+
+/// A slot in the pending queue, released on drop.
+#[derive(Debug)]
+struct QueueSlot {
+    lot: Arc<PendingQueue>,
+    app: AppKey,
+    bytes: usize,
+}
+
+impl PendingQueue {
+    fn take(self: &Arc<Self>, app: &AppKey, bytes: usize) -> Option<QueueSlot> {
+        let mut taken = self.0.lock().expect("no panic while it is locked");
+        let of_app = taken.by_app.get(app).copied().unwrap_or(0);
+        if of_app >= MOST_OF_AN_APP || taken.requests >= MOST || taken.bytes + bytes > MOST_BYTES {
+            return None;
+        }
+        taken.by_app.insert(app.clone(), of_app + 1);
+        taken.requests += 1;
+        taken.bytes += bytes;
+        Some(QueueSlot { lot: Arc::clone(self), app: app.clone(), bytes })
+    }
+}
+
+impl Drop for QueueSlot {
+    fn drop(&mut self) {
+        let mut taken = self.lot.0.lock().expect("no panic while it is locked");
+        taken.requests -= 1;
+        taken.bytes -= self.bytes;
+        if let Some(of_app) = taken.by_app.get_mut(&self.app) {
+            *of_app -= 1;
+            if *of_app == 0 {
+                taken.by_app.remove(&self.app);
+            }
+        }
+    }
+}
+
+/// Those who wait for a service in one worker, in the order in which they came.
+#[derive(Debug, Default)]
+pub struct Queue {
+    waiting: RefCell<VecDeque<oneshot::Sender<Turn>>>,
+    /// An instance is ready, and there are still some who wait: who comes now is behind them.
+    moves: Cell<bool>,
+    /// Let go, and not answered yet.
+    out: Cell<usize>,
+    most_out: Cell<usize>,
+    /// When one of before was last seen to be leaving still.
+    left: Cell<Option<Instant>>,
+}
+
+/// What lets one of them go, and the next ones when it was answered.
+#[derive(Debug)]
+struct Turn {
+    /// As the newest table has it.
+    service: Rc<Service>,
+    answered: bool,
+}
+
+impl Queue {
+    pub fn is_empty(&self) -> bool {
+        self.waiting.borrow().is_empty()
+    }
+
+    /// Whether who comes has to wait for others.
+    pub fn moves(&self) -> bool {
+        self.moves.get()
+    }
+
+    fn join(&self) -> oneshot::Receiver<Turn> {
+        let (sender, turn) = oneshot::channel();
+        let mut waiting = self.waiting.borrow_mut();
+        if waiting.len() >= 2 * MOST_OF_AN_APP {
+            // Most of them have left.
+            waiting.retain(|sender| !sender.is_closed());
+        }
+        waiting.push_back(sender);
+        turn
+    }
+
+    /// Ends when somebody who came then has waited for so long, not counting what those of before took to
+    /// finish.
+    async fn too_long(&self, came: Instant, most: Duration) {
+        loop {
+            let begins = self.left.get().map_or(came, |left| left.clamp(came, came + MOST_FOR_OTHERS));
+            let until = begins + most;
+            if until <= Instant::now() {
+                return;
+            }
+            tokio::time::sleep_until(until.into()).await;
+        }
+    }
+
+    /// Nobody is coming any more.
+    pub fn give_up(&self) {
+        self.moves.set(false);
+        // Told without being borrowed: they may come again.
+        drop(self.waiting.take());
+    }
+
+    /// Lets a few go, if an instance of `service` is ready; the worker looks now and then.
+    pub fn look(service: &Rc<Service>) {
+        let queue = &service.queue;
+        if !service.may_come() {
+            return queue.give_up();
+        }
+        if service.leaving {
+            queue.left.set(Some(Instant::now()));
+        }
+        let most_out = if queue.moves.get() { queue.most_out.get() } else { queue.out.get() };
+        queue.most_out.set(most_out + FEW);
+        Self::go_on(service);
+    }
+
+    fn go_on(service: &Rc<Service>) {
+        let queue = &service.queue;
+        let is_ready = service.backends.is_good();
+        queue.moves.set(is_ready);
+        while is_ready && queue.out.get() < queue.most_out.get() {
+            let next = queue.waiting.borrow_mut().pop_front();
+            let Some(next) = next else { return queue.moves.set(false) };
+            if !next.is_closed() {
+                queue.out.set(queue.out.get() + 1);
+                // Nobody leaves between the look and this.
+                let _ = next.send(Turn { service: Rc::clone(service), answered: false });
+            }
+        }
+    }
+}
+
+impl Drop for Turn {
+    fn drop(&mut self) {
+        let queue = &self.service.queue;
+        queue.out.set(queue.out.get() - 1);
+        if self.answered {
+            // Twice as many with each round, as TCP begins.
+            queue.most_out.set(queue.most_out.get() + 1);
+            Queue::go_on(&self.service);
+        } else {
+            // It was not ready after all, or its client left. The next look is the worker's.
+            queue.moves.set(false);
+        }
+    }
+}
+
+/// One more in a service's figures for as long as it waits.
+struct Waits(Rc<ServiceCounters>, Rc<Cell<usize>>);
+
+impl Waits {
+    fn new(worker: &Worker, counters: &Rc<ServiceCounters>) -> Self {
+        count(&counters.waited, 1);
+        count(&counters.waiting, 1);
+        worker.waiting.set(worker.waiting.get() + 1);
+        Self(Rc::clone(counters), Rc::clone(&worker.waiting))
+    }
+}
+
+impl Drop for Waits {
+    fn drop(&mut self) {
+        self.0.waiting.set(self.0.waiting.get() - 1);
+        self.1.set(self.1.get() - 1);
+    }
+}
+
+/// Whether a request that nobody has taken may be taken by who comes next.
+pub fn helps(worker: &Worker, service: &Service, ask: &UpstreamRequest, failed: &Failed) -> bool {
+    // What was begun, and may happen twice, costs as any other retry.
+    let may_go_again = || !failed.sent || (ask.may_happen_twice() && worker.budget_spent());
+    failed.nobody_left && service.may_come() && ask.is_whole() && may_go_again()
+}
+
+/// Sends a request that could not be sent, once somebody is there.
+///
+/// # Errors
+/// As the last try had it: there is no place, or nobody came in time.
+pub async fn wait(
+    worker: &Rc<Worker>,
+    client: &Arc<Watched>,
+    service: &Rc<Service>,
+    ask: &UpstreamRequest,
+    began: Instant,
+    mut failed: Failed,
+) -> Result<Exchanged, Failed> {
+    let most = worker.limits().instance_timeout;
+    let mut service = Rc::clone(service);
+    loop {
+        let Some(place) = worker.lot.take(&service.key.app, bytes_of(ask)) else {
+            if !service.queue.moves() {
+                return Err(failed);
+            }
+            // Somebody is there, only too many wait.
+            return exchange(worker, Backends::Of(&service), &service.counters, ask, Some(Instant::now()))
+                .await;
+        };
+        let waits = Waits::new(worker, &service.counters);
+        let turn = service.queue.join();
+        let turn = tokio::select! {
+            // An error: nobody is coming any more.
+            turn = turn => turn.ok(),
+            () = service.queue.too_long(began, most) => None,
+            // The next proxy may know more; this one gets no more tables.
+            () = worker.drain_begins() => None,
+            () = stays(client, ask) => None,
+        };
+        drop((place, waits));
+        let Some(mut turn) = turn else { return Err(failed) };
+        service = Rc::clone(&turn.service);
+        let sent =
+            exchange(worker, Backends::Of(&service), &service.counters, ask, Some(Instant::now())).await;
+        match sent {
+            Err(again) if !again.sent && helps(worker, &service, ask, &again) => failed = again,
+            result => {
+                turn.answered = true;
+                return result;
+            }
+        }
+    }
+}
+
+/// Never ends. hyper does not look at a socket whose next bytes are a body that nobody wants yet, so it is
+/// had to: it polls this, and then the socket, which says whether the client has left.
+async fn stays(client: &Arc<Watched>, ask: &UpstreamRequest) {
+    if ask.upload.is_none() {
+        return std::future::pending().await;
+    }
+    let _watch = client.watch_for_leaving();
+    loop {
+        tokio::time::sleep(tick::EVERY).await;
+    }
+}
+
+/// What a waiting request holds in memory, at most.
+fn bytes_of(ask: &UpstreamRequest) -> usize {
+    let head: usize = ask.headers.iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
+    let body = ask.upload.as_ref().map_or(0, |upload| upload.length().unwrap_or(u64::MAX));
+    head + body.min(STREAM_WINDOW.into()) as usize
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::ids::{AppName, InstanceId, ProcessKey, ProcessName, ReleaseNumber, TenantName};
+    use crate::model::routes::{self, BackendLocation as Listed};
+    use crate::proxy::upstream::backend::{Backend, Way};
+    use crate::proxy::upstream::balance::Balance;
+
+    fn app(name: &str) -> AppKey {
+        AppKey { tenant: TenantName::default_tenant(), app: AppName::new(name).unwrap() }
+    }
+
+    #[test]
+    fn the_lot_is_bounded_for_an_app_in_requests_and_in_bytes() {
+        let lot = Arc::<PendingQueue>::default();
+        let mut places: Vec<_> = (0..MOST_OF_AN_APP).map(|_| lot.take(&app("a"), 1).unwrap()).collect();
+        assert!(lot.take(&app("a"), 1).is_none());
+        let big = lot.take(&app("b"), MOST_BYTES - MOST_OF_AN_APP).unwrap();
+        assert!(lot.take(&app("b"), 1).is_none() && lot.take(&app("b"), 0).is_some());
+        drop(big);
+        places.pop();
+        assert!(lot.take(&app("a"), 1).is_some());
+        for other in 0..40 {
+            places.extend((0..MOST_OF_AN_APP).filter_map(|_| lot.take(&app(&format!("app{other}")), 1)));
+        }
+        assert!(places.len() == MOST && lot.take(&app("c"), 1).is_none());
+        places.clear();
+        let taken = lot.0.lock().unwrap();
+        assert_eq!((taken.requests, taken.bytes, taken.by_app.len()), (0, 0, 0));
+    }
+
+    fn service(queue: &Rc<Queue>, is_ready: bool, expected: bool) -> Rc<Service> {
+        let address = ([127, 0, 0, 1], 1).into();
+        let (instance, place) = (InstanceId(1), Listed::Here(address));
+        let listed = routes::Backend { instance, attempt: 0, place, release: ReleaseNumber(1) };
+        let backend = Rc::new(Backend::new(&listed, Way::Here(address), false, false));
+        let backends = if is_ready { vec![(backend, true)] } else { vec![] };
+        let key = ProcessKey { app: app("a"), process: ProcessName::new("web").unwrap() };
+        Rc::new(Service {
+            key,
+            backends: Balance::new(backends, &Default::default(), || 0),
+            counters: Rc::default(),
+            queue: Rc::clone(queue),
+            expected,
+            leaving: false,
+            cookie: None,
+        })
+    }
+
+    /// Who has been let go, of those that wait.
+    fn gone(waiting: &mut [oneshot::Receiver<Turn>]) -> Vec<(usize, Turn)> {
+        let gone = waiting.iter_mut().enumerate();
+        gone.filter_map(|(at, turn)| Some((at, turn.try_recv().ok()?))).collect()
+    }
+
+    #[test]
+    fn a_few_go_first_in_their_order_and_more_with_each_answer() {
+        let queue = Rc::<Queue>::default();
+        let mut waiting: Vec<_> = (0..40).map(|_| queue.join()).collect();
+        Queue::look(&service(&queue, false, true));
+        assert!(gone(&mut waiting).is_empty() && !queue.moves());
+        // Who has left is not waited for.
+        waiting.remove(1);
+        Queue::look(&service(&queue, true, false));
+        let (mut rounds, mut order) = (Vec::new(), Vec::new());
+        while queue.moves() {
+            let mut round = gone(&mut waiting);
+            rounds.push(round.len());
+            order.extend(round.iter().map(|(at, _)| *at));
+            round.iter_mut().for_each(|(_, turn)| turn.answered = true);
+        }
+        order.extend(gone(&mut waiting).iter().map(|(at, _)| *at));
+        assert_eq!(rounds, [4, 8, 16]);
+        assert_eq!(order, (0..39).collect::<Vec<_>>());
+        assert_eq!((queue.out.get(), queue.is_empty()), (0, true));
+    }
+
+    #[test]
+    fn an_instance_that_takes_nothing_after_all_is_not_sent_the_others() {
+        let queue = Rc::<Queue>::default();
+        let mut waiting: Vec<_> = (0..20).map(|_| queue.join()).collect();
+        let service = service(&queue, true, true);
+        Queue::look(&service);
+        drop(gone(&mut waiting));
+        assert!(!queue.moves() && gone(&mut waiting).is_empty());
+        Queue::look(&service);
+        let slow = gone(&mut waiting);
+        assert_eq!((slow.len(), gone(&mut waiting).len()), (FEW, 0), "the worker looks again");
+        Queue::look(&service);
+        assert_eq!(gone(&mut waiting).len(), FEW, "some are meant to be answered late");
+    }
+
+    #[tokio::test]
+    async fn the_time_of_those_before_is_not_counted() {
+        let queue = Rc::<Queue>::default();
+        let (most, now) = (Duration::from_secs(10), Instant::now());
+        let ago =
+            |seconds| now.checked_sub(Duration::from_secs(seconds)).expect("the machine runs for longer");
+        let is_over =
+            async |came| tokio::time::timeout(Duration::ZERO, queue.too_long(came, most)).await.is_ok();
+        assert!(is_over(ago(11)).await && !is_over(ago(5)).await);
+        queue.left.set(Some(ago(2)));
+        assert!(!is_over(ago(11)).await, "somebody was leaving until 2 s ago");
+        queue.left.set(Some(ago(10)));
+        assert!(is_over(ago(11)).await);
+        queue.left.set(Some(now));
+        assert!(is_over(ago(56)).await, "and not for ever");
+    }
+
+    #[test]
+    fn nobody_waits_for_who_does_not_come() {
+        let queue = Rc::<Queue>::default();
+        let mut turn = queue.join();
+        Queue::look(&service(&queue, false, false));
+        assert_eq!(turn.try_recv().unwrap_err(), oneshot::error::TryRecvError::Closed);
+    }
+}

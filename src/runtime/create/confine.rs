@@ -1,0 +1,196 @@
+//! Applies capabilities, no_new_privs and seccomp filters just before exec, for both a container's
+//! first process and later ones.
+//!
+//! The order matters. Without no_new_privs only CAP_SYS_ADMIN may install a filter, and a filter
+//! may forbid whatever comes after it: so capabilities go first, all but that one, then the
+//! filters, and nothing between them and execve. What is left of CAP_SYS_ADMIN goes with execve,
+//! by which the kernel takes permitted capabilities anew from the bounding set (for root) or from
+//! the ambient one (capabilities(7), "Transformation of capabilities during execve").
+
+use crate::runtime::seccomp::{self, Filters};
+use oci_spec::runtime::{Capabilities, LinuxCapabilities};
+use std::io;
+
+/// CAP_SYS_ADMIN of linux/capability.h.
+const SYS_ADMIN: u64 = 1 << 21;
+
+/// Capability sets, one bit for each number of linux/capability.h.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct CapabilitySets {
+    pub bounding: u64,
+    pub effective: u64,
+    pub permitted: u64,
+    pub inheritable: u64,
+    pub ambient: u64,
+}
+
+impl CapabilitySets {
+    /// The sets of a specification; without any, none are held.
+    pub(crate) fn of(capabilities: Option<&LinuxCapabilities>) -> Self {
+        let Some(sets) = capabilities else { return Self::default() };
+        let bits = |set: &Option<Capabilities>| set.as_ref().map_or(0, bits);
+        Self {
+            bounding: bits(sets.bounding()),
+            effective: bits(sets.effective()),
+            permitted: bits(sets.permitted()),
+            inheritable: bits(sets.inheritable()),
+            ambient: bits(sets.ambient()),
+        }
+    }
+
+    /// Adds some to what is held.
+    pub(crate) fn add(&mut self, capabilities: &Capabilities) {
+        let more = bits(capabilities);
+        self.bounding |= more;
+        self.effective |= more;
+        self.permitted |= more;
+    }
+
+    /// Those in the bounding set that are held as well, or not: as root holds them, or a user.
+    pub(crate) fn bounded(numbers: &[u8], held: bool) -> Self {
+        let bounding = numbers.iter().fold(0, |all, number| all | 1 << number);
+        let permitted = if held { bounding } else { 0 };
+        Self { bounding, effective: permitted, permitted, ..Self::default() }
+    }
+}
+
+fn bits(set: &Capabilities) -> u64 {
+    let number = |capability: &oci_spec::runtime::Capability| {
+        let name = format!("CAP_{capability}");
+        name.parse::<caps::Capability>().ok().map(|capability| 1 << capability.index())
+    };
+    set.iter().filter_map(number).fold(0, |all, bit| all | bit)
+}
+
+/// All of it for one process.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Confinement {
+    pub held: CapabilitySets,
+    pub no_new_privileges: bool,
+    pub filters: Filters,
+}
+
+impl Confinement {
+    /// Leaves this process what it is to hold. What the host does not let us have it can't get.
+    ///
+    /// # Errors
+    /// The kernel refuses.
+    pub(crate) fn drop_capabilities(&self) -> io::Result<()> {
+        // A change of user leaves them permitted and not in effect.
+        raise()?;
+        let has = permitted()?;
+        bound(self.held.bounding)?;
+        let needs_admin = !self.no_new_privileges && !self.filters.programs.is_empty();
+        let admin = if needs_admin { SYS_ADMIN & has } else { 0 };
+        let permitted = self.held.permitted & has | admin;
+        let effective = self.held.effective & permitted | admin;
+        // The kernel lets nothing be inherited that is not in the bounding set.
+        let inheritable = self.held.inheritable & self.held.bounding & has;
+        set(effective, permitted, inheritable)?;
+        raise_ambient(self.held.ambient & permitted & inheritable)
+    }
+
+    /// The last step before execve.
+    ///
+    /// # Errors
+    /// The kernel refuses.
+    pub(crate) fn filter(&self) -> Result<(), seccomp::Error> {
+        seccomp::install(&self.filters)
+    }
+}
+
+/// Everything that this process may hold is in effect, and nothing is inherited.
+///
+/// # Errors
+/// The kernel refuses.
+pub(crate) fn raise() -> io::Result<()> {
+    let has = permitted()?;
+    set(has, has, 0)
+}
+
+/// Takes from the bounding set what is not in `keep`; for good.
+fn bound(keep: u64) -> io::Result<()> {
+    for capability in 0..=63_u8 {
+        if keep & 1 << capability != 0 {
+            continue;
+        }
+        // SAFETY: plain integers; a number that this kernel doesn't know is an error.
+        if unsafe { libc::prctl(libc::PR_CAPBSET_DROP, libc::c_ulong::from(capability)) } < 0 {
+            let error = io::Error::last_os_error();
+            if error.raw_os_error() != Some(libc::EINVAL) {
+                return Err(error);
+            }
+        }
+    }
+    Ok(())
+}
+
+#[repr(C)]
+struct Header {
+    version: u32,
+    pid: i32,
+}
+
+#[repr(C)]
+#[derive(Clone, Copy, Default)]
+struct Data {
+    effective: u32,
+    permitted: u32,
+    inheritable: u32,
+}
+
+/// _LINUX_CAPABILITY_VERSION_3: two words of each set, of this process.
+const THIS_PROCESS: Header = Header { version: 0x2008_0522, pid: 0 };
+
+fn permitted() -> io::Result<u64> {
+    let (header, mut data) = (THIS_PROCESS, [Data::default(); 2]);
+    // SAFETY: the structures are those of capget(2) for this version, two words of data.
+    if unsafe { libc::syscall(libc::SYS_capget, &raw const header, data.as_mut_ptr()) } < 0 {
+        return Err(io::Error::last_os_error());
+    }
+    Ok(u64::from(data[0].permitted) | u64::from(data[1].permitted) << 32)
+}
+
+fn set(effective: u64, permitted: u64, inheritable: u64) -> io::Result<()> {
+    let word = |shift: u32| Data {
+        effective: (effective >> shift) as u32,
+        permitted: (permitted >> shift) as u32,
+        inheritable: (inheritable >> shift) as u32,
+    };
+    let (header, data) = (THIS_PROCESS, [word(0), word(32)]);
+    // SAFETY: the structures are those of capset(2) for this version, two words of data.
+    if unsafe { libc::syscall(libc::SYS_capset, &raw const header, data.as_ptr()) } < 0 {
+        return Err(io::Error::last_os_error());
+    }
+    Ok(())
+}
+
+fn raise_ambient(ambient: u64) -> io::Result<()> {
+    // SAFETY: plain integers.
+    unsafe { libc::prctl(libc::PR_CAP_AMBIENT, libc::PR_CAP_AMBIENT_CLEAR_ALL, 0, 0, 0) };
+    for capability in (0..=63_u8).filter(|number| ambient & 1 << number != 0) {
+        let raise = libc::PR_CAP_AMBIENT_RAISE;
+        // SAFETY: plain integers.
+        if unsafe { libc::prctl(libc::PR_CAP_AMBIENT, raise, libc::c_ulong::from(capability), 0, 0) } < 0 {
+            return Err(io::Error::last_os_error());
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::runtime::create::spec::{CAPABILITIES, CAPABILITY_NUMBERS};
+
+    #[test]
+    fn names_of_a_specification_become_the_kernels_numbers() {
+        let set: Capabilities = CAPABILITIES.into_iter().collect();
+        assert_eq!(bits(&set), CapabilitySets::bounded(&CAPABILITY_NUMBERS, true).permitted);
+        let text = r#"{"bounding":["CAP_CHECKPOINT_RESTORE"],"ambient":["CAP_CHOWN"]}"#;
+        let sets: LinuxCapabilities = serde_json::from_str(text).expect("sets");
+        let held = CapabilitySets { bounding: 1 << 40, ambient: 1, ..CapabilitySets::default() };
+        assert_eq!(CapabilitySets::of(Some(&sets)), held);
+        assert_eq!(CapabilitySets::of(None), CapabilitySets::default());
+    }
+}

@@ -1,0 +1,8 @@
+//! Host facilities: system calls, clocks, id ranges and the sealed binary.
+
+pub mod boottime;
+pub mod exe;
+pub mod ids;
+pub(super) mod nameservers;
+pub(crate) mod preflight;
+pub(super) mod sys;

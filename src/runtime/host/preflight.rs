@@ -1,0 +1,42 @@
+//! Tries out the kernel features that containers need, for `nodectl doctor`. Nothing is left behind.
+
+use crate::runtime::network::{self, Network};
+use crate::runtime::shim::spawn;
+use crate::runtime::{Error, SealedExe};
+use std::io;
+use std::path::Path;
+
+/// The reason why containers with data under `folder` cannot have user namespaces, if any.
+pub(crate) async fn why_no_user_namespaces(folder: &Path) -> Result<Option<String>, Error> {
+    spawn::probe(&SealedExe::of_self().map_err(Error::Spawn)?, folder).await
+}
+
+/// Builds a node's bridge and firewall in a temporary network namespace.
+pub(crate) fn try_network() -> io::Result<()> {
+    let attempt = std::thread::spawn(|| {
+        nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET)?;
+        let folder = tempfile::tempdir()?;
+        let config = network::Config {
+            tag: "doctor".into(),
+            run_dir: folder.path().to_owned(),
+            state_dir: folder.path().to_owned(),
+            allowed_gateway_ports: Vec::new(),
+            people_ports: Vec::new(),
+            inside: None,
+            addressing: network::Addressing::default(),
+        };
+        let runtime = tokio::runtime::Builder::new_current_thread().build()?;
+        runtime.block_on(Network::open(config)).map(drop).map_err(io::Error::other)
+    });
+    attempt.join().unwrap_or_else(|_| Err(io::Error::other("the network check panicked")))
+}
+
+/// Whether a time daemon disciplines the kernel's clock (adjtimex(2)).
+pub(crate) fn is_clock_synchronized() -> io::Result<bool> {
+    // SAFETY: `timex` consists of integers, so all zeroes are valid; with `modes` zero, adjtimex
+    // only fills in the struct, which outlives the call.
+    match unsafe { libc::adjtimex(&mut std::mem::zeroed()) } {
+        -1 => Err(io::Error::last_os_error()),
+        state => Ok(state != libc::TIME_ERROR),
+    }
+}

@@ -1,0 +1,101 @@
+//! The mounts of a container that need none of its namespaces: /dev, /dev/shm and our files
+//! of /etc. Made on its root before libcontainer sees it.
+//!
+//! libcontainer could make them from the spec, and did: its walk to each mount point, guarded
+//! against a root that changes meanwhile, costs some 90 system calls. Nothing runs in this
+//! root yet, and each mount point is opened without following anything. What needs the pid,
+//! network or ipc namespace (/proc, /sys, /dev/mqueue, /dev/pts) is in the spec.
+
+use crate::runtime::host::sys;
+use crate::runtime::launch::ContainerConfig;
+use crate::runtime::rootfs::rootdir::{Error, Root, io_error};
+use crate::runtime::rootfs::staging::{self, ETC_FILES, Stage};
+use rustix::fs::{AtFlags, CWD, FileType, Mode, makedev};
+use rustix::io::Errno;
+use rustix::mount::MountAttrFlags;
+use rustix::process::{Gid, Uid};
+use std::io;
+use std::path::Path;
+
+/// What bind mounts from the host get: nothing but reading.
+pub(crate) const READ_ONLY: u64 =
+    libc::MOUNT_ATTR_RDONLY | libc::MOUNT_ATTR_NOSUID | libc::MOUNT_ATTR_NODEV | libc::MOUNT_ATTR_NOEXEC;
+
+/// Docker's size for /dev and /dev/shm.
+const DEFAULT_TMPFS_BYTES: u64 = 64 << 20;
+
+/// Lays /dev, /dev/shm and the files of /etc over an image's.
+pub(crate) fn make(root: &Root, stage: &Stage, order: &ContainerConfig) -> Result<(), Error> {
+    let owner = order.id_base.unwrap_or(0);
+    // Entrypoint scripts append to /etc/hosts. Each container has its own copy of these files.
+    let attributes = if order.read_only_root { READ_ONLY } else { READ_ONLY & !libc::MOUNT_ATTR_RDONLY };
+    for name in ETC_FILES {
+        let target = root.plant_etc(name)?;
+        let wrap = || format!("mount /etc/{name}");
+        let source = stage.path(&format!("etc/{name}"));
+        std::os::unix::fs::chown(&source, Some(owner), Some(owner)).map_err(io_error(wrap()))?;
+        let tree = sys::open_tree(&source).map_err(io_error(wrap()))?;
+        sys::mount_setattr(&tree, attributes, None).map_err(io_error(wrap()))?;
+        staging::mount_over(&tree, target).map_err(io_error(wrap()))?;
+    }
+    let dev = root.existing_folder("dev")?;
+    make_dev(&dev, owner, order.options.shm_bytes.unwrap_or(DEFAULT_TMPFS_BYTES))
+        .map_err(io_error("mount /dev"))
+}
+
+/// Lays devices of the container's own over this process's view of the host's, which libcontainer binds where a user
+/// namespace lets nobody make any. Else whoever watches /dev/null (inotify(7)) slows down all that use it on the host.
+pub(crate) fn cover_devices(folder: &Path) -> Result<(), Error> {
+    let lay = || -> io::Result<()> {
+        // Not without execution: some map /dev/zero to run what they put there.
+        let devices =
+            staging::tmpfs(&[("mode", "0755"), ("size", "64k")], MountAttrFlags::MOUNT_ATTR_NOSUID)?;
+        sys::move_mount(&devices, folder)?;
+        for (name, major, minor) in DEVICES {
+            let path = folder.join(name);
+            let mode = Mode::from_raw_mode(0o666);
+            rustix::fs::mknodat(CWD, &path, FileType::CharacterDevice, mode, makedev(major, minor))?;
+            // Whatever the umask is.
+            rustix::fs::chmod(&path, mode)?;
+            sys::move_mount(&sys::open_tree(&path)?, &Path::new("/dev").join(name))?;
+        }
+        Ok(())
+    };
+    match lay() {
+        // A node that may make none has the host's.
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
+        other => other.map_err(io_error("make devices")),
+    }
+}
+
+/// Those that every container has ("Default Devices" of config-linux.md), with their numbers.
+pub(crate) const DEVICES: [(&str, u32, u32); 6] =
+    [("null", 1, 3), ("zero", 1, 5), ("full", 1, 7), ("random", 1, 8), ("urandom", 1, 9), ("tty", 5, 0)];
+
+fn make_dev(target: &impl std::os::fd::AsFd, owner: u32, shm_bytes: u64) -> Result<(), Errno> {
+    let id = owner.to_string();
+    let mount = |mode: &str, bytes: u64, attributes| {
+        let size = bytes.to_string();
+        let options = [("mode", mode), ("size", &size), ("uid", &id), ("gid", &id)];
+        staging::tmpfs(&options, attributes)
+    };
+    let common = MountAttrFlags::MOUNT_ATTR_NOSUID
+        | MountAttrFlags::MOUNT_ATTR_NOEXEC
+        | MountAttrFlags::MOUNT_ATTR_NODEV;
+    let mut dev = common | MountAttrFlags::MOUNT_ATTR_STRICTATIME;
+    if owner == 0 {
+        // In the host's user namespace libcontainer makes device nodes in it; otherwise it
+        // mounts the host's over files, which nodev does not concern.
+        dev.remove(MountAttrFlags::MOUNT_ATTR_NODEV);
+    }
+    let dev = mount("755", DEFAULT_TMPFS_BYTES, dev)?;
+    for name in ["shm", "pts", "mqueue"] {
+        rustix::fs::mkdirat(&dev, name, Mode::from_raw_mode(0o755))?;
+        let (uid, gid) = (Uid::from_raw(owner), Gid::from_raw(owner));
+        rustix::fs::chownat(&dev, name, Some(uid), Some(gid), AtFlags::SYMLINK_NOFOLLOW)?;
+    }
+    // The outer one first: kernels before 6.15 mount nothing on what is attached nowhere.
+    staging::mount_over(&dev, target)?;
+    let shm = sys::open_folder(&dev, "shm")?;
+    staging::mount_over(&mount("1777", shm_bytes, common)?, shm)
+}

@@ -1,0 +1,12 @@
+//! A container's root file system and the mounts inside it.
+
+pub(super) mod host_paths;
+pub(super) mod inner_mounts;
+pub(super) mod masks;
+pub(super) mod mount_identity;
+pub(super) mod mounts;
+pub(super) mod remove;
+pub(super) mod rootdir;
+pub(super) mod staging;
+pub mod users;
+pub(super) mod volume_content;

@@ -1,0 +1,189 @@
+//! Mounts a container's volumes and tmpfs file systems.
+//!
+//! A volume's folder holds `data`, its content with unshifted ids; it is mapped into the
+//! container's user namespace by its mount, never chowned, so any later container finds it right,
+//! whatever range of ids it has. Until `data` is there the volume is new: it is filled as `new`,
+//! synced, and renamed, so what a crash leaves half filled is begun again.
+//!
+//! What a volume begins with is `volume_content`'s; who has a folder, and what becomes of it, is
+//! `volumes`'.
+
+use crate::runtime::host::sys;
+use crate::runtime::launch::{Mount, MountSource, MountedFile};
+use crate::runtime::rootfs::remove::remove_all;
+use crate::runtime::rootfs::rootdir::{Error, Root, io_error};
+use crate::runtime::rootfs::staging;
+use crate::runtime::rootfs::users::{self, Identity};
+use crate::runtime::rootfs::volume_content;
+use rustix::fs::{CWD, Gid, Mode, OFlags, ResolveFlags, Uid};
+use rustix::io::Errno;
+use rustix::mount::MountAttrFlags;
+use std::fs::File;
+use std::io::{self, Write};
+use std::os::fd::OwnedFd;
+use std::path::Path;
+
+/// In a volume's folder: its content, and what is being made of it.
+pub(crate) const CONTENT: &str = "data";
+const FILLING: &str = "new";
+
+/// A mount of the order, with what it needs from a host whose paths are about to be hidden.
+pub(crate) struct Opened<'a> {
+    mount: &'a Mount,
+    /// A volume's folder, or a detached mount of a host path.
+    source: Option<OwnedFd>,
+}
+
+/// Opens what they need. Outer paths first: links of an image may lead one into another.
+pub(crate) fn open(mounts: &[Mount]) -> Result<Vec<Opened<'_>>, Error> {
+    let mut mounts: Vec<&Mount> = mounts.iter().collect();
+    mounts.sort_by_key(|mount| (mount.path.matches('/').count(), &mount.path));
+    mounts.into_iter().map(open_one).collect()
+}
+
+fn open_one(mount: &Mount) -> Result<Opened<'_>, Error> {
+    let source = match &mount.source {
+        MountSource::Volume { folder } => {
+            let opened =
+                File::open(folder).map_err(io_error(format!("open the volume {}", folder.display())))?;
+            Some(opened.into())
+        }
+        MountSource::Host { path } => {
+            Some(open_host_path(path).map_err(io_error(format!("open the host path {}", path.display())))?)
+        }
+        MountSource::Tmpfs { .. } | MountSource::Files { .. } => None,
+    };
+    Ok(Opened { mount, source })
+}
+
+/// A detached bind mount. The path was resolved when it was checked against the allow-list, so a
+/// symlink in it means that it was swapped since.
+fn open_host_path(path: &Path) -> io::Result<OwnedFd> {
+    let flags = OFlags::PATH | OFlags::CLOEXEC;
+    let opened = rustix::fs::openat2(CWD, path, flags, Mode::empty(), ResolveFlags::NO_SYMLINKS)?;
+    sys::open_tree(&sys::fd_path(&opened))
+}
+
+/// Makes a bind mount of a host path safe, and maps its owners where the file system can.
+fn restrict_host_path(tree: &OwnedFd, attributes: u64, user_namespace: Option<&OwnedFd>) -> io::Result<()> {
+    // NFS and FUSE have no id mapping; their files then appear to belong to nobody.
+    sys::mount_setattr(tree, attributes, user_namespace)
+        .or_else(|_| sys::mount_setattr(tree, attributes, None))
+}
+
+/// Looks `user[:group]` up in the image.
+fn look_up(root: &Root, user: &str, is_limited: bool) -> io::Result<Identity> {
+    let read = |path| root.read(path).map_err(io::Error::other);
+    users::resolve(user, &read("etc/passwd")?, &read("etc/group")?, is_limited).map_err(io::Error::other)
+}
+
+/// A file system in memory with these files, that nobody can change.
+fn files_of(files: &[MountedFile], root: &Root, owner: u32, user: &Identity) -> io::Result<OwnedFd> {
+    let page = rustix::param::page_size();
+    let (bytes, id) = (files.iter().map(|file| file.content.len() + page).sum::<usize>(), owner.to_string());
+    let size = (bytes + page).to_string();
+    let options = [("size", size.as_str()), ("mode", "755"), ("uid", id.as_str()), ("gid", id.as_str())];
+    let attributes = MountAttrFlags::MOUNT_ATTR_NOSUID
+        | MountAttrFlags::MOUNT_ATTR_NODEV
+        | MountAttrFlags::MOUNT_ATTR_NOEXEC;
+    let tree = staging::tmpfs(&options, attributes)?;
+    let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    for file in files {
+        let made = rustix::fs::openat(&tree, file.name.as_str(), flags, Mode::from_raw_mode(0o400))?;
+        let mut made = File::from(made);
+        made.write_all(&file.content)?;
+        let named = file.user.as_deref().map(|name| look_up(root, name, owner != 0)).transpose()?;
+        let default_mode = if named.is_some() { 0o400 } else { 0o444 };
+        rustix::fs::fchmod(&made, Mode::from_raw_mode(file.mode.unwrap_or(default_mode)))?;
+        let user = named.as_ref().unwrap_or(user);
+        let (uid, gid) = (Uid::from_raw(owner + user.uid), Gid::from_raw(owner + user.gid));
+        rustix::fs::fchown(&made, Some(uid), Some(gid))?;
+    }
+    sys::mount_setattr(&tree, libc::MOUNT_ATTR_RDONLY, None)?;
+    Ok(tree)
+}
+
+impl Opened<'_> {
+    /// Gives a new volume its first content: what the image has at its path, with its owners, or
+    /// an empty folder of the user that the container runs as.
+    pub(crate) fn fill(&self, root: &Root, user: &Identity, id_base: Option<u32>) -> Result<(), Error> {
+        let (MountSource::Volume { .. }, Some(folder)) = (&self.mount.source, &self.source) else {
+            return Ok(());
+        };
+        let path = &self.mount.path;
+        let wrap = || io_error::<io::Error>(format!("make the volume for {path}"));
+        match sys::open_folder(folder, CONTENT) {
+            Ok(_) => return Ok(()),
+            Err(Errno::NOENT) => {}
+            Err(error) => return Err(wrap()(error.into())),
+        }
+        let filling = sys::fd_path(folder).join(FILLING);
+        remove_all(&filling).map_err(wrap())?;
+        let fill = || -> io::Result<()> {
+            rustix::fs::mkdirat(folder, FILLING, Mode::from_raw_mode(0o755))?;
+            let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+            let new = rustix::fs::openat(folder, FILLING, flags, Mode::empty())?;
+            match root.folder(path)? {
+                Some(image) => volume_content::copy(&image, &new, id_base)?,
+                None => {
+                    let (uid, gid) = (Uid::from_raw(user.uid), Gid::from_raw(user.gid));
+                    rustix::fs::fchown(&new, Some(uid), Some(gid))?;
+                }
+            }
+            // All of it before its name: what has the name counts as filled.
+            rustix::fs::syncfs(&new)?;
+            rustix::fs::renameat(folder, FILLING, folder, CONTENT)?;
+            Ok(rustix::fs::fsync(folder)?)
+        };
+        fill().map_err(wrap())
+    }
+
+    /// Mounts it where the root has, or now gets, a folder.
+    pub(crate) fn attach(
+        self,
+        root: &Root,
+        owner: u32,
+        user: &Identity,
+        user_namespace: Option<&OwnedFd>,
+    ) -> Result<(), Error> {
+        let Mount { path, read_only, source } = self.mount;
+        let access = if *read_only { libc::MOUNT_ATTR_RDONLY } else { 0 };
+        let bind_attributes = libc::MOUNT_ATTR_NOSUID | libc::MOUNT_ATTR_NODEV | access;
+        let tree = match (source, self.source) {
+            (MountSource::Tmpfs { size_bytes, mode }, _) => {
+                let (size, mode, id) = (size_bytes.to_string(), format!("{mode:o}"), owner.to_string());
+                let options = [
+                    ("size", size.as_str()),
+                    ("mode", mode.as_str()),
+                    ("uid", id.as_str()),
+                    ("gid", id.as_str()),
+                ];
+                let mut attributes = MountAttrFlags::MOUNT_ATTR_NOSUID | MountAttrFlags::MOUNT_ATTR_NODEV;
+                attributes.set(MountAttrFlags::MOUNT_ATTR_RDONLY, *read_only);
+                staging::tmpfs(&options, attributes)
+                    .map_err(io_error(format!("make the memory file system for {path}")))?
+            }
+            (MountSource::Files { files }, _) => {
+                files_of(files, root, owner, user).map_err(io_error(format!("make the files in {path}")))?
+            }
+            (MountSource::Volume { .. }, Some(folder)) => {
+                let tree = sys::open_tree(&sys::fd_path(&folder).join(CONTENT))
+                    .map_err(io_error(format!("open the volume for {path}")))?;
+                sys::mount_setattr(&tree, bind_attributes, user_namespace).map_err(io_error(format!(
+                    "map the user ids of the volume for {path} (its file system must be \
+                     able to: keep the data directory on ext4, xfs or btrfs)"
+                )))?;
+                tree
+            }
+            (MountSource::Host { .. }, Some(tree)) => {
+                restrict_host_path(&tree, bind_attributes, user_namespace)
+                    .map_err(io_error(format!("prepare the host path for {path}")))?;
+                tree
+            }
+            (_, None) => unreachable!("volumes and host paths are open"),
+        };
+        let is_folder = sys::fd_path(&tree).is_dir();
+        let target = if is_folder { root.mount_point(path)? } else { root.file_mount_point(path)? };
+        staging::mount_over(&tree, target).map_err(io_error(format!("mount at {path}")))
+    }
+}

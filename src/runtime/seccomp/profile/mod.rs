@@ -1,0 +1,274 @@
+//! `linux.seccomp` of a runtime specification, compiled to BPF by ourselves.
+//!
+//! Source: runtime-spec 1.2, config-linux.md, "Seccomp". All actions, all comparisons, both words of each
+//! argument, every flag of the filter. For `SCMP_ACT_NOTIFY` the kernel gives a descriptor, which an agent
+//! has to get ([`super::oci`]). What can't be expressed is refused by name: an architecture of this kernel whose
+//! numbers are not known, a call that a permissive profile wants to stop and that has no number
+//! here, an error number with an action that has none.
+//!
+//! On i386 calls about sockets and System V IPC can also be made through socketcall(2) and ipc(2): what is
+//! stopped is stopped there, too ([`multiplexed`]).
+//!
+//! Here: what the profile means, as decisions for each architecture. [`numbers`] has the system
+//! calls' numbers, [`bpf`] writes the program.
+//!
+//! Two things that the specification leaves open, as decided here: entries for one call are tried
+//! in their order and the first that matches decides, but one without conditions that stops a call stops it
+//! whatever came before, as in runc; all conditions of an entry must hold, but where
+//! two are about the same argument each stands for itself, as in runc: profiles list the values of
+//! one argument so.
+
+mod bpf;
+mod multiplexed;
+mod numbers;
+
+use crate::runtime::seccomp::{Filters, Program};
+use bpf::{Choice, Test, Verdict};
+use oci_spec::runtime::{
+    Arch, LinuxSeccomp, LinuxSeccompAction as Action, LinuxSeccompArg, LinuxSeccompFilterFlag as Flag,
+    LinuxSeccompOperator as Operator, LinuxSyscall,
+};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Why a profile is refused.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum Error {
+    #[error("linux.seccomp: SCMP_ACT_NOTIFY needs listenerPath, the socket of its agent")]
+    NoListener,
+    #[error(
+        "linux.seccomp: SCMP_ACT_NOTIFY can't be the default action: the agent could not be told of itself"
+    )]
+    NotifyAll,
+    #[error("linux.seccomp: SCMP_ACT_NOTIFY can't be for write: by that the agent is told of itself")]
+    NotifyWrite,
+    #[error("linux.seccomp: the numbers of the system calls of {0} are not known to this runtime")]
+    Architecture(String),
+    #[error("linux.seccomp: {0} has no number known to this runtime, and the default action would allow it")]
+    UnknownCall(String),
+    #[error("linux.seccomp: errnoRet does not go with {0}")]
+    StrayErrno(String),
+    #[error("linux.seccomp: errnoRet {0} is no error number (at most 4095)")]
+    Errno(u32),
+    #[error("linux.seccomp: {0} has a condition on argument {1}, and system calls have six (0 to 5)")]
+    Argument(String, usize),
+    #[error(
+        "linux.seccomp: SECCOMP_FILTER_FLAG_WAIT_KILLABLE_RECV is for calls with SCMP_ACT_NOTIFY: there is none"
+    )]
+    WaitKillable,
+    #[error("linux.seccomp: the profile is too long: {0} instructions, and the kernel takes 4096")]
+    TooLong(usize),
+}
+
+/// An architecture as the kernel tells them apart, with the column of its numbers.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+enum Known {
+    X86_64,
+    X86,
+    X32,
+    Aarch64,
+}
+
+/// AUDIT_ARCH_* of linux/audit.h. x32 has that of x86_64 and marks its numbers.
+const AUDIT_X86_64: u32 = 0xc000_003e;
+const AUDIT_I386: u32 = 0x4000_0003;
+const AUDIT_AARCH64: u32 = 0xc000_00b7;
+
+impl Known {
+    #[cfg(target_arch = "x86_64")]
+    const NATIVE: Known = Known::X86_64;
+    #[cfg(not(target_arch = "x86_64"))]
+    const NATIVE: Known = Known::Aarch64;
+
+    fn audit(self) -> u32 {
+        match self {
+            Known::X86_64 | Known::X32 => AUDIT_X86_64,
+            Known::X86 => AUDIT_I386,
+            Known::Aarch64 => AUDIT_AARCH64,
+        }
+    }
+
+    /// Whether its arguments have an upper word: elsewhere the kernel gives zero for it.
+    fn numbers(self) -> BTreeMap<&'static str, u32> {
+        let column = self as usize + 1;
+        let parse = |line: &'static str| {
+            let mut words = line.split(' ');
+            let name = words.next()?;
+            Some((name, words.nth(column - 1)?.parse().ok()?))
+        };
+        numbers::TABLE.lines().filter_map(parse).collect()
+    }
+}
+
+/// Compiles a profile for this machine's kernel.
+///
+/// # Errors
+/// It says something that can't be expressed.
+pub fn compile(profile: &LinuxSeccomp) -> Result<Filters, Error> {
+    let default = verdict(profile.default_action(), profile.default_errno_ret())?;
+    let none = Vec::new();
+    let entries = profile.syscalls().as_ref().unwrap_or(&none);
+    let notifies = check_notified(profile, entries)?;
+    let mut sections = Vec::new();
+    for known in architectures(profile)? {
+        sections.push((known, choices(known, entries, default)?));
+    }
+    refuse_unknown(entries, default)?;
+    let program = bpf::program(&sections, default);
+    if program.len() > 4096 {
+        return Err(Error::TooLong(program.len()));
+    }
+    Ok(Filters { programs: vec![Program::new(program)], flags: flags(profile, notifies)?, notifies })
+}
+
+/// Whether an agent decides about some calls; then it must be possible to tell it.
+fn check_notified(profile: &LinuxSeccomp, entries: &[LinuxSyscall]) -> Result<bool, Error> {
+    if profile.default_action() == Action::ScmpActNotify {
+        return Err(Error::NotifyAll);
+    }
+    let notified: Vec<&LinuxSyscall> =
+        entries.iter().filter(|entry| entry.action() == Action::ScmpActNotify).collect();
+    if notified.iter().any(|entry| entry.names().iter().any(|name| name == "write")) {
+        return Err(Error::NotifyWrite);
+    }
+    let has_listener = profile.listener_path().as_ref().is_some_and(|path| !path.as_os_str().is_empty());
+    match notified.is_empty() || has_listener {
+        true => Ok(!notified.is_empty()),
+        false => Err(Error::NoListener),
+    }
+}
+
+/// What the kernel returns for an action: SECCOMP_RET_* of linux/seccomp.h with its data.
+fn verdict(action: Action, errno: Option<u32>) -> Result<Verdict, Error> {
+    let with_data = |base: u32| match errno {
+        // SECCOMP_RET_DATA has 16 bits, of which errors may use 4095.
+        Some(number) if number > 4095 => Err(Error::Errno(number)),
+        Some(number) => Ok(Verdict(base | number)),
+        None => Ok(Verdict(base | libc::EPERM as u32)),
+    };
+    let plain = |value: u32| match errno {
+        Some(_) => Err(Error::StrayErrno(action.to_string())),
+        None => Ok(Verdict(value)),
+    };
+    match action {
+        Action::ScmpActErrno => with_data(libc::SECCOMP_RET_ERRNO),
+        Action::ScmpActTrace => with_data(libc::SECCOMP_RET_TRACE),
+        Action::ScmpActKill | Action::ScmpActKillThread => plain(libc::SECCOMP_RET_KILL_THREAD),
+        Action::ScmpActKillProcess => plain(libc::SECCOMP_RET_KILL_PROCESS),
+        Action::ScmpActTrap => plain(libc::SECCOMP_RET_TRAP),
+        Action::ScmpActLog => plain(libc::SECCOMP_RET_LOG),
+        Action::ScmpActAllow => plain(libc::SECCOMP_RET_ALLOW),
+        Action::ScmpActNotify => plain(libc::SECCOMP_RET_USER_NOTIF),
+    }
+}
+
+impl Verdict {
+    pub(in crate::runtime) fn lets_pass(self) -> bool {
+        matches!(self.0 & 0xffff_0000, libc::SECCOMP_RET_ALLOW | libc::SECCOMP_RET_LOG)
+    }
+}
+
+/// Those of the profile that this kernel can run, and its own: a program is always under the
+/// profile. What it can't run can't make a call either.
+fn architectures(profile: &LinuxSeccomp) -> Result<Vec<Known>, Error> {
+    let mut all = vec![Known::NATIVE];
+    for arch in profile.architectures().iter().flatten() {
+        let known = match (Known::NATIVE, arch) {
+            (Known::X86_64, Arch::ScmpArchX86) => Known::X86,
+            (Known::X86_64, Arch::ScmpArchX32) => Known::X32,
+            // 32-bit programs on a 64-bit Arm kernel.
+            (Known::Aarch64, Arch::ScmpArchArm) => return Err(Error::Architecture(arch.to_string())),
+            _ => continue,
+        };
+        if !all.contains(&known) {
+            all.push(known);
+        }
+    }
+    Ok(all)
+}
+
+/// What happens to each call that the profile names, by its number.
+fn choices(known: Known, entries: &[LinuxSyscall], default: Verdict) -> Result<BTreeMap<u32, Choice>, Error> {
+    let numbers = known.numbers();
+    let mut all: BTreeMap<u32, Choice> = match known {
+        Known::X86 => multiplexed::stopped(entries, default)?,
+        _ => BTreeMap::new(),
+    };
+    for entry in entries {
+        let verdict = verdict(entry.action(), entry.errno_ret())?;
+        for name in entry.names() {
+            let tests = tests(name, entry)?;
+            if let Some(number) = numbers.get(name.as_str()) {
+                let choice = all.entry(*number).or_insert_with(|| Choice::new(default));
+                match names_one_argument_twice(entry) {
+                    true => tests.into_iter().for_each(|test| choice.add(vec![test], verdict)),
+                    false => choice.add(tests, verdict),
+                }
+            }
+        }
+    }
+    Ok(all)
+}
+
+fn names_one_argument_twice(entry: &LinuxSyscall) -> bool {
+    let mut seen = BTreeSet::new();
+    entry.args().iter().flatten().any(|arg| !seen.insert(arg.index()))
+}
+
+fn tests(name: &str, entry: &LinuxSyscall) -> Result<Vec<Test>, Error> {
+    let test = |arg: &LinuxSeccompArg| {
+        if arg.index() > 5 {
+            return Err(Error::Argument(name.to_owned(), arg.index()));
+        }
+        let index = arg.index() as u8;
+        let (value, mask) = (arg.value(), u64::MAX);
+        Ok(match arg.op() {
+            Operator::ScmpCmpEq => Test::Equal { index, mask, value, wanted: true },
+            Operator::ScmpCmpNe => Test::Equal { index, mask, value, wanted: false },
+            Operator::ScmpCmpGe => Test::AtLeast { index, value, wanted: true },
+            Operator::ScmpCmpLt => Test::AtLeast { index, value, wanted: false },
+            Operator::ScmpCmpGt => Test::Above { index, value, wanted: true },
+            Operator::ScmpCmpLe => Test::Above { index, value, wanted: false },
+            // The specification's names: `value` is the mask, `valueTwo` what must come out. What the mask leaves
+            // out is left out of both, as by libseccomp: nothing else could ever come out.
+            Operator::ScmpCmpMaskedEq => {
+                Test::Equal { index, mask: value, value: arg.value_two().unwrap_or(0) & value, wanted: true }
+            }
+        })
+    };
+    entry.args().iter().flatten().map(test).collect()
+}
+
+/// A name without a number falls to the default action, as in other runtimes: profiles name calls
+/// of kernels to come. That is safe as long as the default is to refuse.
+fn refuse_unknown(entries: &[LinuxSyscall], default: Verdict) -> Result<(), Error> {
+    if !default.lets_pass() {
+        return Ok(());
+    }
+    let is_known = |name: &str| {
+        multiplexed::test(name).is_some()
+            || numbers::TABLE.lines().any(|line| line.split(' ').next() == Some(name))
+    };
+    for entry in entries {
+        let stops = !verdict(entry.action(), entry.errno_ret())?.lets_pass();
+        if let Some(name) = entry.names().iter().find(|name| stops && !is_known(name)) {
+            return Err(Error::UnknownCall(name.clone()));
+        }
+    }
+    Ok(())
+}
+
+/// SECCOMP_FILTER_FLAG_* of linux/seccomp.h.
+fn flags(profile: &LinuxSeccomp, notifies: bool) -> Result<u64, Error> {
+    let value = |flag: &Flag| match flag {
+        Flag::SeccompFilterFlagTsync => Ok(1),
+        Flag::SeccompFilterFlagLog => Ok(1 << 1),
+        Flag::SeccompFilterFlagSpecAllow => Ok(1 << 2),
+        Flag::SeccompFilterFlagWaitKillableRecv if notifies => Ok(1 << 5),
+        // The kernel would say EINVAL when the container starts.
+        Flag::SeccompFilterFlagWaitKillableRecv => Err(Error::WaitKillable),
+    };
+    profile.flags().iter().flatten().map(value).try_fold(0, |all, flag| Ok(all | flag?))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,367 @@
+//! Manages this node's volume directories and their ownership records.
+//!
+//! ```text
+//!  DATA/volumes/TENANT/APP/NAME.SLOT/record   whose it is, and by which view
+//!                                    data/    the content, ids unshifted (`runtime/rootfs/mounts.rs`)
+//!              .trash/KIND-MS-NUMBER/         on its way out
+//! ```
+//!
+//! Here: what lies there and how it comes and goes, each step safe to be cut off at. What is to
+//! come and go is decided by `agent::volumes`. All of it is blocking.
+
+mod staging;
+
+use crate::model::app::volume::{VolumeKey, VolumeRecord};
+use crate::model::ids::{AppKey, AppName, NodeId, ProcessName, TenantName};
+use crate::model::time::Timestamp;
+use crate::runtime::rootfs::mounts::CONTENT;
+use crate::runtime::rootfs::remove::remove_all;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::path::{Path, PathBuf};
+
+const RECORD: &str = "record";
+const TRASH: &str = ".trash";
+/// In the trash: the cluster removed it.
+const GONE: &str = "gone";
+/// In the trash: a cluster that was restored does not know it.
+const HELD: &str = "held";
+
+/// Whose a folder is. Written once when it is made, and again when a restored cluster has it too.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Claim {
+    pub app: AppKey,
+    pub name: String,
+    pub slot: u32,
+    pub process: ProcessName,
+    /// The log index of the volume's record: another volume of the name has another.
+    pub made_at: u64,
+    pub created_at_ms: u64,
+    /// Of the cluster that last knew it.
+    pub incarnation: u64,
+    /// The node on which it lay then: a folder that was brought from elsewhere is told by it. Absent
+    /// in what was written before this was.
+    #[serde(default)]
+    pub node: String,
+}
+
+impl Claim {
+    pub fn of(record: &VolumeRecord, incarnation: u64) -> Self {
+        Claim {
+            app: record.key.app.clone(),
+            name: record.key.name.clone(),
+            slot: record.key.slot,
+            process: record.process.clone(),
+            made_at: record.modified,
+            created_at_ms: record.created_at.unix_ms,
+            incarnation,
+            node: record.node.to_string(),
+        }
+    }
+
+    /// Whether it was made on another node, and is here by somebody's hand.
+    pub fn is_from_elsewhere(&self, own: NodeId) -> bool {
+        !self.node.is_empty() && self.node != own.to_string()
+    }
+
+    pub fn key(&self) -> VolumeKey {
+        VolumeKey { app: self.app.clone(), name: self.name.clone(), slot: self.slot }
+    }
+
+    /// Whether both are of one volume, whatever cluster says so.
+    pub fn is_of(&self, record: &VolumeRecord) -> bool {
+        self.key() == record.key
+            && self.made_at == record.modified
+            && self.created_at_ms == record.created_at.unix_ms
+    }
+}
+
+/// What a volume takes of the disk.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Usage {
+    pub bytes: u64,
+    pub files: u64,
+}
+
+/// The volumes of one data folder. Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct Volumes {
+    root: PathBuf,
+    pub node: NodeId,
+}
+
+impl Volumes {
+    pub fn new(data_dir: &Path, node: NodeId) -> Self {
+        Self { root: data_dir.join("volumes"), node }
+    }
+
+    pub fn folder(&self, key: &VolumeKey) -> PathBuf {
+        let AppKey { tenant, app } = &key.app;
+        self.root.join(tenant.as_str()).join(app.as_str()).join(format!("{}.{}", key.name, key.slot))
+    }
+
+    /// The folder of a volume, made if it is new. Whatever lies there of another volume must be
+    /// gone by then.
+    ///
+    /// # Errors
+    /// The disk's.
+    pub fn prepare(&self, record: &VolumeRecord, incarnation: u64) -> io::Result<PathBuf> {
+        let folder = self.folder(&record.key);
+        let claim = Claim::of(record, incarnation);
+        if self.claim(&record.key)?.as_ref() == Some(&claim) {
+            self.install_staged(record)?;
+            return Ok(folder);
+        }
+        // Only root comes in: inside, files may have any owner and any mode.
+        let parent = folder.parent().expect("it has an app");
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(&folder)?;
+        write_record(&folder, &claim)?;
+        for dir in [&folder, parent, parent.parent().expect("it has a tenant"), &self.root] {
+            File::open(dir)?.sync_all()?;
+        }
+        self.install_staged(record)?;
+        Ok(folder)
+    }
+
+    /// Whose the folder of that name is.
+    ///
+    /// # Errors
+    /// The disk's, or a record that can't be read: such a folder is left alone.
+    pub fn claim(&self, key: &VolumeKey) -> io::Result<Option<Claim>> {
+        match fs::read(self.folder(key).join(RECORD)) {
+            Ok(text) => Ok(Some(serde_json::from_slice(&text)?)),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Every volume that lies here.
+    ///
+    /// # Errors
+    /// The disk's.
+    pub fn list(&self) -> io::Result<Vec<Claim>> {
+        let mut found = Vec::new();
+        for tenant in folders(&self.root)? {
+            let Ok(tenant_name) = TenantName::new(&tenant) else { continue };
+            for app in folders(&self.root.join(&tenant))? {
+                let Ok(app_name) = AppName::new(&app) else { continue };
+                let app_key = AppKey { tenant: tenant_name.clone(), app: app_name };
+                for volume in folders(&self.root.join(&tenant).join(&app))? {
+                    let Some((name, slot)) = volume.rsplit_once('.') else { continue };
+                    let Ok(slot) = slot.parse() else { continue };
+                    let key = VolumeKey { app: app_key.clone(), name: name.to_owned(), slot };
+                    match self.claim(&key) {
+                        // What a crash left before its record was written holds nothing yet.
+                        Ok(None) => {}
+                        Ok(Some(claim)) if claim.key() == key => found.push(claim),
+                        Ok(Some(_)) => tracing::warn!(volume = %key, "its record names another volume"),
+                        Err(error) => {
+                            tracing::warn!(volume = %key, %error, "its record cannot be read: it is left alone");
+                        }
+                    }
+                }
+            }
+        }
+        Ok(found)
+    }
+
+    /// A restored cluster has it too.
+    ///
+    /// # Errors
+    /// The disk's.
+    pub fn vouch(&self, claim: &Claim, incarnation: u64) -> io::Result<()> {
+        write_record(
+            &self.folder(&claim.key()),
+            &Claim { incarnation, node: self.node.to_string(), ..claim.clone() },
+        )
+    }
+
+    /// Takes a volume out of its place, in one step; `is_held`: it is kept for a while. Nothing
+    /// may have it mounted.
+    ///
+    /// # Errors
+    /// The disk's.
+    pub fn set_aside(&self, key: &VolumeKey, is_held: bool, now: Timestamp) -> io::Result<()> {
+        let trash = self.root.join(TRASH);
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(&trash)?;
+        let folder = self.folder(key);
+        let kind = if is_held { HELD } else { GONE };
+        // The inode's number: no two that lie there have the same.
+        let number = fs::metadata(&folder)?.ino();
+        fs::rename(&folder, trash.join(format!("{kind}-{}-{number}", now.unix_ms)))?;
+        let app = folder.parent().expect("it has an app");
+        File::open(app)?.sync_all()?;
+        File::open(&trash)?.sync_all()?;
+        // The last of its app, and of its tenant: empty folders tell nobody anything.
+        if fs::remove_dir(app).is_ok() {
+            let _ = app.parent().map(fs::remove_dir);
+        }
+        Ok(())
+    }
+
+    /// Deletes what the cluster removed, and what was held since before `held_until`.
+    ///
+    /// # Errors
+    /// The disk's; the rest was tried.
+    pub fn empty_trash(&self, held_until: Timestamp) -> io::Result<()> {
+        let trash = self.root.join(TRASH);
+        let mut result = Ok(());
+        for name in folders(&trash)? {
+            let mut parts = name.split('-');
+            let (kind, at) = (parts.next(), parts.next().and_then(|at| at.parse::<u64>().ok()));
+            let is_due = match (kind, at) {
+                (Some(GONE), _) => true,
+                (Some(HELD), Some(at)) => at < held_until.unix_ms,
+                _ => false,
+            };
+            if is_due && let Err(error) = remove_all(&trash.join(name)) {
+                result = Err(error);
+            }
+        }
+        result
+    }
+
+    /// What its content takes of the disk; `None`: nothing was mounted yet.
+    ///
+    /// # Errors
+    /// The disk's.
+    pub fn usage(&self, key: &VolumeKey) -> io::Result<Option<Usage>> {
+        let content = self.folder(key).join(CONTENT);
+        match fs::symlink_metadata(&content) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(error),
+            Ok(_) => {
+                let mut usage = Usage::default();
+                measure(&content, &mut usage);
+                Ok(Some(usage))
+            }
+        }
+    }
+}
+
+fn write_record(folder: &Path, claim: &Claim) -> io::Result<()> {
+    let temporary = folder.join(format!("{RECORD}.new"));
+    let mut file = File::create(&temporary)?;
+    file.write_all(&serde_json::to_vec(claim)?)?;
+    file.sync_all()?;
+    fs::rename(temporary, folder.join(RECORD))?;
+    File::open(folder)?.sync_all()
+}
+
+/// The names of the folders in one; none if it is not there.
+fn folders(dir: &Path) -> io::Result<Vec<String>> {
+    let entries = match fs::read_dir(dir) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        entries => entries?,
+    };
+    let mut names = Vec::new();
+    for entry in entries {
+        let entry = entry?;
+        if entry.file_type()?.is_dir() {
+            names.extend(entry.file_name().into_string());
+        }
+    }
+    names.sort_unstable();
+    Ok(names)
+}
+
+/// Adds up what lies in a folder that a container may be changing: what vanishes is passed over.
+/// What is nested deeper than a path can say is not counted.
+fn measure(dir: &Path, usage: &mut Usage) {
+    let mut linked = BTreeSet::new();
+    let mut left = vec![dir.to_owned()];
+    while let Some(dir) = left.pop() {
+        for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
+            let Ok(meta) = entry.path().symlink_metadata() else { continue };
+            let counted = meta.nlink() < 2 || meta.is_dir() || linked.insert(meta.ino());
+            if counted {
+                usage.bytes += meta.blocks() * 512;
+                usage.files += 1;
+            }
+            if meta.is_dir() {
+                left.push(entry.path());
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn record(name: &str, modified: u64) -> VolumeRecord {
+        let app = AppKey { tenant: TenantName::default_tenant(), app: AppName::new("shop").expect("a name") };
+        VolumeRecord {
+            key: VolumeKey { app, name: name.into(), slot: 2 },
+            process: ProcessName::new("db").expect("a name"),
+            node: NodeId(1),
+            created_at: Timestamp::from_unix_ms(1000),
+            modified,
+        }
+    }
+
+    fn content(volumes: &Volumes, key: &VolumeKey) -> PathBuf {
+        let content = volumes.folder(key).join(CONTENT);
+        fs::create_dir_all(&content).expect("made");
+        content
+    }
+
+    #[test]
+    fn a_folder_says_whose_it_is_until_it_is_set_aside_and_deleted() {
+        let dir = tempfile::tempdir().expect("tempdir");
+        let volumes = Volumes::new(dir.path(), NodeId(1));
+        assert_eq!(volumes.list().expect("empty"), []);
+        volumes.empty_trash(Timestamp::default()).expect("no trash is no fault");
+        let (data, logs) = (record("data", 7), record("logs", 8));
+        for record in [&data, &logs] {
+            volumes.prepare(record, 1).expect("made");
+            volumes.prepare(record, 1).expect("made before");
+        }
+        assert_eq!(volumes.list().expect("two"), [Claim::of(&data, 1), Claim::of(&logs, 1)]);
+        assert!(volumes.list().expect("two")[0].is_of(&data));
+        assert!(!Claim::of(&data, 1).is_of(&record("data", 9)), "another volume of the name");
+        volumes.vouch(&Claim::of(&data, 1), 2).expect("vouched");
+        assert_eq!(volumes.claim(&data.key).expect("read").map(|claim| claim.incarnation), Some(2));
+
+        fs::write(content(&volumes, &data.key).join("file"), "x").expect("written");
+        let now = Timestamp::from_unix_ms(5000);
+        volumes.set_aside(&data.key, false, now).expect("set aside");
+        volumes.set_aside(&logs.key, true, now).expect("set aside");
+        assert_eq!(volumes.list().expect("none"), []);
+        let trash = || folders(&dir.path().join("volumes/.trash")).expect("read").len();
+        volumes.empty_trash(now).expect("emptied");
+        assert_eq!(trash(), 1, "what is held stays");
+        volumes.empty_trash(Timestamp::from_unix_ms(5001)).expect("emptied");
+        assert_eq!(trash(), 0);
+    }
+
+    #[test]
+    fn a_record_that_cannot_be_read_keeps_its_folder() {
+        let dir = tempfile::tempdir().expect("tempdir");
+        let volumes = Volumes::new(dir.path(), NodeId(1));
+        let data = record("data", 7);
+        let folder = volumes.prepare(&data, 1).expect("made");
+        fs::write(folder.join(RECORD), "{").expect("damaged");
+        assert_eq!(volumes.list().expect("left out"), []);
+        assert!(volumes.prepare(&data, 1).is_err(), "it was taken over");
+        assert!(folder.is_dir());
+    }
+
+    #[test]
+    fn usage_counts_a_file_of_two_names_once() {
+        let dir = tempfile::tempdir().expect("tempdir");
+        let volumes = Volumes::new(dir.path(), NodeId(1));
+        let key = record("data", 7).key;
+        assert_eq!(volumes.usage(&key).expect("none"), None);
+        let content = content(&volumes, &key);
+        assert_eq!(volumes.usage(&key).expect("empty"), Some(Usage::default()));
+        fs::write(content.join("a"), vec![1; 100_000]).expect("written");
+        let one = volumes.usage(&key).expect("one").expect("there");
+        assert!(one.bytes >= 100_000 && one.files == 1, "{one:?}");
+        fs::hard_link(content.join("a"), content.join("b")).expect("linked");
+        assert_eq!(volumes.usage(&key).expect("one"), Some(one));
+    }
+}

@@ -1,0 +1,119 @@
+//! Filters the nodes eligible for an instance, one rejection reason per filter. `refusal.rs`
+//! summarizes the reasons when no node remains.
+
+use super::requirements::PlacementRequirements;
+use crate::model::cluster::condition::Kind;
+use crate::model::cluster::node::{Node, NodeStatus};
+use crate::model::resources::Resources;
+
+/// A node as the plan sees it: with what it has left after what was planned already.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::scheduler) struct Offer<'a> {
+    pub node: &'a Node,
+    pub free: Resources,
+}
+
+/// Why one node did not take an instance; the numbers are places in the [`PlacementRequirements`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::scheduler) enum No {
+    Witness,
+    Pool,
+    Constraint(usize),
+    Ungrouped,
+    /// Its data lies elsewhere.
+    Volume,
+    Down,
+    Unreachable,
+    Kernel,
+    Draining,
+    Cordoned,
+    Relation(usize),
+    Limit(usize),
+    Room,
+}
+
+type Filter = fn(&PlacementRequirements<'_>, &Offer<'_>) -> Result<(), No>;
+
+/// In the order in which a reason is worth telling: what the node is, what is wrong with it just
+/// now, what it lacks last.
+pub(in crate::scheduler) const CHAIN: [Filter; 13] = [
+    runs_instances,
+    is_in_pool,
+    meets_constraints,
+    is_in_a_group,
+    has_its_data,
+    is_up,
+    is_reachable,
+    has_kernel_support,
+    is_not_draining,
+    is_not_cordoned,
+    is_related,
+    is_within_limits,
+    has_room,
+];
+
+fn or(no: No, holds: bool) -> Result<(), No> {
+    if holds { Ok(()) } else { Err(no) }
+}
+
+fn runs_instances(_: &PlacementRequirements<'_>, offer: &Offer<'_>) -> Result<(), No> {
+    or(No::Witness, !offer.node.witness)
+}
+
+fn is_in_pool(ask: &PlacementRequirements<'_>, offer: &Offer<'_>) -> Result<(), No> {
+    or(No::Pool, ask.placement.pool.has(offer.node))
+}
+
+fn meets_constraints(ask: &PlacementRequirements<'_>, offer: &Offer<'_>) -> Result<(), No> {
+    let failed = ask.placement.constraints.iter().position(|constraint| !constraint.holds(offer.node));
+    failed.map_or(Ok(()), |at| Err(No::Constraint(at)))
+}
+
+fn is_in_a_group(ask: &PlacementRequirements<'_>, offer: &Offer<'_>) -> Result<(), No> {
+    let group = ask.placement.group_by.as_ref();
+    or(No::Ungrouped, group.is_none_or(|attribute| attribute.of(offer.node).is_some()))
+}
+
+fn has_its_data(ask: &PlacementRequirements<'_>, offer: &Offer<'_>) -> Result<(), No> {
+    or(No::Volume, ask.bound.iter().all(|node| *node == offer.node.id))
+}
+
+fn is_up(_: &PlacementRequirements<'_>, offer: &Offer<'_>) -> Result<(), No> {
+    or(No::Down, offer.node.status == NodeStatus::Up)
+}
+
+fn is_reachable(_: &PlacementRequirements<'_>, offer: &Offer<'_>) -> Result<(), No> {
+    or(No::Unreachable, !offer.node.has_finding(Kind::NodeUnreachable))
+}
+
+fn has_kernel_support(ask: &PlacementRequirements<'_>, offer: &Offer<'_>) -> Result<(), No> {
+    or(No::Kernel, !(ask.needs_user_namespace && offer.node.has_finding(Kind::NoUserNamespaces)))
+}
+
+fn is_not_draining(_: &PlacementRequirements<'_>, offer: &Offer<'_>) -> Result<(), No> {
+    or(No::Draining, !offer.node.draining)
+}
+
+fn is_not_cordoned(_: &PlacementRequirements<'_>, offer: &Offer<'_>) -> Result<(), No> {
+    or(No::Cordoned, !offer.node.cordoned)
+}
+
+fn is_related(ask: &PlacementRequirements<'_>, offer: &Offer<'_>) -> Result<(), No> {
+    let required = ask.relations.iter().enumerate().filter(|(_, relation)| relation.affinity.required);
+    let mut failed = required.filter(|(_, relation)| relation.is_near(offer.node) == relation.affinity.away);
+    failed.next().map_or(Ok(()), |(at, _)| Err(No::Relation(at)))
+}
+
+fn is_within_limits(ask: &PlacementRequirements<'_>, offer: &Offer<'_>) -> Result<(), No> {
+    let reached = ask.limits.iter().position(|limit| !limit.has_room(offer.node));
+    reached.map_or(Ok(()), |at| Err(No::Limit(at)))
+}
+
+fn has_room(ask: &PlacementRequirements<'_>, offer: &Offer<'_>) -> Result<(), No> {
+    or(No::Room, offer.free.covers(ask.need))
+}
+
+/// Whether the node may take the instance; the first reason against it if not.
+pub(in crate::scheduler) fn check(ask: &PlacementRequirements<'_>, offer: &Offer<'_>) -> Result<(), No> {
+    CHAIN.iter().try_for_each(|filter| filter(ask, offer))
+}

@@ -1,0 +1,9 @@
+//! Chooses a node for an instance, or explains why none fits.
+
+pub(super) mod filter;
+pub(super) mod placer;
+pub(super) mod pool;
+pub(super) mod refusal;
+pub(super) mod requirements;
+pub(super) mod spread;
+pub(super) mod unplaced;

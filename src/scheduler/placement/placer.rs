@@ -1,0 +1,283 @@
+//! Places a process's instances one at a time. It balances zones (or the `group_by` attribute)
+//! first, then ranks nodes by preference, fewest instances of the process, and most free capacity.
+//!
+//! A placement costs the logarithm of the number of nodes. Where nothing but balance and room
+//! decides, each zone's order of nodes by room is walked once by a process, and no further than
+//! needed; where there are preferences, each node is looked at once.
+
+use super::pool::{Pool, Score, score};
+use super::refusal::Refusal;
+use super::requirements::{Placed, PlacementRequirements};
+use super::spread::{Count, Spread};
+use crate::model::app::placement::{Attribute, Packing};
+use crate::model::cluster::node::Node;
+use crate::model::ids::{AppKey, NodeId, ProcessName, Zone};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// What a node that holds the image is worth, in millionths of its room: a fetch takes seconds,
+/// a fuller node may cost the app more than that.
+const IMAGE_WORTH: i64 = 100_000;
+
+/// The lowest is the best: points against it, the process's own, room against it, which node.
+type Rank = (i64, Count, i64, usize);
+
+pub(in crate::scheduler) struct Placer<'p, 'a> {
+    pool: &'p mut Pool<'a>,
+    pub ask: PlacementRequirements<'a>,
+    app: &'a AppKey,
+    process: &'a ProcessName,
+    groups: Vec<Group>,
+    /// Of what they are grouped by, where that is not the zone.
+    index: BTreeMap<&'a str, usize>,
+    /// Groups in which the process may still find room, the emptiest of it first.
+    open: BTreeSet<(Count, i64, Score, usize)>,
+    counts: BTreeMap<usize, Count>,
+    /// Nodes that hold the image.
+    held: BTreeSet<usize>,
+    /// Every node was ranked, by more than balance and room.
+    ranks_all: bool,
+}
+
+/// How far the process has come in one zone.
+#[derive(Default)]
+struct Group {
+    count: Count,
+    /// The last place looked at in the zone's order of nodes without an instance of it.
+    seen: Option<(Score, usize)>,
+    /// The one found there, not yet taken.
+    next: Option<usize>,
+    /// Those of the zone's nodes without an instance of it that hold the image.
+    held: BTreeSet<(Score, usize)>,
+    /// The nodes that have one already, those with the fewest first; all, where all are ranked.
+    ranked: BTreeSet<Rank>,
+}
+
+impl<'p, 'a> Placer<'p, 'a> {
+    /// `held`: nodes that have the release's image.
+    pub fn new(
+        pool: &'p mut Pool<'a>,
+        ask: PlacementRequirements<'a>,
+        spread: &Spread<'a>,
+        (app, process): (&'a AppKey, &'a ProcessName),
+        held: &BTreeSet<NodeId>,
+    ) -> Self {
+        let ranks_all = ask.has_scores();
+        let held = held.iter().filter_map(|id| pool.at(*id)).collect();
+        let mut placer = Self {
+            pool,
+            ask,
+            app,
+            process,
+            groups: Vec::new(),
+            index: BTreeMap::new(),
+            open: BTreeSet::new(),
+            counts: BTreeMap::new(),
+            held,
+            ranks_all,
+        };
+        for (id, count) in &spread.nodes {
+            let at = placer.pool.at(*id).filter(|_| count.total > 0);
+            placer.counts.extend(at.map(|at| (at, *count)));
+        }
+        if placer.ask.placement.group_by.is_some() {
+            placer.group(spread);
+        } else {
+            placer.zones(spread);
+        }
+        for group in 0..placer.groups.len() {
+            placer.reopen(group);
+        }
+        placer
+    }
+
+    fn zones(&mut self, spread: &Spread<'a>) {
+        self.groups = self.pool.zones.iter().map(|_| Group::default()).collect();
+        for (at, zone) in self.pool.zones.iter().enumerate() {
+            self.groups[at].count = spread.groups.get(zone.name.as_str()).copied().unwrap_or_default();
+        }
+        if self.ranks_all {
+            let all = (0..self.pool.nodes.len()).map(|at| (self.pool.nodes[at].zone, at)).collect();
+            self.rank(all);
+            return;
+        }
+        let counted = self.counts.keys().map(|at| (self.pool.nodes[*at].zone, *at)).collect();
+        self.rank(counted);
+        for at in self.held.iter().filter(|at| !self.counts.contains_key(at)) {
+            let entry = &self.pool.nodes[*at];
+            if entry.node.accepts_instances() {
+                self.groups[entry.zone].held.insert((entry.score(), *at));
+            }
+        }
+    }
+
+    /// One group for each value of the attribute.
+    fn group(&mut self, spread: &Spread<'a>) {
+        let mut all = Vec::with_capacity(self.pool.nodes.len());
+        for at in 0..self.pool.nodes.len() {
+            let value = spread.group_of(self.pool.nodes[at].node);
+            let next = self.groups.len();
+            let group = *self.index.entry(value).or_insert(next);
+            if group == next {
+                let count = spread.groups.get(value).copied().unwrap_or_default();
+                self.groups.push(Group { count, ..Group::default() });
+            }
+            all.push((group, at));
+        }
+        self.rank(all);
+    }
+
+    /// Puts nodes among those of their groups, if they take anything at all.
+    fn rank(&mut self, nodes: Vec<(usize, usize)>) {
+        // A set is made much faster of a list than one by one.
+        let mut ranks: Vec<Vec<Rank>> = self.groups.iter().map(|_| Vec::new()).collect();
+        for (group, at) in nodes {
+            let takes = self.pool.nodes[at].node.accepts_instances()
+                && (!self.ranks_all || self.pool.accepts(&self.ask, at));
+            if takes {
+                ranks[group].push(self.rank_of(at));
+            }
+        }
+        for (group, ranks) in ranks.into_iter().enumerate() {
+            self.groups[group].ranked = ranks.into_iter().collect();
+        }
+    }
+
+    fn rank_of(&self, at: usize) -> Rank {
+        let entry = &self.pool.nodes[at];
+        let points = if self.ranks_all { self.ask.points(entry.node) } else { 0 };
+        let Reverse(room) = entry.score();
+        let room = i64::from(room);
+        let worth = if self.held.contains(&at) { IMAGE_WORTH } else { 0 };
+        match self.ask.placement.packing {
+            Packing::Binpack => (-points, Count::default(), room - worth, at),
+            Packing::Spread => {
+                (-points, self.counts.get(&at).copied().unwrap_or_default(), -room - worth, at)
+            }
+        }
+    }
+
+    /// The node for the next one; `None` when no node takes it.
+    pub fn place(&mut self) -> Option<&'a Node> {
+        while let Some((.., group)) = self.open.pop_first() {
+            if let Some(at) = self.best_of(group) {
+                return Some(self.take(group, at));
+            }
+        }
+        None
+    }
+
+    /// Places one on a node that was chosen already.
+    pub fn place_on(&mut self, id: NodeId) -> Option<&'a Node> {
+        let at = self.pool.at(id)?;
+        if !self.pool.accepts(&self.ask, at) {
+            return None;
+        }
+        let entry = &self.pool.nodes[at];
+        let grouped = |group: &Attribute| self.index.get(group.of(entry.node).unwrap_or_default()).copied();
+        let group = self.ask.placement.group_by.as_ref().map_or(Some(entry.zone), grouped)?;
+        self.open.retain(|(.., open)| *open != group);
+        Some(self.take(group, at))
+    }
+
+    fn take(&mut self, group: usize, at: usize) -> &'a Node {
+        self.pool.take(at, self.ask.need);
+        let node = self.pool.nodes[at].node;
+        self.ask.count(node);
+        self.pool.placed.push(Placed { app: self.app, process: self.process, node });
+        let count = self.counts.entry(at).or_default();
+        count.total += 1;
+        count.current += 1;
+        let walk = &mut self.groups[group];
+        walk.count.total += 1;
+        walk.count.current += 1;
+        let rank = self.rank_of(at);
+        self.groups[group].ranked.insert(rank);
+        self.reopen(group);
+        node
+    }
+
+    fn reopen(&mut self, group: usize) {
+        let zone = self.pool.zones.get(group).filter(|_| self.ask.placement.group_by.is_none());
+        let walk = &self.groups[group];
+        if walk.ranked.is_empty() && zone.is_none_or(|zone| zone.by_score.is_empty()) {
+            return;
+        }
+        // Among equally empty zones the one that has what is preferred.
+        let points = if self.ranks_all { walk.ranked.first().map_or(0, |rank| rank.0) } else { 0 };
+        let room = zone.map_or(Reverse(0), |zone| score(zone.free, zone.capacity));
+        self.open.insert((walk.count, points, room, group));
+    }
+
+    /// Why no node takes it: none of the cluster, or none of these zones.
+    pub fn refusal(&self, zones: &BTreeSet<&Zone>) -> Refusal {
+        self.pool.refusal_in(&self.ask, zones)
+    }
+
+    /// Takes back what was placed last on `node`. Nothing can be placed after it.
+    pub fn give_back(&mut self, node: &Node) {
+        if let Some(at) = self.pool.at(node.id) {
+            self.pool.give_back(at, self.ask.need);
+        }
+        self.open.clear();
+    }
+
+    fn best_of(&mut self, group: usize) -> Option<usize> {
+        if self.ranks_all { self.ranked(group) } else { self.fresh(group).or_else(|| self.ranked(group)) }
+    }
+
+    /// A node of the zone that has none of the process: the one with the most room, or one that
+    /// holds the image and has almost as much.
+    fn fresh(&mut self, zone: usize) -> Option<usize> {
+        let roomy = self.roomiest(zone);
+        while let Some((Reverse(room), at)) = self.groups[zone].held.first().copied() {
+            if self.counts.contains_key(&at) || !self.pool.accepts(&self.ask, at) {
+                self.groups[zone].held.pop_first();
+                continue;
+            }
+            let better = roomy.is_none_or(|other| {
+                let Reverse(most) = self.pool.nodes[other].score();
+                i64::from(room) + IMAGE_WORTH >= i64::from(most)
+            });
+            if better {
+                self.groups[zone].held.pop_first();
+                return Some(at);
+            }
+            break;
+        }
+        if roomy.is_some() {
+            self.groups[zone].next = None;
+        }
+        roomy
+    }
+
+    fn roomiest(&mut self, zone: usize) -> Option<usize> {
+        use std::ops::Bound::{Excluded, Unbounded};
+        let next = self.groups[zone].next;
+        if let Some(at) = next.filter(|at| !self.counts.contains_key(at) && self.pool.accepts(&self.ask, *at))
+        {
+            return Some(at);
+        }
+        let start = self.groups[zone].seen.map_or(Unbounded, Excluded);
+        for place in self.pool.zones[zone].by_score.range((start, Unbounded)) {
+            self.groups[zone].seen = Some(*place);
+            let (_, at) = *place;
+            if !self.counts.contains_key(&at) && self.pool.accepts(&self.ask, at) {
+                self.groups[zone].next = Some(at);
+                return Some(at);
+            }
+        }
+        self.groups[zone].next = None;
+        None
+    }
+
+    /// The best of those that are ranked.
+    fn ranked(&mut self, group: usize) -> Option<usize> {
+        while let Some((.., at)) = self.groups[group].ranked.pop_first() {
+            if self.pool.accepts(&self.ask, at) {
+                return Some(at);
+            }
+        }
+        None
+    }
+}

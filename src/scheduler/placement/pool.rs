@@ -1,0 +1,153 @@
+//! Tracks each node's free capacity during a plan. `placer.rs` chooses among the nodes.
+
+use super::filter::{self, Offer};
+use super::refusal::{self, Refusal};
+use super::requirements::{Placed, PlacementRequirements};
+use crate::model::ClusterState;
+use crate::model::cluster::node::Node;
+use crate::model::ids::{NodeId, NodeName, Zone};
+use crate::model::resources::Resources;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Room left, in millionths of the scarcest resource: integers, so that order is exact.
+pub(in crate::scheduler) type Score = Reverse<u32>;
+
+pub(in crate::scheduler) struct Pool<'a> {
+    /// In the order of their ids.
+    pub nodes: Vec<Entry<'a>>,
+    /// In the order of their names.
+    pub zones: Vec<ZoneEntry<'a>>,
+    /// What this plan has placed so far.
+    pub placed: Vec<Placed<'a>>,
+}
+
+pub(in crate::scheduler) struct Entry<'a> {
+    pub node: &'a Node,
+    pub free: Resources,
+    pub zone: usize,
+}
+
+pub(in crate::scheduler) struct ZoneEntry<'a> {
+    pub name: &'a Zone,
+    pub free: Resources,
+    pub capacity: Resources,
+    /// The nodes that take instances, most room first.
+    pub by_score: BTreeSet<(Score, usize)>,
+}
+
+pub(in crate::scheduler) fn score(free: Resources, capacity: Resources) -> Score {
+    let part = |free: u64, capacity: u64| {
+        if capacity == 0 { 0 } else { (u128::from(free) * 1_000_000 / u128::from(capacity)) as u32 }
+    };
+    Reverse(part(free.cpu_milli, capacity.cpu_milli).min(part(free.memory_bytes, capacity.memory_bytes)))
+}
+
+impl<'a> Entry<'a> {
+    pub fn score(&self) -> Score {
+        score(self.free, self.node.capacity)
+    }
+
+    pub fn offer(&self) -> Offer<'a> {
+        Offer { node: self.node, free: self.free }
+    }
+}
+
+impl<'a> Pool<'a> {
+    pub fn of(state: &'a ClusterState) -> Self {
+        let names: BTreeSet<&Zone> = state.nodes.values().map(|node| &node.zone).collect();
+        let index: BTreeMap<&Zone, usize> = names.iter().enumerate().map(|(i, zone)| (*zone, i)).collect();
+        let mut zones: Vec<ZoneEntry<'a>> = names
+            .into_iter()
+            .map(|name| ZoneEntry {
+                name,
+                free: Resources::default(),
+                capacity: Resources::default(),
+                by_score: BTreeSet::new(),
+            })
+            .collect();
+        let mut nodes = Vec::with_capacity(state.nodes.len());
+        for node in state.nodes.values() {
+            let free = node.capacity.saturating_sub(state.used_on(node.id));
+            let zone = index[&node.zone];
+            if node.accepts_instances() {
+                zones[zone].free = zones[zone].free.saturating_add(free);
+                zones[zone].capacity = zones[zone].capacity.saturating_add(node.capacity);
+                zones[zone].by_score.insert((score(free, node.capacity), nodes.len()));
+            }
+            nodes.push(Entry { node, free, zone });
+        }
+        Self { nodes, zones, placed: Vec::new() }
+    }
+
+    fn offers(&self) -> impl Iterator<Item = Offer<'a>> + Clone {
+        self.nodes.iter().map(Entry::offer)
+    }
+
+    /// Whether some node would take it now.
+    pub fn fits(&self, ask: &PlacementRequirements<'_>) -> bool {
+        self.offers().any(|offer| filter::check(ask, &offer).is_ok())
+    }
+
+    /// The nodes that would take it now.
+    pub fn open(&self, ask: &PlacementRequirements<'_>) -> Vec<NodeName> {
+        let open = self.offers().filter(|offer| filter::check(ask, offer).is_ok());
+        open.map(|offer| offer.node.name.clone()).collect()
+    }
+
+    /// Why no node takes it; ask only when none does.
+    pub fn refusal(&self, ask: &PlacementRequirements<'_>) -> Refusal {
+        refusal::refusal(ask, self.offers())
+    }
+
+    /// The same of these zones; of all, when none is named.
+    pub fn refusal_in(&self, ask: &PlacementRequirements<'_>, zones: &BTreeSet<&Zone>) -> Refusal {
+        let asked = |offer: &Offer<'_>| zones.is_empty() || zones.contains(&offer.node.zone);
+        refusal::refusal(ask, self.offers().filter(asked))
+    }
+
+    pub fn accepts(&self, ask: &PlacementRequirements<'_>, at: usize) -> bool {
+        filter::check(ask, &self.nodes[at].offer()).is_ok()
+    }
+
+    /// Zones that have nodes for it of which none takes it now.
+    pub fn zones_without_place(&self, ask: &PlacementRequirements<'_>) -> BTreeSet<&'a Zone> {
+        let asked = |entry: &&Entry<'a>| ask.matches(entry.node);
+        let mut zones: BTreeSet<&Zone> = self.nodes.iter().filter(asked).map(|e| &e.node.zone).collect();
+        for entry in self.nodes.iter().filter(asked) {
+            if filter::check(ask, &entry.offer()).is_ok() {
+                zones.remove(&entry.node.zone);
+            }
+        }
+        zones
+    }
+
+    /// Takes `need` of the node.
+    pub fn take(&mut self, at: usize, need: Resources) {
+        let entry = &mut self.nodes[at];
+        let zone = &mut self.zones[entry.zone];
+        let key = (entry.score(), at);
+        entry.free = entry.free.saturating_sub(need);
+        if zone.by_score.remove(&key) {
+            zone.free = zone.free.saturating_sub(need);
+            zone.by_score.insert((entry.score(), at));
+        }
+    }
+
+    /// Undoes the last `take` of the node.
+    pub fn give_back(&mut self, at: usize, need: Resources) {
+        let entry = &mut self.nodes[at];
+        let zone = &mut self.zones[entry.zone];
+        let key = (entry.score(), at);
+        entry.free = entry.free.saturating_add(need);
+        if zone.by_score.remove(&key) {
+            zone.free = zone.free.saturating_add(need);
+            zone.by_score.insert((entry.score(), at));
+        }
+        self.placed.pop();
+    }
+
+    pub fn at(&self, id: NodeId) -> Option<usize> {
+        self.nodes.binary_search_by_key(&id, |entry| entry.node.id).ok()
+    }
+}

@@ -1,0 +1,404 @@
+//! Explains a placement failure: node rejections counted by reason, and the smallest change that
+//! would help.
+
+use super::filter::{CHAIN, No, Offer, check};
+use super::requirements::PlacementRequirements;
+use crate::model::app::placement::{Extent, Pools};
+use crate::model::ids::NodeName;
+use crate::model::resources::{Bytes, Cpu, Resources};
+use std::collections::BTreeMap;
+use std::fmt;
+
+/// Why one node did not take an instance.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Reason {
+    /// It is a server that votes and runs nothing.
+    Witness,
+    /// It is in another pool than this.
+    Pool(String),
+    /// What it does not have.
+    Constraint(String),
+    /// It lacks the label that instances are kept even over.
+    Ungrouped(String),
+    /// The instance's data lies on another node.
+    Volume,
+    Down,
+    /// Other nodes cannot connect to it.
+    Unreachable,
+    /// Its kernel cannot give the instance a user namespace.
+    Kernel,
+    Draining,
+    Cordoned,
+    /// It must run near this, and nothing of it is there.
+    NotNear(String),
+    /// It must run away from this.
+    Near(String),
+    /// There are as many as may be: `max_per zone = 2`, `per_zone = 1`.
+    Limit(String),
+    /// Too little is free.
+    Resources,
+}
+
+impl Reason {
+    fn of(ask: &PlacementRequirements<'_>, no: No) -> Reason {
+        match no {
+            No::Witness => Reason::Witness,
+            No::Pool => Reason::Pool(match &ask.placement.pool {
+                Pools::Named(name) => name.clone(),
+                Pools::Any => String::new(),
+            }),
+            No::Constraint(at) => Reason::Constraint(ask.placement.constraints[at].to_string()),
+            No::Ungrouped => Reason::Ungrouped(
+                ask.placement.group_by.as_ref().map(ToString::to_string).unwrap_or_default(),
+            ),
+            No::Volume => Reason::Volume,
+            No::Down => Reason::Down,
+            No::Unreachable => Reason::Unreachable,
+            No::Kernel => Reason::Kernel,
+            No::Draining => Reason::Draining,
+            No::Cordoned => Reason::Cordoned,
+            No::Relation(at) => {
+                let affinity = ask.relations[at].affinity;
+                if affinity.away { Reason::Near(affinity.to()) } else { Reason::NotNear(affinity.to()) }
+            }
+            No::Limit(at) => {
+                let limit = &ask.limits[at];
+                Reason::Limit(match ask.placement.extent {
+                    Extent::Everywhere if at >= ask.placement.max_per.len() => "one of it".into(),
+                    Extent::PerZone(n) if at >= ask.placement.max_per.len() => format!("per_zone = {n}"),
+                    _ => format!("max_per {} = {}", limit.attribute, limit.most),
+                })
+            }
+            No::Room => Reason::Resources,
+        }
+    }
+}
+
+/// Why no node took an instance: the refusals counted by reason, and what would have helped.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Refusal {
+    pub need: Resources,
+    pub nodes: u32,
+    /// Each reason with how many nodes gave it and the names of the first few.
+    pub by_reason: Vec<(Reason, u32, Vec<NodeName>)>,
+    /// What the need exceeds, of the nodes that take instances at all.
+    pub short: Vec<Shortage>,
+    /// Its data lies on one node, and no other can be meant.
+    pub bound: bool,
+    /// The smallest change that would have worked.
+    pub remedy: Remedy,
+}
+
+/// One resource of which no open node has enough.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Shortage {
+    pub resource: Kind,
+    pub need: u64,
+    pub largest_free: u64,
+    pub on: NodeName,
+    /// The most that any open node has in total: when it is below the need, emptying the
+    /// cluster would not help.
+    pub largest_total: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Kind {
+    Cpu,
+    Memory,
+    Disk,
+}
+
+/// The smallest change that would have worked.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Remedy {
+    /// No node takes instances.
+    AddNode,
+    /// The node has room and is cordoned.
+    Uncordon(NodeName),
+    /// The node has room and is down.
+    BringBack(NodeName),
+    /// The node has room, and a condition keeps instances off it.
+    Repair(NodeName),
+    /// So much more on this node.
+    Free { on: NodeName, more: Resources },
+    /// The node has room, and would do if it had what is asked for.
+    Label { on: NodeName, what: String },
+    /// The node has room, and a limit is reached.
+    Raise { attribute: String, to: u32, on: NodeName },
+    /// The data is on no node of the cluster.
+    RemoveVolume,
+    /// The data is on this node, which is drained.
+    EndDrain(NodeName),
+}
+
+impl Refusal {
+    /// Whether a larger node, or one more, would have taken it: not where its data or a limit speaks against all.
+    pub fn wants_room(&self) -> bool {
+        let reasons = || self.by_reason.iter().map(|(reason, ..)| reason);
+        let is_closed = |reason: &Reason| {
+            matches!(reason, Reason::Down | Reason::Draining | Reason::Cordoned | Reason::Witness)
+        };
+        // If the open nodes were all refused by a rule, more memory on them would not help.
+        !self.bound && (reasons().any(|reason| *reason == Reason::Resources) || reasons().all(is_closed))
+    }
+}
+
+/// How many names of nodes a refusal carries for each reason.
+const NAMES_KEPT: usize = 3;
+
+/// Sums the refusals of all nodes up. Call it only when [`check`] refused every one.
+pub(in crate::scheduler) fn refusal<'a>(
+    ask: &PlacementRequirements<'_>,
+    offers: impl Iterator<Item = Offer<'a>> + Clone,
+) -> Refusal {
+    let mut by_reason: BTreeMap<No, (u32, Vec<NodeName>)> = BTreeMap::new();
+    let mut nodes = 0;
+    for offer in offers.clone() {
+        nodes += 1;
+        let Err(no) = check(ask, &offer) else { continue };
+        let (count, names) = by_reason.entry(no).or_default();
+        *count += 1;
+        if names.len() < NAMES_KEPT {
+            names.push(offer.node.name.clone());
+        }
+    }
+    // Where the data lies is told by what keeps that node from taking it.
+    if !ask.bound.is_empty() && by_reason.len() > 1 {
+        by_reason.remove(&No::Volume);
+    }
+    let told = by_reason.into_iter().rev();
+    let by_reason = told.map(|(no, (count, names))| (Reason::of(ask, no), count, names)).collect();
+    let open = offers.clone().filter(|o| o.node.accepts_instances() && only_lacks(ask, o, &[No::Room]));
+    let remedy = remedy(ask, offers);
+    Refusal {
+        need: ask.need,
+        nodes,
+        by_reason,
+        short: shortages(ask, open),
+        bound: !ask.bound.is_empty(),
+        remedy,
+    }
+}
+
+/// What every filter says of the node.
+fn all_against(ask: &PlacementRequirements<'_>, offer: &Offer<'_>) -> Vec<No> {
+    CHAIN.iter().filter_map(|filter| filter(ask, offer).err()).collect()
+}
+
+/// Whether nothing but these speaks against the node.
+fn only_lacks(ask: &PlacementRequirements<'_>, offer: &Offer<'_>, allowed: &[No]) -> bool {
+    CHAIN.iter().filter_map(|filter| filter(ask, offer).err()).all(|no| allowed.contains(&no))
+}
+
+type Amount = fn(Resources) -> u64;
+
+fn shortages<'a>(
+    ask: &PlacementRequirements<'_>,
+    open: impl Iterator<Item = Offer<'a>> + Clone,
+) -> Vec<Shortage> {
+    let kinds: [(Kind, Amount); 3] =
+        [(Kind::Cpu, |r| r.cpu_milli), (Kind::Memory, |r| r.memory_bytes), (Kind::Disk, |r| r.disk_bytes)];
+    let mut short = Vec::new();
+    for (resource, amount) in kinds {
+        let need = amount(ask.need);
+        let mut largest: Option<Offer<'a>> = None;
+        let mut largest_total = 0;
+        for offer in open.clone() {
+            largest_total = largest_total.max(amount(offer.node.capacity));
+            if largest.is_none_or(|best| amount(offer.free) > amount(best.free)) {
+                largest = Some(offer);
+            }
+        }
+        let Some(best) = largest.filter(|best| amount(best.free) < need) else { continue };
+        let on = best.node.name.clone();
+        short.push(Shortage { resource, need, largest_free: amount(best.free), on, largest_total });
+    }
+    short
+}
+
+/// The one change after which a node would take it; of several the one that costs least.
+fn remedy<'a>(ask: &PlacementRequirements<'_>, offers: impl Iterator<Item = Offer<'a>> + Clone) -> Remedy {
+    if !ask.bound.is_empty() && !offers.clone().any(|o| ask.bound.contains(&o.node.id)) {
+        return Remedy::RemoveVolume;
+    }
+    let name = |offer: &Offer<'_>| offer.node.name.clone();
+    let own = offers.clone().find(|o| ask.bound.contains(&o.node.id) && o.node.draining);
+    if let Some(own) = own {
+        return Remedy::EndDrain(name(&own));
+    }
+    let closed = |o: &Offer<'_>| o.node.cordoned && only_lacks(ask, o, &[No::Cordoned]);
+    if let Some(closed) = offers.clone().find(closed) {
+        return Remedy::Uncordon(name(&closed));
+    }
+    let down = |o: &Offer<'_>| check(ask, o).is_err() && only_lacks(ask, o, &[No::Down, No::Cordoned]);
+    if let Some(down) = offers.clone().find(down) {
+        return Remedy::BringBack(name(&down));
+    }
+    let faulty = |o: &Offer<'_>| check(ask, o).is_err() && only_lacks(ask, o, &[No::Unreachable, No::Kernel]);
+    if let Some(faulty) = offers.clone().find(faulty) {
+        return Remedy::Repair(name(&faulty));
+    }
+    let lack = |offer: &Offer<'_>| ask.need.saturating_sub(offer.free);
+    // The node that lacks the smallest part of what is asked, in its scarcest resource.
+    let part = |offer: &Offer<'_>| {
+        let lack = lack(offer);
+        let ppm = |lack: u64, need: u64| u128::from(lack) * 1_000_000 / u128::from(need.max(1));
+        ppm(lack.cpu_milli, ask.need.cpu_milli)
+            .max(ppm(lack.memory_bytes, ask.need.memory_bytes))
+            .max(ppm(lack.disk_bytes, ask.need.disk_bytes))
+    };
+    let full = |o: &Offer<'_>| check(ask, o).is_err() && only_lacks(ask, o, &[No::Room]);
+    if let Some(nearest) = offers.clone().filter(full).min_by_key(part) {
+        return Remedy::Free { on: name(&nearest), more: lack(&nearest) };
+    }
+    let against: Vec<(Offer<'a>, Vec<No>)> = offers.map(|o| (o, all_against(ask, &o))).collect();
+    for (offer, no) in &against {
+        if let [No::Limit(at)] = no[..] {
+            let limit = &ask.limits[at];
+            let by_extent = at >= ask.placement.max_per.len();
+            if !by_extent && limit.attribute.of(offer.node).is_some() {
+                let (attribute, to) = (limit.attribute.to_string(), limit.most + 1);
+                return Remedy::Raise { attribute, to, on: name(offer) };
+            }
+        }
+    }
+    for (offer, no) in &against {
+        let what = match no[..] {
+            [No::Constraint(at)] => {
+                // The first that fails is told; where several do, one label is not enough.
+                let constraints = &ask.placement.constraints;
+                let failing = constraints.iter().filter(|c| !c.holds(offer.node)).count();
+                (failing == 1).then(|| constraints[at].to_string())
+            }
+            [No::Ungrouped] => ask.placement.group_by.as_ref().map(|group| format!("a label {group}")),
+            _ => None,
+        };
+        if let Some(what) = what {
+            return Remedy::Label { on: name(offer), what };
+        }
+    }
+    Remedy::AddNode
+}
+
+impl fmt::Display for Refusal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.nodes == 0 {
+            return f.write_str("the cluster has no node: add one");
+        }
+        let mut parts: Vec<String> = self.short.iter().map(Shortage::to_string).collect();
+        // Enough of each, but never all of it on one node.
+        if parts.is_empty() && self.by_reason.iter().any(|(r, ..)| *r == Reason::Resources) {
+            let need = Amounts(self.need);
+            parts.push(format!("needs {need} together, which no eligible node has free"));
+        }
+        for (reason, count, names) in self.by_reason.iter().filter(|(r, ..)| *r != Reason::Resources) {
+            parts.push(nodes_are(*count, names, reason));
+        }
+        if self.bound {
+            parts.insert(0, "its data is on one node".to_owned());
+        }
+        write!(f, "{}; {}", parts.join("; "), self.remedy)
+    }
+}
+
+fn nodes_are(count: u32, names: &[NodeName], reason: &Reason) -> String {
+    let listed: Vec<&str> = names.iter().map(|n| n.as_str()).collect();
+    let more = count as usize - names.len();
+    let rest = if more > 0 { format!(" and {more} more") } else { String::new() };
+    format!("{}{rest} {}", listed.join(", "), reason.of_nodes(count > 1))
+}
+
+impl Reason {
+    /// `is down`, `are down`: what follows the nodes' names.
+    fn of_nodes(&self, several: bool) -> String {
+        let is = if several { "are" } else { "is" };
+        let has = if several { "have" } else { "has" };
+        match self {
+            Reason::Witness if several => "only vote".to_owned(),
+            Reason::Witness => "only votes".to_owned(),
+            Reason::Pool(name) => format!("{is} not in the pool {name}"),
+            Reason::Constraint(what) => format!("{} not have {what}", if several { "do" } else { "does" }),
+            Reason::Ungrouped(label) => format!("{has} no label {label}"),
+            Reason::Volume => format!("{has} no copy of its data"),
+            Reason::Down => format!("{is} down"),
+            Reason::Unreachable => format!("{is} unreachable from other nodes"),
+            Reason::Kernel => format!("{has} no support for user namespaces"),
+            Reason::Draining => format!("{is} being drained"),
+            Reason::Cordoned => format!("{is} cordoned"),
+            Reason::NotNear(app) => format!("{is} not near {app}"),
+            Reason::Near(app) => format!("{is} near {app}"),
+            Reason::Limit(what) if what == "one of it" => format!("{has} {what}"),
+            Reason::Limit(what) => format!("{has} as many as {what} allows"),
+            Reason::Resources => format!("{is} too full"),
+        }
+    }
+}
+
+impl fmt::Display for Shortage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let amount = |value: u64| match self.resource {
+            Kind::Cpu => Cpu(value).to_string(),
+            Kind::Memory | Kind::Disk => Bytes(value).to_string(),
+        };
+        let what = match self.resource {
+            Kind::Cpu => "of a core",
+            Kind::Memory => "of memory",
+            Kind::Disk => "of disk",
+        };
+        let what = if self.resource == Kind::Cpu && self.need >= 1000 { "cores" } else { what };
+        write!(
+            f,
+            "needs {} {what}, the largest free is {} on {}",
+            amount(self.need),
+            amount(self.largest_free),
+            self.on
+        )?;
+        if self.largest_total < self.need {
+            write!(f, " (no eligible node has more than {} in total)", amount(self.largest_total))?;
+        }
+        Ok(())
+    }
+}
+
+impl fmt::Display for Remedy {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Remedy::AddNode => f.write_str("add a node"),
+            Remedy::Uncordon(node) => write!(f, "it would fit on {node}: uncordon it"),
+            Remedy::BringBack(node) => write!(f, "it would fit on {node}: bring it back"),
+            Remedy::Repair(node) => write!(f, "it would fit on {node}: `nodectl why {node}` names the fix"),
+            Remedy::Label { on, what } => write!(f, "it would fit on {on} if that had {what}"),
+            Remedy::Raise { attribute, to, on } => {
+                write!(f, "it would fit on {on} with max_per {attribute} = {to}")
+            }
+            Remedy::EndDrain(node) => {
+                write!(f, "it is pinned to its volume: cancel the drain of {node}, or remove the volume")
+            }
+            Remedy::RemoveVolume => f.write_str(
+                "its data is on a node that is no longer in the cluster: remove the volume \
+                 to start with an empty one",
+            ),
+            Remedy::Free { on, more } => write!(f, "{} more on {on} would be enough", Amounts(*more)),
+        }
+    }
+}
+
+/// The amounts that are not zero, for people.
+pub(in crate::scheduler) struct Amounts(pub Resources);
+
+impl fmt::Display for Amounts {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Resources { cpu_milli, memory_bytes, disk_bytes } = self.0;
+        let mut parts = Vec::new();
+        if cpu_milli > 0 {
+            parts.push(format!("{} CPU", Cpu(cpu_milli)));
+        }
+        if memory_bytes > 0 {
+            parts.push(format!("{} of memory", Bytes(memory_bytes)));
+        }
+        if disk_bytes > 0 {
+            parts.push(format!("{} of disk", Bytes(disk_bytes)));
+        }
+        f.write_str(&parts.join(" and "))
+    }
+}

@@ -1,0 +1,152 @@
+//! A process's placement requirements: resources, constraints and per-attribute limits. Built once
+//! per plan and updated as instances are placed.
+
+use crate::model::app::ProcessSpec;
+use crate::model::app::placement::{Affinity, Attribute, Extent, Placement};
+use crate::model::cluster::node::Node;
+use crate::model::ids::{AppKey, NodeId, ProcessName};
+use crate::model::instance::{Desired, Phase};
+use crate::model::resources::Resources;
+use crate::scheduler::context::Context;
+use crate::scheduler::extent;
+use std::collections::{BTreeMap, BTreeSet};
+
+pub(in crate::scheduler) struct PlacementRequirements<'a> {
+    pub need: Resources,
+    pub needs_user_namespace: bool,
+    pub placement: &'a Placement,
+    pub limits: Vec<Limit<'a>>,
+    pub relations: Vec<Relation<'a>>,
+    /// Of the slot that is asked for: where its data lies. Empty: anywhere.
+    pub bound: BTreeSet<NodeId>,
+}
+
+/// At most so many on nodes of one value.
+pub(in crate::scheduler) struct Limit<'a> {
+    pub attribute: Attribute,
+    pub most: u32,
+    pub counts: BTreeMap<&'a str, u32>,
+}
+
+/// Where the instances of another app are.
+pub(in crate::scheduler) struct Relation<'a> {
+    pub affinity: &'a Affinity,
+    pub values: BTreeSet<&'a str>,
+}
+
+impl Relation<'_> {
+    pub fn is_near(&self, node: &Node) -> bool {
+        self.affinity.per.of(node).is_some_and(|value| self.values.contains(value))
+    }
+}
+
+/// An instance that this plan placed: the state does not know of it yet.
+pub(in crate::scheduler) struct Placed<'a> {
+    pub app: &'a AppKey,
+    pub process: &'a ProcessName,
+    pub node: &'a Node,
+}
+
+impl<'a> PlacementRequirements<'a> {
+    /// `there`: the nodes of those instances that stay, as wanted.
+    pub fn of(
+        ctx: &Context<'a>,
+        app: &'a AppKey,
+        process: &'a ProcessName,
+        spec: &'a ProcessSpec,
+        there: impl Iterator<Item = &'a Node> + Clone,
+        placed: &[Placed<'a>],
+    ) -> Self {
+        let placement = &spec.placement;
+        let extent = match placement.extent {
+            Extent::Count => None,
+            Extent::PerZone(n) => Some((Attribute::Zone, n)),
+            Extent::Everywhere => Some((Attribute::Node, 1)),
+        };
+        let limits = placement.max_per.iter().map(|(a, n)| (a.clone(), *n)).chain(extent);
+        let limits = limits.map(|(attribute, most)| {
+            let mut limit = Limit { attribute, most, counts: BTreeMap::new() };
+            there.clone().for_each(|node| limit.count(node));
+            limit
+        });
+        let relations = placement
+            .affinities
+            .iter()
+            .map(|affinity| relation(ctx, app, process, affinity, placed))
+            .collect();
+        Self {
+            need: spec.need(),
+            needs_user_namespace: spec.user_namespace == crate::model::app::UserNamespace::Private,
+            placement,
+            limits: limits.collect(),
+            relations,
+            bound: BTreeSet::new(),
+        }
+    }
+
+    /// Whether nodes are chosen by more than balance and room: then each is looked at.
+    pub fn has_scores(&self) -> bool {
+        let p = self.placement;
+        p.group_by.is_some()
+            || !p.prefer.is_empty()
+            || p.packing == crate::model::app::placement::Packing::Binpack
+            || p.affinities.iter().any(|a| !a.required)
+    }
+
+    /// Points for what is preferred.
+    pub fn points(&self, node: &Node) -> i64 {
+        let preferred = self.placement.prefer.iter().filter(|p| p.constraint.holds(node));
+        let preferred: i64 = preferred.map(|p| i64::from(p.weight)).sum();
+        let related = self.relations.iter().filter(|r| !r.affinity.required && r.is_near(node));
+        let related: i64 = related
+            .map(|r| {
+                let weight = i64::from(r.affinity.weight);
+                if r.affinity.away { -weight } else { weight }
+            })
+            .sum();
+        preferred + related
+    }
+
+    /// Counts one more on `node`.
+    pub fn count(&mut self, node: &'a Node) {
+        self.limits.iter_mut().for_each(|limit| limit.count(node));
+    }
+
+    pub fn matches(&self, node: &Node) -> bool {
+        extent::matches(self.placement, node)
+    }
+}
+
+impl<'a> Limit<'a> {
+    fn count(&mut self, node: &'a Node) {
+        if let Some(value) = self.attribute.of(node) {
+            *self.counts.entry(value).or_default() += 1;
+        }
+    }
+
+    pub fn has_room(&self, node: &Node) -> bool {
+        let value = self.attribute.of(node);
+        value.is_some_and(|value| self.counts.get(value).is_none_or(|count| *count < self.most))
+    }
+}
+
+fn relation<'a>(
+    ctx: &Context<'a>,
+    app: &AppKey,
+    process: &ProcessName,
+    affinity: &'a Affinity,
+    placed: &[Placed<'a>],
+) -> Relation<'a> {
+    let other = AppKey { tenant: app.tenant.clone(), app: affinity.app.clone() };
+    // Its own process is `max_per`'s: a rollout would be away from itself.
+    let meant = |name: &ProcessName| {
+        affinity.process.as_ref().is_none_or(|wanted| wanted == name) && (other != *app || name != process)
+    };
+    let runs = ctx
+        .state
+        .instances_of(&other)
+        .filter(|i| i.desired == Desired::Run && i.observed.phase != Phase::Stopped && meant(&i.process));
+    let stand = runs.filter_map(|i| ctx.node_of(i));
+    let come = placed.iter().filter(|p| *p.app == other && meant(p.process)).map(|p| p.node);
+    Relation { affinity, values: stand.chain(come).filter_map(|node| affinity.per.of(node)).collect() }
+}

@@ -1,0 +1,461 @@
+//! Plans changes from one snapshot, visiting apps in key order and then their processes. Each
+//! change records the versions it read, so that `apply` rejects only stale changes.
+
+mod made_up;
+
+use super::context::Context;
+use super::placement::placer::Placer;
+use super::placement::pool::Pool;
+use super::placement::requirements::PlacementRequirements;
+use super::placement::unplaced::Unplaced;
+use super::rollout::goal::{Goal, Why};
+use super::rollout::process::Process;
+use super::rollout::stage::{self, Deploying, Sorted};
+use super::rollout::starts::{Opening, Starts};
+use super::rollout::{Step, Stop, plan_stops};
+use crate::model::ClusterState;
+use crate::model::app::App;
+use crate::model::cluster::node::Node;
+use crate::model::command::{Change, ChangeKind, Expect};
+use crate::model::ids::{AppKey, NodeName, ReleaseNumber};
+use crate::model::instance::Instance;
+use crate::model::time::Timestamp;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Changes of one plan: about 200 KiB as a log entry, so that no entry holds replication up.
+pub const MAX_CHANGES: usize = 1000;
+
+/// What should change now, and what can't.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Plan {
+    pub changes: Vec<Change>,
+    /// What should run and has no node.
+    pub report: Vec<Unplaced>,
+    /// When to plan again though nothing changed: the nearest deadline.
+    pub wake_at: Option<Timestamp>,
+    /// The same, for each app that waits for a time.
+    pub wakes: BTreeMap<AppKey, Timestamp>,
+    /// Those of the planned apps that want as many instances as there are nodes or zones.
+    pub followers: BTreeSet<AppKey>,
+    /// Those with a release on trial that a judge is to look at now.
+    pub trials: BTreeSet<AppKey>,
+    /// The plan was full when it came to this app: it and those after it are to be planned
+    /// again once the plan is applied.
+    pub unfinished: Option<AppKey>,
+}
+
+/// Plans `dirty` apps, or all. Pure: equal arguments give an equal plan, and the plan of a
+/// state in which everything stands as wanted has no changes.
+pub fn plan(state: &ClusterState, dirty: Option<&BTreeSet<AppKey>>, now: Timestamp) -> Plan {
+    let ctx = Context::new(state, now);
+    let mut planner = Planner { state, ctx: &ctx, pool: None, weight: 0, plan: Plan::default() };
+    match dirty {
+        Some(keys) => planner.apps(keys.iter().filter_map(|key| state.app(key)).map(|app| &**app)),
+        None => planner.apps(state.apps.values().map(|app| &**app)),
+    }
+    planner.plan
+}
+
+struct Planner<'c, 'a> {
+    state: &'a ClusterState,
+    ctx: &'c Context<'a>,
+    /// Made when the first instance is to be placed.
+    pool: Option<Pool<'a>>,
+    /// Of the changes so far, in changes of common size.
+    weight: usize,
+    plan: Plan,
+}
+
+/// Bytes of a common change. One that carries a longer message counts as several, so that a
+/// plan is never larger than what the log takes as one entry.
+const COMMON_BYTES: usize = 256;
+
+impl<'a> Planner<'_, 'a> {
+    /// In the order of their keys, until the plan is full.
+    fn apps(&mut self, mut apps: impl Iterator<Item = &'a App>) {
+        while self.plan.unfinished.is_none() {
+            let Some(app) = apps.next() else { return };
+            if self.room() == 0 {
+                self.plan.unfinished = Some(app.key.clone());
+            } else {
+                self.app(app);
+            }
+        }
+    }
+
+    fn room(&self) -> usize {
+        MAX_CHANGES.saturating_sub(self.weight)
+    }
+
+    fn push(&mut self, expects: Vec<Expect>, kind: ChangeKind) {
+        self.weight += match &kind {
+            ChangeKind::EndDeployment { message, .. } => 1 + message.len() / COMMON_BYTES,
+            _ => 1,
+        };
+        self.plan.changes.push(Change { expects, kind });
+    }
+
+    fn app(&mut self, app: &'a App) {
+        let sorted = |goal: Goal<'a>| {
+            let processes = Process::all_of(self.ctx, &goal);
+            (goal, processes)
+        };
+        let goals: Vec<Sorted<'a>> = Goal::all_of(self.state, app).into_iter().map(sorted).collect();
+        for (_, processes) in &goals {
+            self.forget(app, processes);
+            if processes.iter().any(|process| process.follows_nodes) {
+                self.plan.followers.insert(app.key.clone());
+            }
+        }
+        if let Some(change) = stage::due(self.ctx, app, &goals, &mut self.pool) {
+            // Alone: it changes the app, and with it what everything else would expect.
+            let mut expects = vec![Expect::App(app.key.clone(), app.modified)];
+            let deployment = Deploying::of(&goals).map(|deploying| deploying.deployment);
+            expects.extend(deployment.map(|d| Expect::Deployment(app.key.clone(), d.id, d.modified)));
+            self.push(expects, change);
+            return;
+        }
+        if let Some(deploying) = Deploying::of(&goals) {
+            deploying.wakes(self.ctx).for_each(|at| self.wake_at(app, at));
+            if deploying.is_judged() {
+                self.plan.trials.insert(app.key.clone());
+            }
+        }
+        for (goal, processes) in &goals {
+            let made: Vec<Vec<&Node>> = processes.iter().map(|process| self.make_up(goal, process)).collect();
+            self.goal(goal, processes, &made);
+        }
+    }
+
+    /// One release of an app, with its instances.
+    /// `made`: where something of each process was placed just now.
+    fn goal(&mut self, goal: &Goal<'a>, processes: &[Process<'a>], made: &[Vec<&'a Node>]) {
+        let app = goal.app;
+        if goal.place.is_none() {
+            self.stop_app(goal, processes);
+            return;
+        }
+        let remnants = processes.iter().any(|process| self.has_remnants(goal, process));
+        let others_done = processes.iter().filter(|p| p.spec.is_some()).all(Process::is_complete);
+        for (process, made) in processes.iter().zip(made) {
+            for at in process.wakes(self.ctx) {
+                self.wake_at(app, at);
+            }
+            match process.spec {
+                Some(_) => self.process(goal, process, made, remnants),
+                // A process that the new release has no more: kept until the rest has succeeded,
+                // since the deployment may yet go back.
+                None if goal.deployment.is_some() && !others_done && !recreates(goal) => {}
+                None if goal.held.is_some() => {}
+                None => {
+                    let reason = "the release does not have this process";
+                    self.stop(goal, process.stop_all(reason));
+                }
+            }
+        }
+    }
+
+    fn wake_at(&mut self, app: &App, at: Timestamp) {
+        self.plan.wake_at = Some(self.plan.wake_at.map_or(at, |earlier| earlier.min(at)));
+        let wake = self.plan.wakes.entry(app.key.clone()).or_insert(at);
+        *wake = at.min(*wake);
+    }
+
+    /// Forgets what is gone and will not be reported again.
+    fn forget(&mut self, app: &App, processes: &[Process<'a>]) {
+        for instance in processes.iter().flat_map(|process| &process.gone) {
+            if self.room() == 0 {
+                self.plan.unfinished = Some(app.key.clone());
+                return;
+            }
+            let reason = if self.state.nodes.contains_key(&instance.node) {
+                "its node has cleaned it up"
+            } else {
+                "its node is no longer in the cluster"
+            };
+            let expects = vec![Expect::Instance(instance.id, instance.modified)];
+            self.push(expects, ChangeKind::Forget { instance: instance.id, reason: reason.into() });
+        }
+    }
+
+    fn stop_app(&mut self, goal: &Goal<'a>, processes: &[Process<'a>]) {
+        let app = goal.app;
+        for process in processes {
+            self.stop(goal, process.stop_all(goal.why_nothing()));
+        }
+        if app.removing && processes.iter().all(Process::is_gone) {
+            let expects = vec![Expect::App(app.key.clone(), app.modified)];
+            self.push(expects, ChangeKind::ForgetApp { app: app.key.clone() });
+        }
+    }
+
+    /// Whether something of another release is still on a node, or about to be stopped.
+    fn has_remnants(&self, goal: &Goal<'_>, process: &Process<'_>) -> bool {
+        let other = |instance: &Instance| goal.place.is_some_and(|r| r.number != instance.release);
+        process.recreate
+            && (process.old.iter().any(|(i, why)| matches!(why, Why::Release) && other(i))
+                || process.stopping.iter().any(|i| other(i)))
+            || process.spec.is_none()
+                && recreates(goal)
+                && !(process.old.is_empty() && process.stopping.is_empty())
+    }
+
+    fn process(&mut self, goal: &Goal<'a>, process: &Process<'a>, made: &[&'a Node], remnants: bool) {
+        let (Some(release), Some(_)) = (goal.place, process.spec) else { return };
+        let (state, ctx) = (self.state, self.ctx);
+        let can_move = || {
+            let pool = self.pool.get_or_insert_with(|| Pool::of(state));
+            !process.is_bound() && process.ask(ctx, &[], &pool.placed).is_some_and(|ask| pool.fits(&ask))
+        };
+        let mut step = plan_stops(ctx, process, can_move);
+        made.iter().for_each(|node| step.spread.add(node, false));
+        let stops = std::mem::take(&mut step.stops);
+        let mut starts = Starts::of(ctx, process, &step, &stops, process.recreate && remnants);
+        self.stop(goal, stops);
+        let apart = process.recreate || process.stops_first;
+        // What could move was stopped for that; what is left has nowhere to go.
+        let stuck: Vec<u32> = if apart && !step.can_move {
+            step.leaving().map(|(instance, _)| instance.slot).collect()
+        } else {
+            Vec::new()
+        };
+        if starts.count == 0 && stuck.is_empty() {
+            return;
+        }
+        let pool = self.pool.get_or_insert_with(|| Pool::of(state));
+        let Some(ask) = process.ask(ctx, &step.current, &pool.placed) else { return };
+        let number = release.number;
+        if process.is_bound() {
+            self.place_bound(goal, process, &step, &mut starts, (number, stuck), ask);
+        } else {
+            self.place_free(goal, process, &step, &mut starts, (number, stuck), ask);
+        }
+    }
+
+    /// Places what may go anywhere: the node is chosen first, then the slot.
+    fn place_free(
+        &mut self,
+        goal: &Goal<'a>,
+        process: &Process<'a>,
+        step: &Step<'a>,
+        starts: &mut Starts<'_, 'a>,
+        (number, stuck): (ReleaseNumber, Vec<u32>),
+        ask: PlacementRequirements<'a>,
+    ) {
+        let room = self.room();
+        let (state, ctx) = (self.state, self.ctx);
+        let mut unplaced = stuck;
+        let pool = self.pool.get_or_insert_with(|| Pool::of(state));
+        let all_or_none = ask.placement.all_zones && goal.deployment.is_some() && step.current.is_empty();
+        let zones = if all_or_none { pool.zones_without_place(&ask) } else { BTreeSet::new() };
+        let held = process.holders(ctx, goal);
+        let mut placer = Placer::new(pool, ask, &step.spread, (process.app, process.name), &held);
+        let mut placed = Vec::new();
+        for n in 0..starts.count {
+            if placed.len() == room {
+                self.plan.unfinished = Some(goal.app.key.clone());
+                break;
+            }
+            let node = if zones.is_empty() { placer.place() } else { None };
+            let Some(node) = node else {
+                let slots = (n..starts.count).filter_map(|_| starts.next(ctx, None, goal));
+                unplaced.extend(slots.map(|opening| opening.slot));
+                break;
+            };
+            let Some(opening) = starts.next(ctx, Some(node), goal) else { break };
+            placed.push((node, opening));
+        }
+        if all_or_none && !unplaced.is_empty() {
+            for (node, opening) in placed.drain(..) {
+                placer.give_back(node);
+                unplaced.push(opening.slot);
+            }
+            unplaced.sort_unstable();
+        }
+        if !unplaced.is_empty() {
+            // Also those whose turn it is not yet: they ask the same.
+            let taken: BTreeSet<u32> =
+                placed.iter().map(|(_, opening): &(_, Opening)| opening.slot).collect();
+            let known: BTreeSet<u32> = unplaced.iter().copied().collect();
+            let rest = step.leaving().map(|(i, _)| i.slot).filter(|slot| !taken.contains(slot));
+            unplaced.extend(rest.filter(|slot| !known.contains(slot)));
+            unplaced.sort_unstable();
+            let stays = step.leaving().filter(|(i, _)| unplaced.contains(&i.slot));
+            self.plan.report.push(Unplaced {
+                app: goal.app.key.clone(),
+                process: process.name.clone(),
+                release: number,
+                leaving: stays.map(|(_, node)| node.name.clone()).collect(),
+                slots: unplaced,
+                refusal: placer.refusal(&zones),
+                zones: zones.into_iter().cloned().collect(),
+            });
+        }
+        for (node, opening) in placed {
+            self.place(goal, process, number, node, opening);
+        }
+    }
+
+    /// Places what stays with its data: the slot is chosen first, and with it often the node.
+    fn place_bound(
+        &mut self,
+        goal: &Goal<'a>,
+        process: &Process<'a>,
+        step: &Step<'a>,
+        starts: &mut Starts<'_, 'a>,
+        (number, stuck): (ReleaseNumber, Vec<u32>),
+        ask: PlacementRequirements<'a>,
+    ) {
+        let room = self.room();
+        let (state, ctx) = (self.state, self.ctx);
+        let pool = self.pool.get_or_insert_with(|| Pool::of(state));
+        let held = process.holders(ctx, goal);
+        let mut placer = Placer::new(pool, ask, &step.spread, (process.app, process.name), &held);
+        let mut placed = Vec::new();
+        let mut report = Vec::new();
+        let slots = starts.slots();
+        // Those that have a place first, so that the others are spread around them.
+        let (bound, free): (Vec<u32>, Vec<u32>) =
+            slots.into_iter().partition(|slot| !process.data_of(ctx, *slot).is_empty());
+        for slot in stuck.into_iter().chain(bound).chain(free) {
+            if placed.len() == room {
+                self.plan.unfinished = Some(goal.app.key.clone());
+                break;
+            }
+            placer.ask.bound = process.data_of(ctx, slot);
+            let leaving = step.leaving().filter(|(i, _)| i.slot == slot).map(|(_, node)| node.name.clone());
+            let leaving: BTreeSet<NodeName> = leaving.collect();
+            let node = match placer.ask.bound.first().copied() {
+                _ if !leaving.is_empty() => None,
+                Some(node) => placer.place_on(node),
+                None => placer.place(),
+            };
+            match node {
+                Some(node) => placed.push((node, starts.fill(ctx, slot, goal))),
+                None => report.push(Unplaced {
+                    app: goal.app.key.clone(),
+                    process: process.name.clone(),
+                    release: number,
+                    slots: vec![slot],
+                    leaving,
+                    zones: BTreeSet::new(),
+                    refusal: placer.refusal(&BTreeSet::new()),
+                }),
+            }
+        }
+        self.plan.report.extend(report);
+        for (node, opening) in placed {
+            self.place(goal, process, number, node, opening);
+        }
+    }
+
+    fn place(
+        &mut self,
+        goal: &Goal<'a>,
+        process: &Process<'a>,
+        release: ReleaseNumber,
+        node: &Node,
+        opening: Opening,
+    ) {
+        let app = goal.app.key.clone();
+        let expects = vec![Expect::App(app.clone(), goal.app.modified), Expect::Node(node.id, node.modified)];
+        let kind = ChangeKind::Place {
+            app,
+            process: process.name.clone(),
+            slot: opening.slot,
+            release,
+            generation: goal.app.generation,
+            node: node.id,
+            reason: opening.reason,
+        };
+        self.push(expects, kind);
+    }
+
+    fn stop(&mut self, goal: &Goal<'a>, stops: Vec<Stop<'a>>) {
+        for stop in stops {
+            if self.room() == 0 {
+                self.plan.unfinished = Some(goal.app.key.clone());
+                return;
+            }
+            let instance = stop.instance;
+            let mut expects = vec![
+                Expect::App(goal.app.key.clone(), goal.app.modified),
+                Expect::Instance(instance.id, instance.modified),
+            ];
+            let node = self.state.nodes.get(&instance.node).filter(|_| stop.reads_node);
+            expects.extend(node.map(|node| Expect::Node(node.id, node.modified)));
+            self.push(expects, ChangeKind::Stop { instance: instance.id, reason: stop.reason });
+        }
+    }
+}
+
+fn recreates(goal: &Goal<'_>) -> bool {
+    use crate::model::app::Strategy;
+    goal.place.is_some_and(|release| release.spec.deploy.strategy == Strategy::Recreate)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::app::{AppSpec, ProcessSpec};
+    use crate::model::ids::ProcessName;
+    use crate::model::instance::Exit;
+    use crate::model::resources::Resources;
+    use crate::scheduler::tests::world::World;
+    use std::collections::BTreeMap;
+
+    fn world(count: u32, apps: &[&str]) -> World {
+        let mut world = World::unchecked();
+        let capacity = Resources { cpu_milli: 1 << 40, memory_bytes: 1 << 60, disk_bytes: 0 };
+        world.add_node("node-1", "a", capacity);
+        let web = ProcessName::new("web").expect("a process's name");
+        let processes = BTreeMap::from([(web, ProcessSpec { count, ..ProcessSpec::default() })]);
+        let spec = AppSpec { processes, ..AppSpec::default() };
+        for app in apps {
+            world.deploy(app, spec.clone(), false);
+        }
+        world
+    }
+
+    #[test]
+    fn a_plan_is_bounded_and_the_next_goes_on() {
+        let mut world = world(1200, &["blog", "shop"]);
+        let mut sizes = Vec::new();
+        loop {
+            let planned = plan(&world.state, world.agenda.dirty(), world.now);
+            world.agenda.planned(&world.state, &planned);
+            if planned.changes.is_empty() {
+                break;
+            }
+            sizes.push(planned.changes.len());
+            assert_eq!(world.apply(&planned).refused, 0);
+        }
+        assert_eq!(sizes, [1000, 1000, 400]);
+        assert_eq!(world.state.instances().count(), 2400);
+    }
+
+    #[test]
+    fn what_a_crashing_app_wrote_does_not_make_a_plan_large() {
+        let names: Vec<String> = (0..500).map(|n| format!("app-{n}")).collect();
+        let names: Vec<&str> = names.iter().map(String::as_str).collect();
+        let mut world = world(1, &names);
+        let planned = world.plan();
+        world.apply(&planned);
+        let lines = vec!["x".repeat(1000); 20];
+        let all: Vec<_> = world.state.instances().map(|i| i.id).collect();
+        for id in all {
+            (0..3).for_each(|_| world.crash(id, Exit::Code(1), &lines));
+        }
+        let planned = world.plan();
+        let bytes: usize = planned
+            .changes
+            .iter()
+            .map(|change| match &change.kind {
+                ChangeKind::EndDeployment { message, .. } => message.len(),
+                _ => 0,
+            })
+            .sum();
+        assert!(planned.unfinished.is_some(), "so much does not fit one plan");
+        assert!(bytes < 512 * 1024, "{bytes}");
+    }
+}

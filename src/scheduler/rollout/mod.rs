@@ -1,0 +1,307 @@
+//! Plans one rollout step for a process: which instances to stop and how many to start. At most
+//! `wanted + surge` run at any step, and an old one is stopped only if `wanted - unavailable` ready
+//! ones remain. `scheduler/placement/spread.rs` chooses which.
+
+pub(super) mod goal;
+pub(super) mod process;
+pub(super) mod stage;
+pub(super) mod starts;
+pub(super) mod verdict;
+
+use super::context::Context;
+use super::placement::spread::{Among, Candidate, Removal, Spread};
+use crate::model::cluster::node::Node;
+use crate::model::ids::InstanceId;
+use crate::model::instance::Instance;
+use crate::model::planted::{Bug, is_planted};
+use goal::Why;
+use process::Process;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// An instance to stop.
+pub(super) struct Stop<'a> {
+    pub instance: &'a Instance,
+    pub reason: String,
+    /// The node's mode is a part of the reason.
+    pub reads_node: bool,
+}
+
+/// What is left of a process once the step's stops are done, and what it still lacks.
+pub(super) struct Step<'a> {
+    pub stops: Vec<Stop<'a>>,
+    pub spread: Spread<'a>,
+    /// What is to leave its node, and stops before it starts elsewhere, has a place to go to.
+    pub can_move: bool,
+    pub current: Vec<&'a Instance>,
+    pub old: Vec<(&'a Instance, Why<'a>)>,
+}
+
+impl<'a> Step<'a> {
+    /// Those that have to leave their node and are still there.
+    pub fn leaving(&self) -> impl Iterator<Item = (&'a Instance, &'a Node)> {
+        self.old.iter().filter_map(|(instance, why)| match why {
+            Why::Leaving(node) => Some((*instance, *node)),
+            _ => None,
+        })
+    }
+}
+
+/// Decides what to stop. `can_move` says whether an instance that has to leave its node
+/// could go anywhere: asked only where stopping comes before starting.
+pub(super) fn plan_stops<'a>(
+    ctx: &Context<'a>,
+    process: &Process<'a>,
+    can_move: impl FnOnce() -> bool,
+) -> Step<'a> {
+    let by = process.spec.and_then(|spec| spec.placement.group_by.as_ref());
+    let mut spread = Spread::over(by);
+    for instance in &process.current {
+        ctx.node_of(instance).into_iter().for_each(|node| spread.add(node, true));
+    }
+    for (instance, why) in &process.old {
+        if counts_as_spread(ctx, instance, why) {
+            ctx.node_of(instance).into_iter().for_each(|node| spread.add(node, false));
+        }
+    }
+    let mut stops = Vec::new();
+    let mut stopped = BTreeSet::new();
+    for candidate in surplus(ctx, process, &mut spread) {
+        stopped.insert(candidate.instance.id);
+        let double = candidate.tier <= READY_DOUBLE;
+        let reason = match double {
+            true => format!("duplicate of {}", candidate.instance.name()),
+            false => format!("scaled down to {}", process.most),
+        };
+        stops.push(Stop { instance: candidate.instance, reason, reads_node: false });
+    }
+    let kept_ready =
+        process.current.iter().filter(|i| !stopped.contains(&i.id) && process.is_ready(i)).count() as u32;
+    let mut old = overdue(ctx, process);
+    let forced: BTreeSet<InstanceId> = old.iter().map(|(i, _)| i.id).collect();
+    let rest = process.old.iter().copied().filter(|(i, _)| !forced.contains(&i.id));
+    let has_leaving = rest.clone().any(|(_, why)| matches!(why, Why::Leaving(_)));
+    let may_move = (process.recreate || process.stops_first) && has_leaving && can_move();
+    if process.recreate {
+        let goes = |why: &Why<'_>| may_move || !matches!(why, Why::Leaving(_));
+        old.extend(rest.filter(|(_, why)| goes(why)));
+    } else {
+        // What stops first leaves only for a place that it has.
+        let stays = |why: &Why<'_>| process.stops_first && !may_move && matches!(why, Why::Leaving(_));
+        let rest: Vec<_> = rest.filter(|(_, why)| !stays(why)).collect();
+        old.extend(replaced(ctx, process, rest, kept_ready, &mut spread));
+    }
+    for (instance, why) in old {
+        stopped.insert(instance.id);
+        if let (Why::Leaving(node), true) = (why, process.recreate || process.stops_first) {
+            ctx.leaves(node);
+        }
+        stops.push(stop_of_old(ctx, process, instance, why));
+    }
+    for (instance, node) in &process.lost {
+        let taken = process.current.iter().any(|i| i.slot == instance.slot && process.is_ready(i));
+        let enough = !process.follows_nodes && kept_ready >= process.wanted;
+        if taken || enough || process.exclusive {
+            let reason = format!("replaced, since {} is down", node.name);
+            stops.push(Stop { instance, reason, reads_node: true });
+        }
+    }
+    for (instance, node) in &process.staying {
+        if is_last_on(ctx, node) || ctx.is_overdue(node) {
+            let reason = format!("{} is draining and has no other instances left", node.name);
+            stops.push(Stop { instance, reason, reads_node: true });
+        }
+    }
+    Step {
+        stops,
+        spread,
+        can_move: may_move,
+        current: process.current.iter().copied().filter(|i| !stopped.contains(&i.id)).collect(),
+        old: process.old.iter().copied().filter(|(i, _)| !stopped.contains(&i.id)).collect(),
+    }
+}
+
+/// Those that are still on a drained node when its time is up.
+fn overdue<'a>(ctx: &Context<'a>, process: &Process<'a>) -> Vec<(&'a Instance, Why<'a>)> {
+    let is_late = |instance: &Instance| ctx.node_of(instance).is_some_and(|node| ctx.is_overdue(node));
+    process.old.iter().filter(|(instance, _)| is_late(instance)).copied().collect()
+}
+
+/// Whether only such as each node has are left on it.
+fn is_last_on(ctx: &Context<'_>, node: &Node) -> bool {
+    use crate::model::instance::Phase;
+    ctx.state.instances_on(node.id).all(|i| i.observed.phase == Phase::Stopped || ctx.is_everywhere(i))
+}
+
+fn stop_of_old<'a>(
+    ctx: &Context<'a>,
+    process: &Process<'a>,
+    instance: &'a Instance,
+    why: Why<'a>,
+) -> Stop<'a> {
+    let late = ctx.node_of(instance).filter(|node| ctx.is_overdue(node));
+    let reason = match why {
+        _ if late.is_some() => {
+            let node = late.map(|node| node.name.to_string()).unwrap_or_default();
+            format!("the drain deadline of {node} has passed")
+        }
+        Why::Unmatched(node) => format!("{} no longer matches", node.name),
+        Why::Leaving(node) => format!("moving off {}, which is draining", node.name),
+        Why::Restart => "restart".to_owned(),
+        Why::Release => format!("replaced by v{}", process.release.unwrap_or_default()),
+    };
+    Stop { instance, reason, reads_node: matches!(why, Why::Leaving(_) | Why::Unmatched(_)) }
+}
+
+/// The tiers of a second one of a slot.
+const DOUBLE: u8 = 0;
+const READY_DOUBLE: u8 = 1;
+
+/// Those of the current ones that are more than wanted: second ones of a slot first, then
+/// those that are not ready, then from the fullest place the highest slot. A second one that
+/// serves stays while a wanted slot does not, or the app would have fewer than it asked for.
+fn surplus<'a>(ctx: &Context<'a>, process: &Process<'a>, spread: &mut Spread<'a>) -> Vec<Candidate<'a>> {
+    let place = |i: &Instance| (i.slot, process.paused.then_some(i.release));
+    let mut best: BTreeMap<_, &Instance> = BTreeMap::new();
+    for instance in &process.current {
+        let rank = |i: &Instance| (!process.is_ready(i), i.id);
+        let better = |a: &Instance, b: &Instance| rank(a) < rank(b);
+        best.entry(place(instance))
+            .and_modify(|kept| {
+                if better(instance, kept) {
+                    *kept = instance
+                }
+            })
+            .or_insert(instance);
+    }
+    let doubles = process.current.len() - best.len();
+    let more = best.len().saturating_sub(process.most as usize);
+    if doubles + more == 0 {
+        return Vec::new();
+    }
+    let candidates = process.current.iter().filter_map(|instance| {
+        let node = ctx.node_of(instance)?;
+        let double = best.get(&place(instance)).is_some_and(|kept| kept.id != instance.id);
+        let ready = u8::from(process.is_ready(instance));
+        // Of those that serve, one whose slot another release has too goes first: each slot is one release's in
+        // the end.
+        let is_alone = ready * u8::from(!process.beside.contains(&instance.slot));
+        let tier = if double { DOUBLE + ready } else { READY_DOUBLE + 1 + ready + is_alone };
+        Some(Candidate { instance, node, tier, rank: instance.slot.into(), counted: true, current: true })
+    });
+    let mut removal = Removal::new(Among::Current, candidates, spread);
+    let old_ready = process.old.iter().filter(|(i, _)| i.is_ready()).count() as u32;
+    let mut ready = process.ready_current() + old_ready;
+    let at_once = process.recreate || process.stops_first || process.follows_nodes;
+    let floor = if at_once { 0 } else { process.floor(process.unavailable) };
+    let mut left = doubles + more;
+    let mut surplus = Vec::new();
+    while let Some(next) = removal.peek().filter(|_| left > 0) {
+        if next.tier == READY_DOUBLE && ready <= floor {
+            left -= removal.skip_tier();
+            continue;
+        }
+        removal.pop(spread);
+        ready -= u32::from(process.is_ready(next.instance));
+        left -= 1;
+        surplus.push(next);
+    }
+    surplus
+}
+
+/// The old ones that may be stopped now, since ready ones are there in their place.
+fn replaced<'a>(
+    ctx: &Context<'a>,
+    process: &Process<'a>,
+    those: Vec<(&'a Instance, Why<'a>)>,
+    ready_current: u32,
+    spread: &mut Spread<'a>,
+) -> Vec<(&'a Instance, Why<'a>)> {
+    let taken: BTreeSet<u32> =
+        process.current.iter().filter(|i| process.is_ready(i)).map(|i| i.slot).collect();
+    let whys: BTreeMap<_, _> = those.iter().map(|(i, why)| (i.id, *why)).collect();
+    let mut there = those.iter().filter(|(i, _)| process.holds_place(i)).count() as u32;
+    let candidates = old_candidates(ctx, process, those.iter().copied(), &taken);
+    let mut removal = Removal::new(Among::Old, candidates, spread);
+    let mut old = those.len() as u32;
+    let mut old_ready = those.iter().filter(|(i, _)| i.is_ready()).count() as u32;
+    let is_own = |(i, why): &&(&Instance, Why<'_>)| i.is_ready() && !matches!(why, Why::Release);
+    let mut own_ready = those.iter().filter(is_own).count() as u32;
+    let mut stops = Vec::new();
+    while let Some(next) = removal.peek() {
+        let why = whys[&next.instance.id];
+        let spare = match why {
+            // One at a time at least: its successor can only start when it is gone.
+            _ if process.stops_first => process.unavailable.max(1),
+            // A move never costs a ready instance, whatever a deployment may cost.
+            Why::Leaving(_) => 0,
+            Why::Restart if process.current.iter().any(|i| i.is_rebalancing(next.instance)) => 0,
+            _ => process.unavailable,
+        };
+        if let (Why::Leaving(node), true) = (why, process.stops_first)
+            && ctx.may_leave(node) == 0
+        {
+            removal.skip_tier();
+            continue;
+        }
+        let floor = if is_planted(Bug::StopsOldFirst) { 0 } else { process.floor(spare) };
+        let ready = next.instance.is_ready();
+        let counts = ready && !matches!(why, Why::Release);
+        // One of the release that grows goes only where another of it serves in its place.
+        let in_place = !counts
+            || !process.grows()
+            || own_ready + ready_current > process.kept_now().saturating_sub(spare);
+        let enough = in_place && old + ready_current > floor && (!ready || old_ready + ready_current > floor);
+        // What would only be made up again stays, ready or not.
+        let holds = process.holds_place(next.instance);
+        if !enough || holds && process.owed_with(there - 1) > 0 {
+            removal.skip_tier();
+            continue;
+        }
+        removal.pop(spread);
+        there -= u32::from(holds);
+        old -= 1;
+        old_ready -= u32::from(ready);
+        own_ready -= u32::from(counts);
+        stops.push((next.instance, why));
+    }
+    stops
+}
+
+/// An old one that goes first anyway holds no place: its successor may take it.
+fn counts_as_spread(ctx: &Context<'_>, old: &Instance, why: &Why<'_>) -> bool {
+    old.is_ready() && !has_to_go(ctx, old, why)
+}
+
+/// It can't stay on its node, whatever else it is replaced for.
+fn has_to_go(ctx: &Context<'_>, old: &Instance, why: &Why<'_>) -> bool {
+    matches!(why, Why::Leaving(_) | Why::Unmatched(_)) || ctx.node_of(old).is_some_and(|node| node.draining)
+}
+
+/// Old ones in the order in which to replace them: what does not serve first, then what has
+/// to leave its node; among equals those whose slot has its new one.
+pub(super) fn old_candidates<'a>(
+    ctx: &Context<'a>,
+    process: &Process<'a>,
+    old: impl Iterator<Item = (&'a Instance, Why<'a>)>,
+    taken: &BTreeSet<u32>,
+) -> impl Iterator<Item = Candidate<'a>> {
+    old.filter_map(|(instance, why)| {
+        let node = ctx.node_of(instance)?;
+        // What only moves may not cost as much as what is replaced: a tier that has to wait holds up nothing else.
+        let moves = matches!(why, Why::Leaving(_));
+        let tier = match (has_to_go(ctx, instance, &why), moves) {
+            // These have to wait for others like them: again a tier of their own.
+            _ if process.grows() && !matches!(why, Why::Release) => 3,
+            (true, false) => 0,
+            (true, true) => 1,
+            (false, _) => 2,
+        };
+        // Of those that do not serve, what holds a place goes last.
+        let holds = process.holds_place(instance);
+        let tier = tier + if instance.is_ready() { 8 } else { 4 * u8::from(holds) };
+        // The lower slots first, as people count.
+        let rank = u64::from(taken.contains(&instance.slot)) << 32 | u64::from(u32::MAX - instance.slot);
+        let counted = counts_as_spread(ctx, instance, &why);
+        Some(Candidate { instance, node, tier, rank, counted, current: false })
+    })
+}

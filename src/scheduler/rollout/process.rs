@@ -1,0 +1,304 @@
+//! One process's instances, classified against the desired state.
+
+use super::Stop;
+use super::goal::{Goal, Standing, Why, standing};
+use crate::model::app::placement::EXCLUSIVE_DEADLINE;
+use crate::model::app::{ProcessSpec, Release, Stage, Strategy};
+use crate::model::cluster::node::{Node, NodeStatus};
+use crate::model::ids::{AppKey, InstanceId, NodeId, ProcessKey, ProcessName, ReleaseNumber};
+use crate::model::instance::{Desired, Instance, Phase};
+use crate::model::time::Timestamp;
+use crate::scheduler::context::Context;
+use crate::scheduler::extent;
+use crate::scheduler::placement::requirements::{Placed, PlacementRequirements};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// A process and its instances, each with how it stands.
+pub(in crate::scheduler) struct Process<'a> {
+    pub app: &'a AppKey,
+    pub name: &'a ProcessName,
+    /// `None`: the release to run does not have the process.
+    pub spec: Option<&'a ProcessSpec>,
+    /// What is to run.
+    pub release: Option<ReleaseNumber>,
+    pub wanted: u32,
+    /// More than these are surplus: `wanted`, or what a held release wants if that is more.
+    pub most: u32,
+    /// Its deployment is: two of one slot are one of each release, and both stay.
+    pub paused: bool,
+    /// What the old ones are kept for: while a deployment has not earned its place, what the
+    /// release before wanted.
+    pub kept_for: u32,
+    /// How many the release before had, if any: no more are ever kept.
+    pub had: Option<u32>,
+    /// The release that a deployment replaces step by step, and how many it has when nothing is lost.
+    pub before: Option<(ReleaseNumber, u32)>,
+    pub surge: u32,
+    pub unavailable: u32,
+    pub recreate: bool,
+    /// Of one slot never two run: the old one is gone before the new one starts.
+    pub stops_first: bool,
+    pub exclusive: bool,
+    /// How many are wanted depends on the nodes.
+    pub follows_nodes: bool,
+    /// As wanted; also those on nodes that are away for a moment.
+    pub current: Vec<&'a Instance>,
+    /// Those of the current ones whose node is away: they are not ready, whatever they said last.
+    pub silent: BTreeSet<InstanceId>,
+    pub old: Vec<(&'a Instance, Why<'a>)>,
+    pub lost: Vec<(&'a Instance, &'a Node)>,
+    pub staying: Vec<(&'a Instance, &'a Node)>,
+    /// When what is silent now is replaced.
+    pub due: Option<Timestamp>,
+    pub stopping: Vec<&'a Instance>,
+    pub gone: Vec<&'a Instance>,
+    /// Slots are numbered up to it: more than are wanted where other releases have the rest.
+    pub last_slot: u32,
+    /// Slots that instances of other releases have, which run beside these.
+    pub beside: BTreeSet<u32>,
+    /// Slots of a failed release that is held, in which it does not serve.
+    pub held: BTreeSet<u32>,
+}
+
+impl<'a> Process<'a> {
+    /// All processes of the app: those that the release has, and those that only instances have.
+    pub fn all_of(ctx: &Context<'a>, goal: &Goal<'a>) -> Vec<Process<'a>> {
+        let mut all: BTreeMap<&ProcessName, Process<'a>> = BTreeMap::new();
+        for name in goal.place.iter().flat_map(|release| release.spec.processes.keys()) {
+            all.insert(name, Process::empty(ctx, name, goal));
+        }
+        let running = goal.app.deployment.and_then(|id| {
+            let key = (goal.app.key.clone(), id);
+            ctx.state.deployments.get(&key).filter(|d| d.stage == Stage::Preparing)?.command
+        });
+        for instance in ctx.state.instances_of(&goal.app.key) {
+            if !goal.covers(instance, running == Some(instance.id)) {
+                let runs = instance.desired == Desired::Run && instance.observed.phase != Phase::Stopped;
+                if let Some(process) = all.get_mut(&instance.process).filter(|_| runs) {
+                    process.beside.insert(instance.slot);
+                }
+                continue;
+            }
+            let process =
+                all.entry(&instance.process).or_insert_with(|| Process::empty(ctx, &instance.process, goal));
+            process.sort_in(ctx, goal, instance);
+        }
+        all.into_values().collect()
+    }
+
+    fn empty(ctx: &Context<'a>, name: &'a ProcessName, goal: &Goal<'a>) -> Self {
+        let spec = goal.place.and_then(|release| release.spec.processes.get(name));
+        let count = |release: Option<&Release>| {
+            let spec = release.and_then(|release| release.spec.processes.get(name));
+            spec.map_or(0, |spec| extent::wanted(ctx.state, goal.app, name, spec))
+        };
+        let all = count(goal.place);
+        let wanted = goal.part_of(name, all);
+        let policy = goal.place.map(|release| &release.spec.deploy);
+        let unavailable = policy.map_or(0, |p| p.max_unavailable.of_rounded_down(wanted));
+        // A deployment is held as it is, with those that are there for a while beside the others.
+        let paused = goal.app.deployment.is_some() && goal.held.is_some();
+        let surges = if paused { goal.held.map(|release| &release.spec.deploy) } else { policy };
+        let surge = surges.map_or(0, |policy| match policy.strategy {
+            Strategy::BlueGreen => wanted,
+            _ => policy.max_surge.of_rounded_up(wanted),
+        });
+        let recreate = policy.is_some_and(|p| p.strategy == Strategy::Recreate);
+        let stands_alone = |spec: &ProcessSpec| spec.stops_first() || spec.placement.extent.follows_nodes();
+        let before = goal.previous.filter(|before| {
+            let specs = [Some(*before), goal.place].map(|r| r.and_then(|r| r.spec.processes.get(name)));
+            let replaces = goal.place.is_some_and(|release| release.number != before.number);
+            replaces && !recreate && specs.iter().all(|spec| spec.is_some_and(|spec| !stands_alone(spec)))
+        });
+        Process {
+            app: &goal.app.key,
+            name,
+            spec,
+            release: goal.place.map(|release| release.number),
+            wanted,
+            most: count(goal.held).max(wanted).saturating_add(if paused { surge } else { 0 }),
+            paused,
+            kept_for: count(goal.previous).max(wanted),
+            had: Some(count(goal.previous)).filter(|before| *before > 0),
+            before: before.map(|release| (release.number, count(Some(release)))),
+            // Neither surge nor unavailable: nothing could ever move.
+            surge: if unavailable == 0 { surge.max(1) } else { surge },
+            unavailable,
+            recreate,
+            stops_first: spec.is_some_and(ProcessSpec::stops_first),
+            exclusive: spec.is_some_and(|spec| spec.placement.exclusive),
+            follows_nodes: spec.is_some_and(|spec| spec.placement.extent.follows_nodes()),
+            current: Vec::new(),
+            silent: BTreeSet::new(),
+            old: Vec::new(),
+            lost: Vec::new(),
+            staying: Vec::new(),
+            due: None,
+            stopping: Vec::new(),
+            gone: Vec::new(),
+            last_slot: all.max(wanted),
+            beside: BTreeSet::new(),
+            held: BTreeSet::new(),
+        }
+    }
+
+    fn sort_in(&mut self, ctx: &Context<'a>, goal: &Goal<'a>, instance: &'a Instance) {
+        match standing(ctx, goal, self.spec, instance) {
+            Standing::Current => self.current.push(instance),
+            Standing::Silent(node) => {
+                self.current.push(instance);
+                self.silent.insert(instance.id);
+                let due = self.spec.map(|spec| ctx.due(node, spec));
+                self.due = self.due.into_iter().chain(due).min();
+            }
+            Standing::Staying(node) => self.staying.push((instance, node)),
+            Standing::Old(why) => self.old.push((instance, why)),
+            Standing::Lost(node) => self.lost.push((instance, node)),
+            Standing::Stopping => match self.given_up_at(ctx, instance) {
+                Some(at) if at <= ctx.now => {}
+                at => {
+                    self.due = self.due.into_iter().chain(at).min();
+                    self.stopping.push(instance);
+                }
+            },
+            Standing::Gone => self.gone.push(instance),
+            Standing::Held => {
+                self.held.insert(instance.slot);
+            }
+        }
+    }
+
+    /// When an old instance is waited for no longer that has to go before a new one starts, and whose node is
+    /// away: at once, or when a successor that is exclusive may be sure that it is alone. It has been told, nobody
+    /// is there to say that it is gone, and until then the app is down. What bears no second copy itself has rules
+    /// of its own.
+    fn given_up_at(&self, ctx: &Context<'a>, instance: &Instance) -> Option<Timestamp> {
+        let node = ctx.node_of(instance).filter(|node| self.recreate && node.status == NodeStatus::Down)?;
+        let release = ctx.state.release(self.app, instance.release)?;
+        let spec = release.spec.processes.get(self.name)?;
+        let since = node.down_since.unwrap_or_default();
+        let at = if self.exclusive { since.saturating_add(EXCLUSIVE_DEADLINE) } else { since };
+        Some(at).filter(|_| !spec.stops_first())
+    }
+
+    /// Ready, and not on a node that is away.
+    pub fn is_ready(&self, instance: &Instance) -> bool {
+        instance.is_ready() && !self.silent.contains(&instance.id)
+    }
+
+    pub fn ready_current(&self) -> u32 {
+        self.current.iter().filter(|i| self.is_ready(i)).count() as u32
+    }
+
+    /// Every wanted instance is there as wanted and ready: no old one is needed any more.
+    pub fn is_complete(&self) -> bool {
+        self.ready_current() >= self.wanted
+    }
+
+    /// How many the release before has lost with their nodes while another takes its place. It makes them up
+    /// itself: what replaces it has earned no place but those where it is ready.
+    pub fn owed(&self) -> u32 {
+        self.owed_with(self.old.iter().filter(|(i, _)| self.holds_place(i)).count() as u32)
+    }
+
+    /// The same, with so many that hold a place of those before.
+    pub fn owed_with(&self, there: u32) -> u32 {
+        let Some((before, count)) = self.before.filter(|_| !self.is_complete()) else { return 0 };
+        let lost = self.lost.iter().filter(|(i, _)| i.release == before).count() as u32;
+        lost.min(count.saturating_sub(self.unavailable + self.ready_current() + there))
+    }
+
+    /// Whether it is one of those before that need not be made up. What is ready of a third release serves as well.
+    pub fn holds_place(&self, old: &Instance) -> bool {
+        self.before.is_some_and(|(before, _)| old.release == before || old.is_ready())
+    }
+
+    /// Nothing of it is on any node.
+    pub fn is_gone(&self) -> bool {
+        self.current.is_empty()
+            && self.old.is_empty()
+            && self.lost.is_empty()
+            && self.staying.is_empty()
+            && self.stopping.is_empty()
+    }
+
+    /// What one of it asks of a node. `there`: those that stay, as wanted.
+    pub fn ask(
+        &self,
+        ctx: &Context<'a>,
+        there: &[&'a Instance],
+        placed: &[Placed<'a>],
+    ) -> Option<PlacementRequirements<'a>> {
+        let nodes = there.iter().filter_map(|i| ctx.node_of(i));
+        Some(PlacementRequirements::of(ctx, self.app, self.name, self.spec?, nodes, placed))
+    }
+
+    /// Each slot stays with its data.
+    pub fn is_bound(&self) -> bool {
+        self.spec.is_some_and(|spec| spec.volumes().next().is_some())
+    }
+
+    /// Where the slot's data lies; several nodes only after the volumes of a process were named anew.
+    pub fn data_of(&self, ctx: &Context<'_>, slot: u32) -> BTreeSet<NodeId> {
+        let names = self.spec.into_iter().flat_map(|spec| spec.volumes());
+        names.filter_map(|name| ctx.state.volume(self.app, name, slot)).map(|record| record.node).collect()
+    }
+
+    /// Nodes that run or ran the image, as far as the state remembers.
+    pub fn holders(&self, ctx: &Context<'_>, goal: &Goal<'_>) -> BTreeSet<NodeId> {
+        let Some(wanted) = goal.place else { return BTreeSet::new() };
+        let mut known: BTreeMap<ReleaseNumber, bool> = BTreeMap::new();
+        let mut holds = |number: ReleaseNumber| {
+            *known.entry(number).or_insert_with(|| {
+                ctx.state.release(self.app, number).is_some_and(|release| release.image == wanted.image)
+            })
+        };
+        let has = |i: &&std::sync::Arc<Instance>| {
+            !matches!(i.observed.phase, Phase::Pending | Phase::Preparing) && holds(i.release)
+        };
+        ctx.state.instances_of(self.app).filter(has).map(|i| i.node).collect()
+    }
+
+    /// When to look at it again though nothing changed.
+    pub fn wakes(&self, ctx: &Context<'_>) -> impl Iterator<Item = Timestamp> {
+        let old = self.old.iter().map(|(i, _)| *i).chain(self.staying.iter().map(|(i, _)| *i));
+        let drained = old.filter_map(|i| ctx.node_of(i)).filter(|node| node.draining);
+        let deadlines = drained.filter_map(|node| node.drain_deadline);
+        let key = ProcessKey { app: self.app.clone(), process: self.name.clone() };
+        let fence = ctx.state.fences.get(&key).copied().filter(|_| self.exclusive);
+        let dead = self.stopping.iter().filter(|_| self.exclusive).filter_map(|i| {
+            let node = ctx.node_of(i).filter(|node| node.status == NodeStatus::Down)?;
+            Some(node.down_since?.saturating_add(EXCLUSIVE_DEADLINE))
+        });
+        let all: Vec<Timestamp> = self.due.into_iter().chain(deadlines).chain(fence).chain(dead).collect();
+        let now = ctx.now;
+        all.into_iter().filter(move |at| *at > now)
+    }
+
+    /// How many ready ones the old ones are kept for.
+    pub fn kept_now(&self) -> u32 {
+        if self.is_complete() { self.wanted } else { self.kept_for }
+    }
+
+    /// A deployment wants more than there were, and does not have them yet.
+    pub fn grows(&self) -> bool {
+        !self.paused && !self.is_complete() && self.had.is_some_and(|had| had < self.kept_now())
+    }
+
+    /// How many ready ones have to stay when old ones are stopped, with `spare` that may be missing. Where a
+    /// deployment wants more than there were, the new ones need no room beside all of the old.
+    pub fn floor(&self, spare: u32) -> u32 {
+        let floor = self.kept_now().saturating_sub(spare);
+        self.had.filter(|_| !self.is_complete()).map_or(floor, |had| floor.min(had))
+    }
+
+    /// All that run, to stop at once.
+    pub fn stop_all(&self, reason: &str) -> Vec<Stop<'a>> {
+        let running = self.current.iter().copied();
+        let old = self.old.iter().map(|(i, _)| *i);
+        let others = self.lost.iter().chain(&self.staying).map(|(i, _)| *i);
+        let mut all: Vec<&Instance> = running.chain(old).chain(others).collect();
+        all.sort_by_key(|i| i.id);
+        all.into_iter().map(|i| Stop { instance: i, reason: reason.to_owned(), reads_node: false }).collect()
+    }
+}

@@ -1,0 +1,189 @@
+//! Decides how many instances of a process to start in one step, and their slots.
+
+use super::goal::{Goal, Why};
+use super::process::Process;
+use super::{Step, Stop, old_candidates};
+use crate::model::cluster::node::{Node, NodeStatus};
+use crate::model::ids::{InstanceId, NodeId, ProcessKey};
+use crate::model::instance::{Desired, Instance, Phase};
+use crate::scheduler::context::Context;
+use crate::scheduler::placement::spread::{Among, Removal, Spread};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// A place to be filled.
+pub(in crate::scheduler) struct Opening {
+    pub slot: u32,
+    pub reason: String,
+}
+
+/// What is to be started: how many, and for each, once its node is known, which slot.
+pub(in crate::scheduler) struct Starts<'s, 'a> {
+    process: &'s Process<'a>,
+    pub count: u32,
+    /// Slots that nothing has.
+    free: BTreeSet<u32>,
+    /// Slots that a current one has.
+    taken: BTreeSet<u32>,
+    unreplaced: Removal<'a>,
+    whys: BTreeMap<InstanceId, Why<'a>>,
+    /// As the spread will be when the openings given so far have replaced their old ones.
+    after: Spread<'a>,
+}
+
+impl<'s, 'a> Starts<'s, 'a> {
+    /// `blocked`: the strategy is to recreate, and something of the release before is still there.
+    pub fn of(
+        ctx: &Context<'a>,
+        process: &'s Process<'a>,
+        step: &Step<'a>,
+        stops: &[Stop<'a>],
+        blocked: bool,
+    ) -> Self {
+        let current = step.current.len() as u32;
+        let old = step.old.len() as u32;
+        // A move always starts first, whatever a deployment does.
+        let surge = if step.leaving().next().is_some() { process.surge.max(1) } else { process.surge };
+        let apart = process.recreate || process.stops_first;
+        let most = if apart { process.wanted } else { process.kept_now().saturating_add(surge) };
+        // Two of one slot are one of those wanted.
+        let slots: BTreeSet<u32> = step.current.iter().map(|i| i.slot).collect();
+        let distinct = if process.follows_nodes { current } else { slots.len() as u32 };
+        let lacking = process.wanted.saturating_sub(distinct);
+        let there = current + old + process.owed();
+        let count = if blocked { 0 } else { lacking.min(most.saturating_sub(there)) };
+        let mut used = slots.clone();
+        used.extend(step.old.iter().map(|(i, _)| i.slot));
+        // An instance that is on each node keeps its slot to the last.
+        used.extend(process.staying.iter().map(|(i, _)| i.slot));
+        if apart {
+            // Two of one slot never overlap, not even while one ends.
+            used.extend(stops.iter().map(|stop| stop.instance.slot));
+            let ends = |i: &&&Instance| !(process.exclusive && ctx.state.is_surely_gone(i, ctx.now));
+            used.extend(process.stopping.iter().filter(ends).map(|i| i.slot));
+            used.extend(&process.held);
+        }
+        // Where each node has its own, a slot can't pass from one that goes to one that comes.
+        let unmatched = step.old.iter().filter(|(_, why)| matches!(why, Why::Unmatched(_))).count();
+        let last = process.last_slot.saturating_add((unmatched + process.staying.len()) as u32);
+        let free: BTreeSet<u32> = (1..=last).filter(|slot| !used.contains(slot)).collect();
+        let count = if apart { count.min(free.len() as u32) } else { count };
+        let count = if process.exclusive && !is_alone(ctx, process) { 0 } else { count };
+        let taken = slots;
+        let goes_on = |(i, why): &(&'a Instance, Why<'a>)| {
+            !taken.contains(&i.slot) && !matches!(why, Why::Unmatched(_))
+        };
+        let unreplaced = step.old.iter().copied().filter(goes_on);
+        let count = if apart { count } else { count.min(may_start(ctx, unreplaced.clone(), free.len())) };
+        let free =
+            unshared(free, &process.beside, (count as usize).saturating_sub(unreplaced.clone().count()));
+        let unreplaced = Removal::new(
+            Among::Old,
+            old_candidates(ctx, process, unreplaced, &BTreeSet::new()),
+            &step.spread,
+        );
+        Self {
+            process,
+            count,
+            free,
+            taken,
+            unreplaced,
+            whys: step.old.iter().map(|(i, why)| (i.id, *why)).collect(),
+            after: step.spread.clone(),
+        }
+    }
+
+    /// The slots to be filled where each is bound to its data: the lowest first.
+    pub fn slots(&self) -> Vec<u32> {
+        self.free.iter().copied().take(self.count as usize).collect()
+    }
+
+    /// What fills that slot.
+    pub fn fill(&mut self, ctx: &Context<'_>, slot: u32, goal: &Goal<'_>) -> Opening {
+        self.free.remove(&slot);
+        self.taken.insert(slot);
+        Opening { slot, reason: self.why_free(ctx, slot, goal) }
+    }
+
+    /// The slot that an instance on `node` takes: a free one, or that of the old one whose
+    /// end leaves the best spread.
+    pub fn next(&mut self, ctx: &Context<'_>, node: Option<&'a Node>, goal: &Goal<'_>) -> Option<Opening> {
+        if let Some(node) = node {
+            self.unreplaced.add(node, &mut self.after);
+        }
+        if let Some(slot) = self.free.pop_first() {
+            self.taken.insert(slot);
+            return Some(Opening { slot, reason: self.why_free(ctx, slot, goal) });
+        }
+        let old = self.unreplaced.pop(&mut self.after)?.instance;
+        // Its own, unless the count has become lower than that.
+        let mut slots = std::iter::once(old.slot).chain(1..).filter(|slot| !self.taken.contains(slot));
+        let slot = slots.find(|slot| *slot <= self.process.last_slot)?;
+        self.taken.insert(slot);
+        if let (Some(Why::Leaving(from)), true) = (self.whys.get(&old.id), node.is_some()) {
+            ctx.leaves(from);
+        }
+        let reason = match (self.whys.get(&old.id), goal.place) {
+            (Some(Why::Leaving(node)), _) => format!("moving off {}, which is draining", node.name),
+            (Some(Why::Restart), _) => "restart".to_owned(),
+            (_, Some(release)) => format!("v{} replaces v{}", release.number, old.release),
+            _ => String::new(),
+        };
+        Some(Opening { slot, reason })
+    }
+
+    fn why_free(&self, ctx: &Context<'_>, slot: u32, goal: &Goal<'_>) -> String {
+        if let Some((_, node)) = self.process.lost.iter().find(|(i, _)| i.slot == slot) {
+            return format!("{} is down", node.name);
+        }
+        let gone = self.process.stopping.iter().filter(|i| self.process.exclusive && i.slot == slot);
+        if let Some(node) = gone.filter_map(|i| ctx.node_of(i)).find(|node| node.status == NodeStatus::Down) {
+            return format!("{} is down and its exclusive lease has expired", node.name);
+        }
+        match (goal.deployment, goal.place) {
+            (Some(_), Some(release)) => format!("v{} is deployed", release.number),
+            _ => format!("{} wanted", self.process.wanted),
+        }
+    }
+}
+
+/// Of the free slots those that no other release has; when there are fewer than `needed`, also the last
+/// of the others: whoever has one there gives it up once the new one is ready.
+fn unshared(free: BTreeSet<u32>, beside: &BTreeSet<u32>, needed: usize) -> BTreeSet<u32> {
+    let (shared, mut unshared): (BTreeSet<u32>, BTreeSet<u32>) =
+        free.into_iter().partition(|slot| beside.contains(slot));
+    let lacking = needed.saturating_sub(unshared.len());
+    unshared.extend(shared.into_iter().rev().take(lacking));
+    unshared
+}
+
+/// Whether no other copy of an exclusive process can be left anywhere.
+fn is_alone(ctx: &Context<'_>, process: &Process<'_>) -> bool {
+    let key = ProcessKey { app: process.app.clone(), process: process.name.clone() };
+    let fenced = ctx.state.fences.get(&key).is_some_and(|until| *until > ctx.now);
+    let of_process = ctx.state.instances_of(process.app).filter(|i| i.process == *process.name);
+    // One that is lost is told to stop first, so that it stays gone if its node comes back.
+    let gone = |i: &Instance| {
+        ctx.state.is_surely_gone(i, ctx.now)
+            && (i.desired == Desired::Stop || i.observed.phase == Phase::Stopped)
+    };
+    !fenced && of_process.map(|i| &**i).all(gone)
+}
+
+/// How many may start, where only so many leave a drained node at a time.
+fn may_start<'a>(
+    ctx: &Context<'a>,
+    unreplaced: impl Iterator<Item = (&'a Instance, Why<'a>)>,
+    free: usize,
+) -> u32 {
+    let mut leaving: BTreeMap<NodeId, (&Node, u32)> = BTreeMap::new();
+    let mut others = free as u32;
+    for (_, why) in unreplaced {
+        match why {
+            Why::Leaving(node) => leaving.entry(node.id).or_insert((node, 0)).1 += 1,
+            _ => others += 1,
+        }
+    }
+    leaving
+        .into_values()
+        .fold(others, |sum, (node, count)| sum.saturating_add(count.min(ctx.may_leave(node))))
+}

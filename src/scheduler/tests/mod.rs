@@ -1,0 +1,9 @@
+//! Property tests and scripted scenarios, and the in-memory cluster that they run on.
+
+pub(super) mod properties;
+pub(super) mod properties_placement;
+pub(super) mod properties_shared;
+pub(super) mod scenarios;
+pub(super) mod script;
+pub(super) mod script_stages;
+pub(crate) mod world;

@@ -1,0 +1,636 @@
+//! What always holds, whatever people ask for and whatever fails: random histories of a small
+//! cluster, with the real `apply` and `plan` and agents that report at random.
+
+use super::world::{World, key};
+use crate::model::app::canary::Judgement;
+use crate::model::app::{AppSpec, DeployPolicy, ProcessSpec, Share, Stage, Strategy as Rollout};
+use crate::model::cluster::node::NodeStatus;
+use crate::model::command::{Action, Change, ChangeKind};
+use crate::model::ids::{AppKey, NodeId, ProcessName, ReleaseNumber, Zone};
+use crate::model::instance::{Desired, Exit, Instance, Phase};
+use crate::model::resources::Resources;
+use crate::scheduler::plan::{Plan, plan};
+use proptest::prelude::*;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+pub(in crate::scheduler) const APPS: [&str; 2] = ["blog", "shop"];
+const NODES: usize = 6;
+
+#[derive(Clone, Debug)]
+pub(in crate::scheduler) enum Op {
+    Deploy { app: usize, spec: Spec, force: bool },
+    Scale { app: usize, count: u32 },
+    Restart { app: usize, slot: Option<u32> },
+    Stop { app: usize, stopped: bool },
+    Cancel { app: usize },
+    Promote { app: usize },
+    Pause { app: usize, paused: bool },
+    Traffic { app: usize, weights: BTreeMap<u64, u32> },
+    Judge { app: usize, passed: bool },
+    Remove { app: usize },
+    Node { node: usize, mode: Mode },
+    Ready { pick: usize },
+    Unready { pick: usize },
+    Crash { pick: usize },
+    Gone { pick: usize },
+    Vanish { pick: usize },
+    Late { pick: usize },
+    AllReady,
+    AllGone,
+    Advance { seconds: u64 },
+    Step,
+}
+
+/// Rollouts of one count while nodes are drained: never the first of a zone, so that each zone
+/// has room. (Scaled down at the same time, those on drained nodes go first, even or not.)
+fn draining_ops() -> impl Strategy<Value = Op> {
+    let app = 0..APPS.len();
+    prop_oneof![
+        1 => (3..NODES).prop_map(|node| Op::Node { node, mode: Mode::Drain(true) }),
+        2 => (app.clone(), specs(false)).prop_map(|(app, spec)| {
+            Op::Deploy { app, spec: Spec { web: 6, memory: 10_000_000, worker: None, ..spec }, force: false }
+        }),
+        1 => app.prop_map(|app| Op::Restart { app, slot: None }),
+        6 => any::<usize>().prop_map(|pick| Op::Ready { pick }),
+        3 => any::<usize>().prop_map(|pick| Op::Gone { pick }),
+        1 => Just(Op::AllGone),
+        8 => Just(Op::Step),
+    ]
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(in crate::scheduler) enum Mode {
+    Cordon(bool),
+    Drain(bool),
+    Down(bool),
+}
+
+#[derive(Clone, Debug)]
+pub(in crate::scheduler) struct Spec {
+    web: u32,
+    worker: Option<u32>,
+    memory: u64,
+    surge: Share,
+    unavailable: Share,
+    strategy: Rollout,
+    auto_promote: bool,
+    /// Its release has a command.
+    prepares: bool,
+    auto_revert: bool,
+    pub(in crate::scheduler) version: u32,
+}
+
+impl Spec {
+    pub(in crate::scheduler) fn app_spec(&self) -> AppSpec {
+        let process = |count| ProcessSpec { count, memory_bytes: self.memory, ..ProcessSpec::default() };
+        let mut processes = BTreeMap::from([(name("web"), process(self.web))]);
+        processes.extend(self.worker.map(|count| (name("worker"), process(count))));
+        if self.prepares {
+            processes.insert(name("release"), ProcessSpec { once: true, ..process(0) });
+        }
+        let deploy = DeployPolicy {
+            strategy: self.strategy,
+            auto_promote: self.auto_promote,
+            max_surge: self.surge,
+            max_unavailable: self.unavailable,
+            deadline: Duration::from_secs(100),
+            auto_revert: self.auto_revert,
+            ..DeployPolicy::default()
+        };
+        let env = BTreeMap::from([("VERSION".to_owned(), self.version.to_string())]);
+        AppSpec {
+            processes,
+            routes: vec![],
+            env,
+            secrets: Default::default(),
+            config: None,
+            deploy,
+            tcp: vec![],
+        }
+    }
+}
+
+pub(in crate::scheduler) fn name(process: &str) -> ProcessName {
+    ProcessName::new(process).expect("a process's name")
+}
+
+fn shares() -> impl Strategy<Value = Share> {
+    prop_oneof![(0..3u32).prop_map(Share::Count), (0..=100u32).prop_map(Share::Percent)]
+}
+
+fn specs(any_strategy: bool) -> impl Strategy<Value = Spec> {
+    let memory = prop_oneof![3 => Just(100_000_000u64), 1 => Just(700_000_000), 1 => Just(3_000_000_000)];
+    let worker = prop::option::of(0..3u32);
+    let strategy = prop_oneof![
+        3 => Just(Rollout::Rolling),
+        1 => Just(Rollout::Recreate),
+        2 => Just(Rollout::BlueGreen),
+        2 => Just(Rollout::Canary),
+    ];
+    let how = (strategy, any::<bool>(), prop::bool::weighted(0.2));
+    (0..7u32, worker, memory, shares(), shares(), how, any::<bool>(), 0..4u32).prop_map(
+        move |(web, worker, memory, surge, unavailable, how, auto_revert, version)| Spec {
+            web,
+            worker,
+            memory,
+            surge,
+            unavailable,
+            strategy: if any_strategy { how.0 } else { Rollout::Rolling },
+            auto_promote: how.1,
+            prepares: any_strategy && how.2,
+            auto_revert,
+            version,
+        },
+    )
+}
+
+fn quiet_ops() -> impl Strategy<Value = Op> {
+    let app = 0..APPS.len();
+    prop_oneof![
+        2 => (app.clone(), specs(false), any::<bool>())
+            .prop_map(|(app, spec, force)| {
+                Op::Deploy { app, spec: Spec { memory: 10_000_000, worker: None, ..spec }, force }
+            }),
+        2 => (app.clone(), 0..9u32).prop_map(|(app, count)| Op::Scale { app, count }),
+        1 => app.prop_map(|app| Op::Restart { app, slot: None }),
+        6 => any::<usize>().prop_map(|pick| Op::Ready { pick }),
+        3 => any::<usize>().prop_map(|pick| Op::Gone { pick }),
+        1 => Just(Op::AllGone),
+        8 => Just(Op::Step),
+    ]
+}
+
+pub(in crate::scheduler) fn ops() -> impl Strategy<Value = Op> {
+    let app = 0..APPS.len();
+    let weights = prop::collection::btree_map(1..5u64, 0..4u32, 1..4);
+    let modes = prop_oneof![
+        any::<bool>().prop_map(Mode::Cordon),
+        any::<bool>().prop_map(Mode::Drain),
+        any::<bool>().prop_map(Mode::Down)
+    ];
+    prop_oneof![
+        3 => (app.clone(), specs(true), any::<bool>())
+            .prop_map(|(app, spec, force)| Op::Deploy { app, spec, force }),
+        2 => (app.clone(), 0..8u32).prop_map(|(app, count)| Op::Scale { app, count }),
+        2 => (app.clone(), prop::option::of(1..5u32)).prop_map(|(app, slot)| Op::Restart { app, slot }),
+        1 => (app.clone(), any::<bool>()).prop_map(|(app, stopped)| Op::Stop { app, stopped }),
+        1 => app.clone().prop_map(|app| Op::Cancel { app }),
+        2 => app.clone().prop_map(|app| Op::Promote { app }),
+        2 => (app.clone(), any::<bool>()).prop_map(|(app, paused)| Op::Pause { app, paused }),
+        2 => (app.clone(), weights).prop_map(|(app, weights)| Op::Traffic { app, weights }),
+        2 => (app.clone(), any::<bool>()).prop_map(|(app, passed)| Op::Judge { app, passed }),
+        1 => app.prop_map(|app| Op::Remove { app }),
+        3 => (0..NODES, modes).prop_map(|(node, mode)| Op::Node { node, mode }),
+        6 => any::<usize>().prop_map(|pick| Op::Ready { pick }),
+        2 => any::<usize>().prop_map(|pick| Op::Unready { pick }),
+        4 => any::<usize>().prop_map(|pick| Op::Crash { pick }),
+        3 => any::<usize>().prop_map(|pick| Op::Gone { pick }),
+        1 => any::<usize>().prop_map(|pick| Op::Vanish { pick }),
+        2 => any::<usize>().prop_map(|pick| Op::Late { pick }),
+        1 => Just(Op::AllReady),
+        2 => Just(Op::AllGone),
+        1 => (1..60u64).prop_map(|seconds| Op::Advance { seconds }),
+        10 => Just(Op::Step),
+    ]
+}
+
+/// Six nodes in three zones.
+pub(in crate::scheduler) fn world(memory_bytes: u64) -> World {
+    let mut world = World::new();
+    for at in 0..NODES {
+        let zone = ["a", "b", "c"][at % 3];
+        let capacity = Resources { cpu_milli: 100_000, memory_bytes, disk_bytes: 0 };
+        world.add_node(&format!("node-{at}"), zone, capacity);
+    }
+    world
+}
+
+fn pick(
+    world: &World,
+    pick: usize,
+    wanted: impl Fn(&Instance) -> bool,
+) -> Option<crate::model::ids::InstanceId> {
+    let chosen: Vec<_> = world.state.instances().filter(|i| wanted(i)).map(|i| i.id).collect();
+    (!chosen.is_empty()).then(|| chosen[pick % chosen.len()])
+}
+
+pub(in crate::scheduler) fn act(world: &mut World, op: &Op) {
+    let runs = |i: &Instance| i.desired == Desired::Run && i.observed.phase != Phase::Stopped;
+    match op {
+        Op::Deploy { app, spec, force } => {
+            world.deploy(APPS[*app], spec.app_spec(), *force);
+        }
+        Op::Scale { app, count } => {
+            let counts = BTreeMap::from([(name("web"), *count)]);
+            world.act(Action::Scale { app: key(APPS[*app]), counts });
+        }
+        Op::Restart { app, slot } => {
+            let process = slot.map(|_| name("web"));
+            world.act(Action::Restart { app: key(APPS[*app]), process, slot: *slot });
+        }
+        Op::Stop { app, stopped } => {
+            world.act(Action::SetStopped { app: key(APPS[*app]), stopped: *stopped });
+        }
+        Op::Cancel { app } => {
+            world.act(Action::CancelDeployment { app: key(APPS[*app]) });
+        }
+        Op::Promote { app } => {
+            world.act(Action::Promote { app: key(APPS[*app]) });
+        }
+        Op::Pause { app, paused } => {
+            world.act(Action::SetPaused { app: key(APPS[*app]), paused: *paused });
+        }
+        Op::Traffic { app, weights } => {
+            let weights =
+                weights.iter().map(|(release, weight)| (ReleaseNumber(*release), *weight)).collect();
+            world.act(Action::SetTraffic { app: key(APPS[*app]), weights });
+        }
+        Op::Judge { app, passed } => judge(world, &key(APPS[*app]), *passed),
+        Op::Remove { app } => {
+            world.act(Action::RemoveApp { app: key(APPS[*app]), volumes: false });
+        }
+        Op::Node { node, mode } => {
+            let node = NodeId(*node as u128 + 1);
+            let (cordoned, draining) = match mode {
+                Mode::Cordon(on) => (Some(*on), None),
+                Mode::Drain(on) => (None, Some(*on)),
+                Mode::Down(down) => {
+                    let status = if *down { NodeStatus::Down } else { NodeStatus::Up };
+                    world.act(Action::SetNodeStatus { node, status });
+                    return;
+                }
+            };
+            world.act(Action::SetNodeMode {
+                node,
+                cordoned,
+                draining,
+                drain_deadline: None,
+                drain_parallel: None,
+            });
+        }
+        Op::Ready { pick: at } => {
+            let chosen = pick(world, *at, |i| runs(i) && !i.observed.ready);
+            chosen.into_iter().for_each(|id| world.make_ready(id));
+        }
+        Op::Unready { pick: at } => {
+            let chosen = pick(world, *at, |i| runs(i) && i.observed.ready);
+            chosen.into_iter().for_each(|id| world.make_unready(id, "slow"));
+        }
+        Op::Crash { pick: at } => {
+            let chosen = pick(world, *at, runs);
+            chosen.into_iter().for_each(|id| world.crash(id, Exit::Code(1), &[]));
+        }
+        Op::Gone { pick: at } => {
+            let chosen = pick(world, *at, |i| i.desired == Desired::Stop);
+            chosen.into_iter().for_each(|id| world.make_gone(id));
+        }
+        Op::Vanish { pick: at } => {
+            let chosen = pick(world, *at, runs);
+            chosen.into_iter().for_each(|id| world.make_gone(id));
+        }
+        Op::Late { pick } => {
+            if world.reports.is_empty() {
+                return;
+            }
+            let (node, report) = world.reports[pick % world.reports.len()].clone();
+            let before: Vec<_> = world.state.instances().cloned().collect();
+            world.act(Action::Observe { node, reports: vec![report] });
+            let after: Vec<_> = world.state.instances().cloned().collect();
+            assert_eq!(before, after, "a late report changes nothing");
+        }
+        Op::AllReady => {
+            world.all_ready();
+        }
+        Op::AllGone => {
+            world.all_gone();
+        }
+        Op::Advance { seconds } => world.advance(Duration::from_secs(*seconds)),
+        Op::Step => {}
+    }
+}
+
+fn judge(world: &mut World, app: &AppKey, passed: bool) {
+    let Some(deployment) = world.state.app(app).and_then(|app| app.deployment) else { return };
+    let judgement = Judgement { passed, ..Judgement::default() };
+    let kind = ChangeKind::Judged { app: app.clone(), deployment, judgement: Box::new(judgement) };
+    world.act(Action::Apply { term: 1, changes: vec![Change { expects: vec![], kind }] });
+}
+
+/// Plans by the agenda, compares with the plan of everything, applies, and applies again.
+pub(in crate::scheduler) fn step(world: &mut World) -> Plan {
+    world.agenda.wake(world.now);
+    let planned = plan(&world.state, world.agenda.dirty(), world.now);
+    let full = plan(&world.state, None, world.now);
+    assert_eq!(planned.changes, full.changes, "what is on the agenda is all that there is to do");
+    assert_eq!(full, plan(&world.state.clone(), None, world.now), "equal input, equal output");
+    world.agenda.planned(&world.state, &planned);
+    let outcome = world.apply(&planned);
+    assert_eq!(outcome.refused, 0, "nothing moved meanwhile: {planned:#?}");
+    let again = world.apply(&planned);
+    assert_eq!(again.refused as usize, planned.changes.len(), "a second time nothing holds: {planned:#?}");
+    planned
+}
+
+/// `only`: of that release.
+fn ready_and_up(world: &World, app: &AppKey, process: &ProcessName, only: Option<ReleaseNumber>) -> u32 {
+    let up = |i: &Instance| world.state.nodes.get(&i.node).is_some_and(|n| n.status == NodeStatus::Up);
+    let is_of = |i: &Instance| i.process == *process && only.is_none_or(|release| release == i.release);
+    world.state.instances_of(app).filter(|i| is_of(i) && i.is_ready() && up(i)).count() as u32
+}
+
+type Floor = (AppKey, ProcessName, Option<ReleaseNumber>, u32, u32);
+
+/// Per rolling process of a running app: how many ready ones our own stops must leave. While a release is
+/// on trial the one before counts alone.
+fn floors(world: &World) -> Vec<Floor> {
+    let mut floors = Vec::new();
+    for app in world.state.apps.values().filter(|app| !app.stopped && !app.removing) {
+        let running = app.deployment.and_then(|id| world.state.deployments.get(&(app.key.clone(), id)));
+        let before = running.filter(|d| d.stage != Stage::Rollout).map(|d| d.previous);
+        let is_held = running.is_none() || running.is_some_and(|d| d.paused_at.is_some());
+        // Parts of several releases, each with a count of its own.
+        if running.is_none() && app.split.is_some() {
+            continue;
+        }
+        let number = before.unwrap_or(app.target);
+        let Some(release) = number.and_then(|n| world.state.release(&app.key, n)) else { continue };
+        // While a failed release is held, the one that serves says how instances are replaced.
+        let serving = app.serving.and_then(|n| world.state.release(&app.key, n));
+        if [Some(release), serving].into_iter().flatten().any(|r| r.spec.deploy.strategy == Rollout::Recreate)
+        {
+            continue;
+        }
+        for (process, spec) in &release.spec.processes {
+            let wanted = app.count(process, spec);
+            let mut most = u32::MAX;
+            if before.is_none() && app.serving != app.target {
+                let earlier =
+                    serving.map_or(0, |r| r.spec.processes.get(process).map_or(0, |s| app.count(process, s)));
+                // A deployment keeps what there was, and not more: new ones may need the room of old ones.
+                if is_held || earlier > 0 {
+                    most = earlier;
+                }
+            }
+            let spare = [Some(release), serving].into_iter().flatten();
+            let spare =
+                spare.map(|r| r.spec.deploy.max_unavailable.of_rounded_down(wanted)).max().unwrap_or(0);
+            // Each with its own count: one that failed may want more than the one that serves.
+            let kept = [Some(release), serving].into_iter().flatten().filter_map(|r| {
+                let wanted = app.count(process, r.spec.processes.get(process)?);
+                Some(wanted.saturating_sub(r.spec.deploy.max_unavailable.of_rounded_down(wanted)))
+            });
+            let most = kept.fold(most, u32::min);
+            let only = before.flatten().filter(|_| running.is_some_and(|d| d.stage == Stage::Trial));
+            let ready = ready_and_up(world, &app.key, process, only);
+            let floor = ready.min(wanted.saturating_sub(spare)).min(most);
+            floors.push((app.key.clone(), process.clone(), only, ready, floor));
+        }
+    }
+    floors
+}
+
+fn check_capacity(world: &World) {
+    for node in world.state.nodes.values() {
+        let used = world.state.used_on(node.id);
+        assert!(node.capacity.covers(used), "{} holds {used:?} of {:?}", node.name, node.capacity);
+    }
+}
+
+fn check_step(world: &mut World) {
+    let before = floors(world);
+    let planned = step(world);
+    check_capacity(world);
+    for (app, process, only, ready, floor) in before {
+        let left = ready_and_up(world, &app, &process, only);
+        assert!(left >= floor, "{app}/{process} had {ready} ready, has {left}, needs {floor}: {planned:#?}");
+    }
+    // Only a deployment's next stage, or its end, may be left for the next plan, alone, or come of it.
+    let is_end = |change: &Change| {
+        matches!(
+            change.kind,
+            ChangeKind::EndDeployment { .. } | ChangeKind::Advance { .. } | ChangeKind::ShareRequests { .. }
+        )
+    };
+    // So may some of what a lost node had, which the release before makes up.
+    let makes_up = |change: &Change| match &change.kind {
+        ChangeKind::Place { app, release, .. } => {
+            world.state.app(app).is_some_and(|app| app.deployment.is_some() && app.target != Some(*release))
+        }
+        _ => false,
+    };
+    if !planned.changes.iter().any(is_end) {
+        let next = world.plan();
+        let is_rest = next.changes.iter().all(|change| is_end(change) || makes_up(change));
+        assert!(is_rest, "{planned:#?}\nwas not all: {next:#?}");
+    }
+}
+
+/// Whether what the operation makes old or surplus all serves: what does not serve goes
+/// first, before balance.
+fn keeps_choice(world: &World, op: &Op) -> bool {
+    let all_ready = |app: usize| {
+        world.state.instances_of(&key(APPS[app])).all(|i| i.desired == Desired::Stop || i.is_ready())
+    };
+    match op {
+        Op::Deploy { app, .. } | Op::Restart { app, .. } => all_ready(*app),
+        Op::Scale { app, count } => {
+            let scaled = world.state.app(&key(APPS[*app])).and_then(|a| a.scale.get(&name("web")).copied());
+            all_ready(*app) || scaled.is_some_and(|now| *count >= now)
+        }
+        _ => true,
+    }
+}
+
+fn check_skew(world: &World) {
+    for app in APPS {
+        let mut zones: BTreeMap<&Zone, u32> = world.state.nodes.values().map(|n| (&n.zone, 0)).collect();
+        let mut nodes: BTreeMap<NodeId, u32> = world.state.nodes.keys().map(|id| (*id, 0)).collect();
+        let Some(record) = world.state.app(&key(app)) else { continue };
+        // An old one that does not serve goes first anyway: its successor takes its place.
+        let counts = |i: &Instance| {
+            i.is_ready()
+                || i.desired == Desired::Run
+                    && Some(i.release) == record.target
+                    && i.generation >= record.generation
+        };
+        for instance in world.state.instances_of(&key(app)).filter(|i| counts(i)) {
+            *zones.entry(&world.state.nodes[&instance.node].zone).or_default() += 1;
+            *nodes.entry(instance.node).or_default() += 1;
+        }
+        let skew = zones.values().max().unwrap_or(&0) - zones.values().min().unwrap_or(&0);
+        assert!(skew <= 1, "{app} is spread {zones:?}");
+        for zone in zones.keys() {
+            let of_zone = world.state.nodes.values().filter(|n| n.zone == **zone);
+            let counts: Vec<u32> = of_zone.map(|n| nodes[&n.id]).collect();
+            let (most, fewest) = (counts.iter().max().unwrap_or(&0), counts.iter().min().unwrap_or(&0));
+            assert!(most - fewest <= 1, "{app} is spread {nodes:?} in zone {zone}");
+        }
+    }
+}
+
+/// Zones alone. One that has to leave counts or not: it is there, and its successor is elsewhere.
+fn check_zones(world: &World, skew: u32) {
+    for app in APPS {
+        let Some(record) = world.state.app(&key(app)) else { continue };
+        let mut zones: BTreeMap<&Zone, (u32, u32)> =
+            world.state.nodes.values().map(|n| (&n.zone, (0, 0))).collect();
+        let counts = |i: &Instance| {
+            i.is_ready()
+                || i.desired == Desired::Run
+                    && Some(i.release) == record.target
+                    && i.generation >= record.generation
+        };
+        for instance in world.state.instances_of(&key(app)).filter(|i| counts(i)) {
+            let node = &world.state.nodes[&instance.node];
+            let (stay, leave) = zones.entry(&node.zone).or_default();
+            *(if node.draining { leave } else { stay }) += 1;
+        }
+        let most = zones.values().map(|(stay, _)| *stay).max().unwrap_or(0);
+        let fewest = zones.values().map(|(stay, leave)| stay + leave).min().unwrap_or(0);
+        assert!(most <= fewest + skew, "{app} is spread {zones:?}");
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
+
+    #[test]
+    fn whatever_happens_no_rule_is_broken(history in prop::collection::vec(ops(), 1..80)) {
+        let mut world = world(2_000_000_000);
+        for op in &history {
+            act(&mut world, op);
+            check_capacity(&world);
+            if matches!(op, Op::Step) {
+                check_step(&mut world);
+            }
+        }
+        // Every deployment ends, whatever its instances do; each of its stages has a deadline.
+        for app in APPS {
+            world.act(Action::SetPaused { app: key(app), paused: false });
+        }
+        for _ in 0..3 {
+            world.advance(Duration::from_secs(1000));
+            for _ in 0..3 {
+                check_step(&mut world);
+            }
+        }
+        for app in world.state.apps.values() {
+            prop_assert_eq!(app.deployment, None);
+        }
+    }
+
+    #[test]
+    fn with_room_everywhere_zones_stay_even_at_every_step(history in prop::collection::vec(quiet_ops(), 1..80)) {
+        let mut world = world(1_000_000_000_000);
+        for op in &history {
+            if !keeps_choice(&world, op) {
+                continue;
+            }
+            act(&mut world, op);
+            if matches!(op, Op::Step) {
+                check_step(&mut world);
+                check_skew(&world);
+            }
+        }
+    }
+
+    #[test]
+    fn zones_stay_even_through_drains_at_rest(history in prop::collection::vec(draining_ops(), 1..80)) {
+        let mut world = world(1_000_000_000_000);
+        let mut deployed = std::collections::BTreeSet::new();
+        for op in &history {
+            let again = match op {
+                Op::Deploy { app, .. } => !deployed.insert(*app),
+                Op::Restart { .. } => true,
+                _ => false,
+            };
+            if again {
+                continue;
+            }
+            act(&mut world, op);
+            if matches!(op, Op::Step) {
+                check_step(&mut world);
+                check_zones(&world, 1);
+            }
+        }
+    }
+
+    /// Nodes that are drained in the middle of a rollout may cost one more for a step: what has
+    /// to go goes first, even where the zone then has the fewest.
+    #[test]
+    fn zones_stay_almost_even_through_drains_in_rollouts(
+        history in prop::collection::vec(draining_ops(), 1..80),
+    ) {
+        let mut world = world(1_000_000_000_000);
+        for op in &history {
+            if !keeps_choice(&world, op) {
+                continue;
+            }
+            act(&mut world, op);
+            if matches!(op, Op::Step) {
+                check_step(&mut world);
+                check_zones(&world, 2);
+            }
+        }
+    }
+
+    #[test]
+    fn what_is_asked_for_is_there_once_agents_obey(history in prop::collection::vec(ops(), 1..60)) {
+        let mut world = world(100_000_000_000);
+        for op in &history {
+            act(&mut world, op);
+            if matches!(op, Op::Step) {
+                step(&mut world);
+            }
+        }
+        for node in 1..=NODES as u128 {
+            let node = NodeId(node);
+            world.act(Action::SetNodeStatus { node, status: NodeStatus::Up });
+            world.act(Action::SetNodeMode { node, cordoned: Some(false), draining: Some(false), drain_deadline: None, drain_parallel: None });
+        }
+        for app in APPS {
+            world.act(Action::SetPaused { app: key(app), paused: false });
+        }
+        for _ in 0..60 {
+            for app in APPS {
+                world.act(Action::Promote { app: key(app) });
+            }
+            let runs: Vec<_> = world.state.instances().filter(|i| i.desired == Desired::Run).cloned().collect();
+            runs.iter().filter(|i| !i.observed.ready && i.observed.phase != Phase::Stopped)
+                .for_each(|i| world.make_ready(i.id));
+            world.all_gone();
+            step(&mut world);
+        }
+        for app in world.state.apps.values() {
+            prop_assert!(app.deployment.is_none() && !app.removing);
+            if let Some(split) = app.split.as_ref().filter(|_| !app.stopped) {
+                prop_assert!(split.has_settled());
+                for number in split.live.keys() {
+                    let release = world.state.release(&app.key, *number).expect("kept");
+                    for (process, spec) in &release.spec.processes {
+                        let wanted = split.slots(*number, app.count(process, spec));
+                        prop_assert_eq!(ready_and_up(&world, &app.key, process, Some(*number)), wanted);
+                    }
+                }
+                continue;
+            }
+            let wanted: BTreeMap<ProcessName, u32> = match app.target.filter(|_| !app.stopped) {
+                Some(target) if app.serving == Some(target) => {
+                    let spec = &world.state.release(&app.key, target).expect("kept").spec;
+                    spec.processes.iter().map(|(p, s)| (p.clone(), app.count(p, s))).collect()
+                }
+                // A failed release that is held: both may stand.
+                Some(_) => continue,
+                None => BTreeMap::new(),
+            };
+            let mut there: BTreeMap<ProcessName, u32> = wanted.keys().map(|p| (p.clone(), 0)).collect();
+            for instance in world.state.instances_of(&app.key) {
+                prop_assert!(instance.is_ready());
+                prop_assert_eq!(Some(instance.release), app.target);
+                *there.entry(instance.process.clone()).or_default() += 1;
+            }
+            prop_assert_eq!(wanted, there);
+        }
+    }
+}
