@@ -42,8 +42,8 @@ pub struct Service {
     pub counters: Rc<ServiceCounters>,
     pub queue: Rc<Queue>,
     pub log: Rc<AccessLog>,
-    newest: Rc<RefCell<Weak<Service>>>,
-    has_restricted_route: Cell<bool>,
+    pub newest: Rc<RefCell<Weak<Service>>>,
+    pub has_restricted_route: Cell<bool>,
     /// One is on its way, or wanted.
     pub expected: bool,
     /// One of before has not gone yet, and may have to first.

@@ -328,6 +328,9 @@ mod tests {
             counters: Rc::default(),
             queue: Rc::clone(queue),
             expected,
+            log: Rc::default(),
+            newest: Rc::default(),
+            has_restricted_route: false.into(),
             leaving: false,
             cookie: None,
         })
