@@ -82,7 +82,7 @@ pub struct MountedFile {
     /// Plain: no path.
     pub name: String,
     pub content: Content,
-    /// `None` is 0444, so that the file stays readable after `su`, or 0400 when `user` is set.
+    /// `None` is 0400, or 0444 in a root container without `user`, to stay readable after `su`.
     #[serde(default)]
     pub mode: Option<u32>,
     /// The owner, as `user[:group]`; `None` is the container's user.

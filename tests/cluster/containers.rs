@@ -77,10 +77,13 @@ fn process_keys_override_the_image() {
             "1000 /srv/app 4\n"
         );
         assert_contains(&shell(&node, "busybox df -k /dev/shm"), "131072");
-        assert_eq!(shell(&node, "busybox stat -c %a:%u:%g /run/secrets/*"), "444:1000:1000\n440:7:1000\n");
+        assert_eq!(shell(&node, "busybox stat -c %a:%u:%g /run/secrets/*"), "400:1000:1000\n440:7:1000\n");
         assert_eq!(shell(&node, "echo >>/etc/hosts || echo denied"), "denied\n");
         assert_contains(&run(&node, &["config", "get", "KEY", "-a", "shop"]).unwrap_err(), "is a secret");
         node.ok(&["exec", "-u", "0", "shop", "sh", "-c", "echo 127.0.0.1 me >>/etc/hosts"]);
+
+        deploy(&node, &web(&format!("entrypoint = '{SERVE}'\nsecrets = ['key']"))).unwrap();
+        assert_eq!(shell(&node, "busybox su app -c 'cat /run/secrets/key'"), "hunter2");
     });
 }
 

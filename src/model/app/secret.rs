@@ -44,7 +44,7 @@ pub struct SecretFile {
     /// In [`SECRETS_DIR`], a plain name.
     pub file: String,
     pub secret: SecretRef,
-    /// Permission bits; `None` is 0444, or 0400 when `user` is set.
+    /// Permission bits; `None` is 0400, or 0444 if the process starts as root and `user` is unset.
     pub mode: Option<u32>,
     /// The owner, as `user[:group]`; `None` is the process's user.
     pub user: Option<String>,

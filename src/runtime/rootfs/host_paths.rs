@@ -9,6 +9,8 @@ use std::{fs, io};
 
 /// In the data directory: one absolute path per line, optionally followed by `:ro`.
 const ALLOW_LIST: &str = "allowed-host-paths";
+/// Holds every container's environment and control socket.
+const RUN_DIR: &str = "/run/nodectl";
 
 /// Returns the mounts with every host path checked and its symlinks resolved.
 pub(crate) fn authorize(data_dir: &Path, mounts: &[Mount]) -> Result<Vec<Mount>, String> {
@@ -30,18 +32,18 @@ fn resolve(data_dir: &Path, path: &Path, read_only: bool) -> Result<PathBuf, Str
     };
     // A missing path is reported only when it is listed, so errors reveal nothing about the rest.
     let real = canonical(path);
-    let writable =
-        entries(&list).filter(|(root, _)| real.starts_with(root)).map(|(_, writable)| writable).max();
-    let data_dir = canonical(data_dir);
+    let matches = entries(&list).filter(|(root, _)| real.starts_with(root));
+    let writable = matches.max_by_key(|(root, _)| root.components().count()).map(|(_, writable)| writable);
+    let private = [data_dir, Path::new(RUN_DIR)].map(canonical);
     match writable {
         None => Err(format!("host path {name} is not allowed on this node: add it to {file_name}")),
         Some(false) if !read_only => {
             Err(format!("host path {name} is read-only in {file_name}: add :ro to the volume"))
         }
         _ if !real.exists() => Err(format!("host path {name} does not exist on this node")),
-        _ if real.starts_with(&data_dir) || data_dir.starts_with(&real) => {
-            Err(format!("host path {name} overlaps the node's data directory, which holds its keys"))
-        }
+        _ if private.iter().any(|dir| real.starts_with(dir) || dir.starts_with(&real)) => Err(format!(
+            "host path {name} overlaps the node's data directory or {RUN_DIR}, which hold secrets"
+        )),
         _ => Ok(real),
     }
 }
@@ -67,14 +69,17 @@ mod tests {
     fn only_listed_paths_are_allowed() {
         let dir = tempfile::tempdir().unwrap();
         let root = canonical(dir.path());
-        for name in ["data", "media/photos", "media-private", "certs"] {
+        for name in ["data", "media/photos", "media/originals", "media-private", "certs"] {
             fs::create_dir_all(root.join(name)).unwrap();
         }
         std::os::unix::fs::symlink("../media-private", root.join("media/link")).unwrap();
         let check = |name: &str, read_only| resolve(&root.join("data"), &root.join(name), read_only);
         assert!(check("media", true).unwrap_err().contains(ALLOW_LIST));
 
-        let list = format!("# uploads\r\n\r\n{0}/media/\r\n{0}/certs:ro\n{0}/data", root.display());
+        let list = format!(
+            "# uploads\r\n\r\n{0}/media/\r\n{0}/certs:ro\n{0}/media/originals:ro\n{0}/data",
+            root.display()
+        );
         fs::write(root.join("data").join(ALLOW_LIST), list).unwrap();
         assert_eq!(check("media/photos", false), Ok(root.join("media/photos")));
         assert_eq!(check("certs", true), Ok(root.join("certs")));
@@ -83,6 +88,7 @@ mod tests {
             ("media/link", "not allowed"),
             ("media/missing", "does not exist"),
             ("certs", "read-only"),
+            ("media/originals", "read-only"),
             ("data", "data directory"),
         ] {
             assert!(check(name, false).unwrap_err().contains(reason), "{name}");

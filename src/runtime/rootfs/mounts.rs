@@ -93,7 +93,8 @@ fn files_of(files: &[MountedFile], root: &Root, owner: u32, user: &Identity) -> 
         let mut made = File::from(made);
         made.write_all(&file.content)?;
         let named = file.user.as_deref().map(|name| look_up(root, name, owner != 0)).transpose()?;
-        let default_mode = if named.is_some() { 0o400 } else { 0o444 };
+        // Only a process that starts as root can switch to another user.
+        let default_mode = if named.is_none() && user.uid == 0 { 0o444 } else { 0o400 };
         rustix::fs::fchmod(&made, Mode::from_raw_mode(file.mode.unwrap_or(default_mode)))?;
         let user = named.as_ref().unwrap_or(user);
         let (uid, gid) = (Uid::from_raw(owner + user.uid), Gid::from_raw(owner + user.gid));

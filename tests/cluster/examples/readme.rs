@@ -55,7 +55,8 @@ fn stand_in(image: &str, spec: &AppSpec) -> Value {
             Check::Command { command } => format!("/stubs/{}", command[0]),
             Check::Tcp => continue,
         };
-        script += &format!("echo '#!/bin/sh' >/tmp/stub; busybox install -D /tmp/stub {file}\n");
+        script +=
+            &format!("f={file}; busybox mkdir -p ${{f%/*}}; echo '#!/bin/sh' >$f; busybox chmod +x $f\n");
     }
     script += "exec httpd -f -p ${PORT:-8080} -h /www";
     let volumes = image.starts_with("postgres:").then(|| json!({"/var/lib/postgresql/data": {}}));

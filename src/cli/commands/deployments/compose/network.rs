@@ -33,7 +33,9 @@ impl Service<'_> {
             .or(listed.iter().copied().min_by_key(|port| [22, 443].contains(port)))
             .or_else(|| self.referenced_port())
             .or(backend);
-        let is_web = backend.is_none() && port.is_some_and(|port| published.contains(&port));
+        let mut public =
+            items(&source["ports"]).iter().filter(|entry| !is_loopback(entry)).filter_map(container_port);
+        let is_web = backend.is_none() && public.any(|public| Some(public) == port);
         self.report_ports(port, is_web);
         let Some(port) = port else { return "worker" };
         if listed.is_empty() {
@@ -62,6 +64,9 @@ impl Service<'_> {
                     Some(_) if key == "expose" => Kept,
                     Some(port) if is_web => Changed(format!(
                         "port {port} is served by the HTTP proxy; add a [[route]] for your domain"
+                    )),
+                    Some(port) if is_loopback(entry) => Changed(format!(
+                        "port {port} was bound to loopback, so only other apps reach it; a [[route]] publishes it"
                     )),
                     Some(port) => Changed(format!("port {port} is reachable only from other apps")),
                 };
@@ -95,6 +100,11 @@ impl Service<'_> {
 fn container_port(entry: &Value) -> Option<u16> {
     let text = entry.get("target").unwrap_or(entry).as_str().filter(|_| entry["protocol"] != "udp")?;
     text.trim_end_matches("/tcp").rsplit(':').next()?.parse().ok()
+}
+
+fn is_loopback(entry: &Value) -> bool {
+    let address = entry.get("host_ip").unwrap_or(entry).as_str().unwrap_or_default();
+    ["127.", "::1", "[::1]"].iter().any(|prefix| address.starts_with(prefix))
 }
 
 fn backend_port(service: &Value) -> Option<u16> {

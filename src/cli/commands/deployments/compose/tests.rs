@@ -19,6 +19,7 @@ fn a_typical_file_becomes_valid_manifests() {
     let import = import(include_str!("testdata/compose.yaml")).unwrap();
     for (app, port, is_public) in [
         ("front", Some(8000), true),
+        ("adminer", Some(8080), false),
         ("api", Some(9000), false),
         ("postgres", Some(5432), false),
         ("cache", Some(6379), false),

@@ -11,7 +11,7 @@ services:
   front:
     <<: *app
     command: sh -c "serve --port $$PORT"
-    ports: ["443:443", "127.0.0.1:80:8000"]
+    ports: ["443:443", "0.0.0.0:80:8000"]
     volumes: [".:/app"]
     privileged: true
     depends_on:
@@ -22,6 +22,9 @@ services:
   mail_queue:
     <<: *app
     image: mailer
+  adminer:
+    image: adminer
+    ports: ["127.0.0.1:8080:8080"]
   api:
     image: api
   postgres:
