@@ -53,7 +53,7 @@ pub struct Metrics {
     pub purged_index: Option<u64>,
     pub voters: Vec<u64>,
     pub learners: Vec<u64>,
-    /// Whether the newest membership is committed: another change may be made.
+    /// Whether the newest membership is committed and not joint: another change may be made.
     pub membership_settled: bool,
     /// On the leader: up to where each other server's log is known to match.
     pub matched: BTreeMap<u64, u64>,
@@ -421,6 +421,15 @@ impl Handle {
         self.inner.raft.change_membership(voters, true).await.map(drop).map_err(propose_error)
     }
 
+    /// The target of a voter change that stopped half way, in a joint configuration. Until
+    /// [`Handle::set_voters`] finishes it, the cluster needs a majority of the old voters as well.
+    pub(crate) fn unfinished_voters(&self) -> Option<BTreeSet<u64>> {
+        let metrics = self.inner.raft.metrics();
+        let now = metrics.borrow_watched();
+        let is_committed = now.membership_config == now.committed_membership_config;
+        now.membership_config.get_joint_config().get(1).filter(|_| is_committed).cloned()
+    }
+
     /// Takes a learner out of the membership.
     ///
     /// # Errors
@@ -466,7 +475,8 @@ impl Handle {
             purged_index: now.purged.map(|id| id.index),
             voters: now.membership_config.voter_ids().collect(),
             learners: now.membership_config.membership().learner_ids().collect(),
-            membership_settled: now.membership_config == now.committed_membership_config,
+            membership_settled: now.membership_config == now.committed_membership_config
+                && now.membership_config.get_joint_config().len() < 2,
             matched: now
                 .replication
                 .iter()

@@ -110,7 +110,8 @@ impl Cluster {
                 last_log: figures.last_log_index,
                 matched: figures.matched.clone(),
             };
-            let Some(change) = membership::next(&servers, &members) else { continue };
+            let unfinished = store.unfinished_voters().map(Change::SetVoters);
+            let Some(change) = unfinished.or_else(|| membership::next(&servers, &members)) else { continue };
             tracing::info!(?change, "changing Raft membership");
             let member_of = |raft_id: u64| {
                 let node = state.servers().find(|node| node.raft_id.is_some_and(|id| id.0 == raft_id));

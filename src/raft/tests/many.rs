@@ -310,3 +310,21 @@ async fn another_store_at_the_same_address_never_answers_for_the_lost_one() {
         node.kill().await;
     }
 }
+
+#[tokio::test]
+async fn an_interrupted_voter_change_is_noticed_and_can_be_finished() {
+    let (authority, dir) = (Authority::generate(7, clock::now()).unwrap(), tempfile::tempdir().unwrap());
+    let one = start(&authority, dir.path(), 1, "127.0.0.1:0").await;
+    let two = start(&authority, dir.path(), 2, "127.0.0.1:0").await;
+    one.store.add_learner(2, two.member()).await.unwrap();
+
+    // One poll submits the joint configuration; the second step is never taken.
+    let voters = BTreeSet::from([1, 2]);
+    assert!(futures_util::FutureExt::now_or_never(one.store.set_voters(voters.clone())).is_none());
+    until("a joint configuration", || one.store.unfinished_voters().as_ref() == Some(&voters)).await;
+    assert!(!one.store.metrics().membership_settled);
+
+    one.store.set_voters(voters).await.unwrap();
+    until("a uniform configuration", || one.store.metrics().membership_settled).await;
+    assert_eq!(one.store.unfinished_voters(), None);
+}
