@@ -37,6 +37,10 @@ fn main() -> ExitCode {
         Some(upgrade::SUPERVISOR_VERB) => return upgrade::supervisor_main(&args[1..]),
         Some(stage::OUTSIDE) => return stage::outside_main(),
         Some(stage::INSIDE) => return stage::inside_main(),
+        // Parsing these may read a secret from standard input, which a later restart would find empty.
+        Some("join" | "restore") if !args.iter().any(|arg| arg == "--service") => {
+            runtime::run_from_sealed_copy()
+        }
         _ => {}
     }
     match cli::parse() {

@@ -520,10 +520,13 @@ impl Parts {
             StateSource::Server(raft) => self.standing_of_server(raft).await,
             StateSource::Worker(link) => {
                 let mut held = link.held();
-                let told = held.wait_for(|held| held.table.node.is_some());
+                let told = async {
+                    link.registered.cancelled().await;
+                    held.wait_for(|held| held.table.node.is_some()).await.is_ok()
+                };
                 let role = match tokio::time::timeout(SETTLE, told).await {
                     Ok(_) => "worker",
-                    Err(_) => "worker (no server has been heard: it runs what it ran)",
+                    Err(_) => "worker (no server has accepted it yet; it runs its last known instances)",
                 };
                 (role.to_owned(), false)
             }

@@ -209,3 +209,71 @@ fn evens_load(from: &Node, to: &Node, loads: &Loads) -> bool {
     let memory = |node: &Node| i128::from(node.capacity.memory_bytes);
     leaving - joining >= 2 && (2 * joining + 1) * memory(from) < (2 * leaving - 1) * memory(to)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::app::AppSpec;
+    use crate::model::resources::Resources;
+    use crate::scheduler::tests::world::{World, key};
+    use proptest::prelude::*;
+
+    const CAPACITY: Resources = Resources { cpu_milli: 64_000, memory_bytes: 64 << 30, disk_bytes: 1 << 40 };
+
+    /// Runs the scheduler and the agents to rest; returns the fewest instances that served meanwhile.
+    fn settle(world: &mut World) -> usize {
+        let mut fewest = usize::MAX;
+        loop {
+            let planned = world.plan();
+            world.apply(&planned);
+            fewest = fewest.min(world.state.instances().filter(|i| world.state.serves(i)).count());
+            if !(world.all_ready() | world.all_gone()) && planned.changes.is_empty() {
+                return fewest;
+            }
+        }
+    }
+
+    fn check(counts: &[u32], joining_zones: &[u8]) {
+        let mut world = World::new();
+        world.add_node("first", "z0", CAPACITY);
+        for (number, count) in counts.iter().enumerate() {
+            let web = ProcessSpec { count: *count, ..ProcessSpec::default() };
+            let processes = [(ProcessName::new("web").unwrap(), web)].into();
+            world.deploy(&format!("app{number}"), AppSpec { processes, ..AppSpec::default() }, false);
+        }
+        settle(&mut world);
+        for (number, zone) in joining_zones.iter().enumerate() {
+            world.add_node(&format!("n{number}"), &format!("z{zone}"), CAPACITY);
+        }
+        let total = counts.iter().sum::<u32>() as usize;
+        for _ in 0..2 * total {
+            for one in next_batch(&world.state) {
+                assert_eq!(world.act(one.action()).result, None);
+            }
+            assert!(settle(&mut world) >= total, "an instance stopped before its successor was ready");
+        }
+
+        let state = &world.state;
+        assert_eq!((plan(state, 1), state.instances().count()), (Vec::new(), total));
+        for app in (0..counts.len()).map(|number| key(&format!("app{number}"))) {
+            let on = |node: &Node| state.instances_of(&app).filter(|i| i.node == node.id).count();
+            let in_zone = |node: &Node| {
+                state.instances_of(&app).filter(|i| state.nodes[&i.node].zone == node.zone).count()
+            };
+            for (a, b) in state.nodes.values().flat_map(|a| state.nodes.values().map(move |b| (a, b))) {
+                assert!(in_zone(a) <= in_zone(b) + 1 && (a.zone != b.zone || on(a) <= on(b) + 1));
+            }
+        }
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(40))]
+        #[test]
+        fn rebalancing_ends_even_and_never_lowers_capacity(
+            counts in prop::collection::vec(1..8u32, 1..4),
+            joining_zones in prop::collection::vec(0..3u8, 1..5),
+        ) {
+            check(&counts, &joining_zones);
+        }
+    }
+}

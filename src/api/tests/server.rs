@@ -259,3 +259,29 @@ async fn a_status_too_large_for_a_message_leaves_the_log_tails_out() {
     assert_eq!(read("").await, (100, 0));
     assert_eq!(read("shop/web.1").await, (1, 1));
 }
+
+#[tokio::test]
+async fn five_thousand_apps_are_listed() {
+    let world = World::new().await;
+    world.deployed("app = \"shop\"\n[process.web]").await;
+    let release = world.store.state().releases.values().next().unwrap().clone();
+    for number in 1..5000 {
+        let mut app = release.app.clone();
+        app.app = crate::model::ids::AppName::new(&format!("app-{number}")).unwrap();
+        world.propose(crate::model::command::Action::Deploy {
+            app,
+            image: release.image.clone(),
+            // Stands in for the instances that such an app would have.
+            image_name: "x".repeat(1000),
+            spec: release.spec.clone(),
+            hash: release.hash.clone(),
+            force: false,
+            reset_scale: false,
+            reads: Default::default(),
+        });
+    }
+    let mut apps = world.apps().max_decoding_message_size(crate::proto::STATUS_BYTES_MAX);
+    let reply = apps.list(v1::ListAppsRequest::default()).await.unwrap().into_inner();
+    assert_eq!(reply.apps.len(), 5000);
+    assert!(prost::Message::encoded_len(&reply) > 4 << 20);
+}

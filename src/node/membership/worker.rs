@@ -52,6 +52,8 @@ pub struct Link {
     pub(in crate::node) session: SessionFiles,
     /// Cancelled when another live machine turns out to hold this node's identity.
     pub(in crate::node) refused: CancellationToken,
+    /// Cancelled once the servers have accepted this node after its start.
+    pub(crate) registered: CancellationToken,
     must_claim: Notify,
     reaches_leader: AtomicBool,
 }
@@ -89,6 +91,7 @@ impl Link {
             removed,
             session: SessionFiles::open(run_dir, data)?,
             refused: CancellationToken::new(),
+            registered: CancellationToken::new(),
             must_claim: Notify::new(),
             reaches_leader: AtomicBool::new(false),
         }))
@@ -338,7 +341,10 @@ impl Link {
                 async move { client.register(message).await }
             });
             match registered.await {
-                Ok(_) => self.must_claim.notified().await,
+                Ok(_) => {
+                    self.registered.cancel();
+                    self.must_claim.notified().await;
+                }
                 Err(status) => {
                     tracing::debug!("not registered yet: {}", status.message());
                     tokio::time::sleep(RETRY_EVERY).await;

@@ -72,10 +72,14 @@ fn of_a_worker_and_its_clone_only_the_first_to_start_runs() {
         let mut clone = lab.boot(3);
         clone.start("node run");
         clone.page("solo", "/");
-        original.try_start("node run");
-        assert!(!original.runs_containers(), "the exclusive app runs twice");
+        original.spawn("node run");
+        super::lab::wait_for_text("duplicate-identity: node m2 has a clone", || {
+            assert!(!original.runs_containers(), "the exclusive app runs twice");
+            server.ok("events")
+        });
+        // The two share control groups here, which the original would wait to see empty.
+        drop(clone);
         assert_contains(&original.wait_for_exit(), "another machine is running with this node's identity");
-        assert_contains(&server.ok("events"), "duplicate-identity: node m2 has a clone");
     });
 }
 

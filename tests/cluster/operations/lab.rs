@@ -136,7 +136,8 @@ impl Host<'_> {
         self.lab.path(&format!("d{}", self.number))
     }
 
-    /// A shell script on this host, in which `$NODECTL` is the binary.
+    /// A shell script on this host, in which `$NODECTL` is the binary. `NODECTL_LAB_BINARY` selects
+    /// another, to see a test fail on an older version.
     fn command(&self, script: &str) -> Command {
         let home = self.lab.folder.path();
         let mut command = Command::new("nsenter");
@@ -182,12 +183,17 @@ impl Host<'_> {
         wait_for_text(wanted, || self.ok(&format!("{arguments} 2>&1 | tr -s ' '")))
     }
 
-    /// Runs a node in the background until it is ready or has ended, and returns its output so far.
-    pub fn try_start(&mut self, arguments: &str) -> String {
+    /// Runs a node in the background.
+    pub fn spawn(&mut self, arguments: &str) {
         let log = File::create(self.data().with_extension("log")).expect("a log");
         let mut command = self.command(&format!("exec \"$NODECTL\" {arguments} --data-dir d{}", self.number));
         self.node =
             Some(command.stdout(log.try_clone().expect("a copy")).stderr(log).spawn().expect("it runs"));
+    }
+
+    /// Runs a node until it is ready or has ended, and returns its output so far.
+    pub fn try_start(&mut self, arguments: &str) -> String {
+        self.spawn(arguments);
         wait_for("the node to start", SOON, || match self.has_ended() || self.log().contains("ready: ") {
             true => Ok(self.log()),
             false => Err(self.log()),

@@ -65,7 +65,8 @@ fn nodes_that_advertise_ipv6_listen_on_it() {
         worker.shell("ip addr add fd77::2/64 dev eth0 nodad");
         server.start("init --advertise fd77::1");
         server.ok("image load image.tar");
-        worker.start(&format!("join fd77::1 --token {} --zone z2", server.token("worker")));
+        std::fs::write(lab.path("token"), server.token("worker")).unwrap();
+        worker.start("join fd77::1 --token - --zone z2 < token");
         server.deploy("shop", "where = { zone = 'z2' }");
         server.page("shop", "/");
         assert_eq!(crate::harness::get_at("[fd77::1]:80", "shop.localhost", "/").unwrap().status, 200);

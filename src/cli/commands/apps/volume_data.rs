@@ -69,8 +69,20 @@ pub struct Volume {
     /// APP/NAME.SLOT, or APP/NAME if it has one slot
     #[arg(value_name = "VOLUME")]
     name: String,
+    /// The app, in place of the APP/ prefix
+    #[arg(short, long)]
+    app: Option<String>,
     #[command(flatten)]
     output: OutputArguments,
+}
+
+impl Volume {
+    fn qualified(&self) -> String {
+        match &self.app {
+            Some(app) if !self.name.starts_with(&format!("{app}/")) => format!("{app}/{}", self.name),
+            _ => self.name.clone(),
+        }
+    }
 }
 
 #[derive(Args, Debug)]
@@ -102,12 +114,13 @@ pub async fn run(verb: VolumeDataVerb, client: Client) -> anyhow::Result<()> {
             import(service, target, pipe::produce(move |out| io::copy(&mut from, out).map(drop))).await
         }
         VolumeDataVerb::Adopt { target, from } => {
-            let content = former_content(&from, &target.volume.name)?;
+            let content = former_content(&from, &target.volume.qualified())?;
             import(service, target, pipe::produce(move |out| archive::pack(&content, out))).await
         }
         VolumeDataVerb::Move { volume, node } => {
-            let moved =
-                service.r#move(v1::VolumeLocation { tenant: String::new(), volume: volume.name, node }).await;
+            let moved = service
+                .r#move(v1::VolumeLocation { tenant: String::new(), volume: volume.qualified(), node })
+                .await;
             print_location(volume.output, moved.map_err(from_status)?.get_ref())
         }
     }
@@ -124,7 +137,7 @@ async fn export(mut service: Service, volume: Volume, file: &Path, force: bool) 
             .hint("name another file; --force replaces a regular one")
             .into());
     }
-    let request = v1::VolumeRequest { tenant: String::new(), volume: volume.name.clone() };
+    let request = v1::VolumeRequest { tenant: String::new(), volume: volume.qualified() };
     let chunks = service.export(request).await.map_err(from_status)?.into_inner();
     if is_stdout {
         return receive(chunks, io::stdout()).await;
@@ -135,9 +148,9 @@ async fn export(mut service: Service, volume: Volume, file: &Path, force: bool) 
     partial.as_file().sync_all().with_context(failed)?;
     let size_bytes = partial.persist(file).with_context(failed)?.metadata()?.len();
     if out.is_json() {
-        return out.json(&serde_json::json!({ "volume": volume.name, "file": file.display().to_string(), "size_bytes": size_bytes }));
+        return out.json(&serde_json::json!({ "volume": volume.qualified(), "file": file.display().to_string(), "size_bytes": size_bytes }));
     }
-    out.line(format!("exported {} to {} ({})", volume.name, file.display(), units::bytes(size_bytes)))
+    out.line(format!("exported {} to {} ({})", volume.qualified(), file.display(), units::bytes(size_bytes)))
 }
 
 async fn receive(mut chunks: tonic::Streaming<v1::ArchiveChunk>, mut to: impl Write) -> anyhow::Result<()> {
@@ -150,7 +163,7 @@ async fn receive(mut chunks: tonic::Streaming<v1::ArchiveChunk>, mut to: impl Wr
 async fn import(mut service: Service, target: Target, tar: Chunks) -> anyhow::Result<()> {
     let location = v1::VolumeLocation {
         tenant: String::new(),
-        volume: target.volume.name,
+        volume: target.volume.qualified(),
         node: target.node.unwrap_or_default(),
     };
     let first = v1::ImportVolumeRequest { target: Some(location), force: target.force, ..Default::default() };
