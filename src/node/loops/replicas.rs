@@ -139,6 +139,11 @@ impl Replicas {
             return;
         }
         let Some(node) = state.nodes.get(&to).cloned() else { return };
+        // A joiner has no capacity until it runs. A copy would fail, and the backoff would leave the
+        // image on one node for longer.
+        if node.capacity == Default::default() {
+            return;
+        }
         let holders = holders.clone();
         self.start(Work::Copy(image.clone(), to), async move {
             if to == holders.images.node {
