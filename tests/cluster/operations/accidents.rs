@@ -1,34 +1,67 @@
 //! Reboots, clones, long absences and recoveries must not cost data or run anything twice.
 
 use super::lab::{assert_contains, shell, with_lab};
-use crate::harness::wait_for;
+use crate::harness::{signal, wait_for};
 use crate::leaders::sockets;
 use crate::load::{self, Clients};
-use crate::stage::{SOON, with_nodes_and};
+use crate::stage::{SOON, Stage, with_nodes_and};
 use nodectl::pki::Keyring;
+use std::path::Path;
+
+/// Runs `before`, restarts the leader's process, and returns the first value that it reads for the
+/// register on node-2. The followers are paused meanwhile, so that they elect no other leader.
+fn read_after_leader_restart(stage: &Stage, before: impl FnOnce(&Path)) -> u64 {
+    let leader = stage.leader();
+    let (socket, process) = (stage.socket(&leader), stage.process_of(&leader));
+    let followers: Vec<i32> =
+        stage.names().iter().filter(|name| **name != leader).map(|name| stage.process_of(name)).collect();
+    let runtime = load::runtime();
+    let read = |stale| {
+        wait_for("a read", SOON, || {
+            runtime.block_on(load::get(&socket, "node-2", stale)).map_err(|e| e.to_string())
+        })
+    };
+
+    before(&socket);
+    followers.iter().for_each(|follower| signal(*follower, libc::SIGSTOP));
+    signal(process, libc::SIGKILL);
+    // A local read shows that the new process serves its API.
+    read(true);
+    followers.iter().for_each(|follower| signal(*follower, libc::SIGCONT));
+    read(false)
+}
 
 /// With WAN timing the leader is back before any election timeout, and the delay keeps it from
 /// relearning its commit index before the first read.
-#[test]
-fn history_is_linearizable_across_quick_leader_restarts_over_slow_links() {
+fn with_slow_links(test: impl FnOnce(&Stage) + Send + 'static) {
     with_nodes_and(3, &["--timing", "wan"], |stage| {
         stage.chaos("slow node-1 node-2 node-3 --delay 40ms");
+        test(stage);
+    });
+}
+
+#[test]
+fn a_restarted_leader_serves_no_stale_read() {
+    with_slow_links(|stage| {
         let runtime = load::runtime();
-        let clients = Clients::start(sockets(stage), "node-1", 2);
-        for value in 1..=2 {
-            clients.wait_for_more(12);
-            let leader = stage.leader();
-            let (socket, process) = (stage.socket(&leader), stage.process_of(&leader));
+        let write = |socket: &Path| {
             wait_for("a write", SOON, || {
-                runtime.block_on(load::set(&socket, "node-2", value)).map_err(|e| e.to_string())
-            });
-            crate::harness::signal(process, libc::SIGKILL);
-            let read = wait_for("a read", SOON, || {
-                runtime.block_on(load::get(&socket, "node-2", false)).map_err(|e| e.to_string())
-            });
-            assert_eq!(read, value, "{leader} served a stale read after its restart");
+                runtime.block_on(load::set(socket, "node-2", 1)).map_err(|e| e.to_string())
+            })
+        };
+        assert_eq!(read_after_leader_restart(stage, write), 1);
+    });
+}
+
+#[test]
+#[ignore = "long: just test-full"]
+fn history_is_linearizable_across_quick_leader_restarts_over_slow_links() {
+    with_slow_links(|stage| {
+        let clients = Clients::start(sockets(stage), "node-1", 2);
+        for _ in 0..3 {
+            read_after_leader_restart(stage, |_| clients.wait_for_more(24));
         }
-        clients.wait_for_more(12);
+        clients.wait_for_more(24);
         crate::linear::check(&clients.stop()).unwrap_or_else(|why| panic!("{why}"));
     });
 }
