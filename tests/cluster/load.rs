@@ -275,3 +275,11 @@ impl Clients {
         std::mem::take(&mut self.history.lock().expect("no panic"))
     }
 }
+
+/// Pauses a client between requests, which leaves CPU for the clusters of other tests.
+/// `just test-full` runs fewer tests at once and sets NODECTL_FULL_LOAD to remove the pause.
+pub fn pace() {
+    if std::env::var_os("NODECTL_FULL_LOAD").is_none() {
+        std::thread::sleep(std::time::Duration::from_millis(20));
+    }
+}

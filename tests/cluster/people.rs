@@ -31,6 +31,7 @@ impl People {
             let (stop, counts) = (stop.clone(), counts.clone());
             std::thread::spawn(move || {
                 while !stop.load(Ordering::Relaxed) {
+                    super::load::pace();
                     let visited = get();
                     let mut counts = counts.lock().expect("no panic");
                     match visited {

@@ -1,5 +1,5 @@
 //! Several real nodes for a test: `nodectl dev --nodes` in a network namespace of the test's
-//! own, harmed through `nodectl chaos`. Two stages at a time: each is several nodes, which mostly wait.
+//! own, harmed through `nodectl chaos`. Four stages at a time: each is several nodes, which mostly wait.
 
 use super::harness::{BINARY, HTTP, on_own_network, signal, text, wait_for};
 use std::collections::BTreeMap;
@@ -10,7 +10,7 @@ use std::process::{Child, Command, Output, Stdio};
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-const AT_A_TIME: usize = 2;
+const AT_A_TIME: usize = 4;
 static RUNNING: Mutex<usize> = Mutex::new(0);
 static ENDED: Condvar = Condvar::new();
 
