@@ -119,7 +119,6 @@ fn what_is_not_ours_goes_on_and_nothing_of_ours_does() {
         (".", true),
         ("1.0.0.10.in-addr.arpa.", true),
         ("any.thing.at.shop.internal.", false),
-        ("x.ec2.internal.", true),
         ("9.9.209.240.in-addr.arpa.", false),
     ] {
         let verdict = answer(Some(&names), &question(name, Rtype::A), false);
@@ -128,6 +127,13 @@ fn what_is_not_ours_goes_on_and_nothing_of_ours_does() {
         let verdict = answer(None, &question(name, Rtype::A), false);
         assert_eq!(verdict == Verdict::Forward, forward, "{name}");
     }
+}
+
+#[test]
+fn foreign_internal_zones_are_forwarded_once_the_apps_are_known() {
+    let query = question("x.ec2.internal.", Rtype::A);
+    assert_eq!(answer(Some(&Names::of(&table())), &query, false), Verdict::Forward);
+    assert_ne!(answer(None, &query, false), Verdict::Forward);
 }
 
 #[test]
@@ -369,7 +375,7 @@ fn streams_carry_several_questions_and_end_for_who_is_slow_or_too_long() {
 #[test]
 fn names_of_records_fit_what_resolvers_read() {
     // A label as long as an app's name may be, and a process's before it.
-    let answer = said(&question(&format!("{}.{}.internal.", "p".repeat(40), "a".repeat(40)), Rtype::A));
+    let answer = said(&question(&format!("{}.{}.shop.internal.", "p".repeat(40), "a".repeat(40)), Rtype::A));
     assert_eq!(answer.header().rcode(), Rcode::NXDOMAIN);
     let srv = said(&question("_postgres._tcp.db.internal.", Rtype::SRV));
     let record = srv.answer().unwrap().limit_to_in::<Srv<_>>().next().unwrap().unwrap();

@@ -217,7 +217,8 @@ fn a_host_without_a_firewall_is_not_given_one() {
     let legacy = scene.host.space.run(|| std::fs::read_to_string("/proc/thread-self/net/ip_tables_names"));
     assert_eq!(legacy.unwrap_or_default(), "", "no legacy table was conjured up");
     let chains = leftovers(&scene.host);
-    let foreign = chains.iter().filter(|line| line.contains("HookedChain") && !line.contains("nodectl-t"));
+    let is_ours = |line: &str| line.contains("nodectl-t") || line.contains("nodectl-forwarding");
+    let foreign = chains.iter().filter(|line| line.contains("HookedChain") && !is_ours(line));
     assert_eq!(foreign.count(), 0, "{chains:?}");
     let warnings = scene.host.with(&scene.network, async |network| network.diagnose().await).expect("looks");
     assert_eq!(warnings, []);
