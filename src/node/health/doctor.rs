@@ -4,6 +4,7 @@ use super::local::DiskSpace;
 use crate::mesh::probe;
 use crate::model::cluster::condition::Kind;
 use crate::model::cluster::members::Timing;
+use crate::model::edge::HttpsListen;
 use crate::model::resources::Bytes;
 use crate::node::adapters::wiring::chain;
 use crate::node::settings::Settings;
@@ -21,7 +22,7 @@ const CONTROLLERS: [&str; 3] = ["cpu", "memory", "pids"];
 #[derive(Debug)]
 pub struct Options {
     pub data_dir: PathBuf,
-    /// Listen addresses to check unless the data folder has its own.
+    /// Listen addresses to check unless the data folder has its own; HTTP comes last.
     pub ports: Vec<SocketAddr>,
     /// Addresses of a server to reach, in addition to those that the node knows.
     pub server: Vec<SocketAddr>,
@@ -77,7 +78,13 @@ pub fn run(options: &Options) -> anyhow::Result<Vec<Check>> {
     let ports =
         settings.as_ref().map_or_else(|| options.ports.clone(), |own| vec![own.listen, own.hop, own.http]);
     let is_running = is_node_running(data_dir);
-    checks.extend(ports.into_iter().map(|address| port(address, is_running)));
+    checks.extend(ports.iter().map(|address| port(*address, is_running)));
+    // A node starts without its default HTTPS port, but not without a chosen one.
+    let https = settings.as_ref().map(|own| own.https).unwrap_or_default();
+    if let Some(address) = ports.last().and_then(|http| https.address(*http, HttpsListen::PORT)) {
+        let check = port(address, is_running);
+        checks.push(Check { is_failure: check.is_failure && !https.is_default(), ..check });
+    }
     let mut servers: Vec<Vec<String>> =
         settings.iter().flat_map(|own| own.servers.values().cloned()).collect();
     servers.push(options.server.iter().map(ToString::to_string).collect());
@@ -148,7 +155,7 @@ fn port(address: SocketAddr, is_node_running: bool) -> Check {
         Ok(_) => Check::new("port", format!("{address} is free")),
         Err(error) if is_node_running && error.kind() == std::io::ErrorKind::AddrInUse => Check::new("port", format!("{address} is in use, and the node is running")),
         Err(error) => Check::new("port", format!("cannot listen on {address}: {error}"))
-            .fail_if(true, "stop the program that uses it (see `ss -ltnp`), or choose another address with --listen, --hop or --http"),
+            .fail_if(true, "stop the program that uses it (see `ss -ltnp`), or choose another address with --listen, --hop, --http or --https"),
     }
 }
 

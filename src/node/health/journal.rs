@@ -1,8 +1,9 @@
 //! Logs a node's important transitions, so that its own log explains an incident: the states of its
 //! instances and, on a server, leader changes and events about nodes and deployments.
 
+use crate::model::cluster::condition::Condition;
 use crate::model::event::EventKind;
-use crate::model::ids::{InstanceId, NodeId};
+use crate::model::ids::{InstanceId, NodeId, RaftId};
 use crate::model::instance::Instance;
 use crate::node::state_source::StateSource;
 use crate::raft;
@@ -12,6 +13,9 @@ use std::time::Duration;
 
 /// Polling merges the steps of an ordinary start into one line.
 const INTERVAL: Duration = Duration::from_secs(1);
+
+/// Each check costs a linearizable read.
+const QUORUM_INTERVAL: Duration = Duration::from_secs(5);
 
 type Instances = BTreeMap<InstanceId, Arc<Instance>>;
 
@@ -26,6 +30,25 @@ pub(super) async fn run(ground: StateSource, node: NodeId) -> anyhow::Result<()>
         if let Some(store) = ground.store() {
             log_leader(store, &mut leader);
             logged_index = log_events(store, logged_index);
+        }
+    }
+}
+
+/// Logs the loss and the return of the quorum, which no event can record.
+pub(super) async fn watch_quorum(store: raft::Handle) -> anyhow::Result<()> {
+    let mut was_lost = false;
+    loop {
+        tokio::time::sleep(QUORUM_INTERVAL).await;
+        let missing = store.lost_quorum().await;
+        match (std::mem::replace(&mut was_lost, missing.is_some()), missing) {
+            (false, Some(missing)) => {
+                let missing: Vec<RaftId> = missing.into_iter().map(RaftId).collect();
+                let lost =
+                    Condition::quorum_lost(&store.view().state, &missing, store.metrics().voters.len());
+                tracing::warn!("{lost}");
+            }
+            (true, None) => tracing::info!("a quorum of servers is reachable again"),
+            _ => {}
         }
     }
 }

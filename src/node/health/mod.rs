@@ -26,6 +26,11 @@ pub(super) fn spawn(tasks: &mut Tasks, host: &ThisHost, runtime: &Runtime, clust
     );
     if let Some(store) = host.ground.store() {
         tasks.spawn(
+            "quorum log",
+            Policy::Essential,
+            until(stop.clone(), journal::watch_quorum(store.clone())),
+        );
+        tasks.spawn(
             "reachability",
             Policy::Essential,
             until(stop, reachability::run(cluster.clone(), store.clone())),

@@ -49,6 +49,7 @@ fn blocked_ports_and_a_lost_quorum_are_reported() {
         std::thread::scope(|scope| {
             scope.spawn(|| assert_contains(&third.wait_for("scale web=1 -a shop", lost), "nodectl recover"));
             scope.spawn(|| third.wait_for("metrics", "kind=\"quorum-lost\""));
+            scope.spawn(|| wait_for_text(lost, || third.log()));
             scope.spawn(|| third.wait_for("node ls --stale", "m2 down"));
             assert_contains(&third.wait_for("cluster status", lost), "m1 down");
         });
