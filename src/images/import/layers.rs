@@ -163,7 +163,7 @@ fn open<'a>(source: &'a LayerSource, layer: &Layer) -> Result<Box<dyn Read + 'a>
         LayerSource::Remote(remote) => {
             remote.layer(&layer.blob, layer.blob_bytes).doing(|| format!("open layer {}", layer.blob))
         }
-        LayerSource::Absent => refuse!("it is listed and absent"),
+        LayerSource::Absent => refuse!("it is listed but missing"),
     }
 }
 

@@ -124,7 +124,7 @@ impl<'a> Selector<'a> {
             if depth > 1 {
                 return Ok(());
             }
-            refuse!("blob {} is listed and absent", manifest.config().digest());
+            refuse!("blob {} is listed but missing", manifest.config().digest());
         };
         let image = document::image(&manifest_bytes, &manifest, &config_bytes, self.limits)?;
         let Some(rank) = image.platform.rank_on(&self.machine) else {
@@ -143,7 +143,8 @@ impl<'a> Selector<'a> {
     fn is_candidate(&mut self, descriptor: &Descriptor) -> bool {
         let media_type = descriptor.media_type().to_string();
         if document::is_index_type(&media_type).is_none() {
-            let reason = format!("it lists the media type {} and no image", shown(media_type.as_bytes()));
+            let reason =
+                format!("it lists the media type {}, which is not an image", shown(media_type.as_bytes()));
             self.first_skip_reason.get_or_insert(reason);
             return false;
         }
@@ -161,7 +162,7 @@ impl<'a> Selector<'a> {
     ) -> Result<Option<Vec<u8>>, Fault> {
         let (digest, size) = pointer(descriptor)?;
         let Some(bytes) = (self.read)(&digest, kind)? else {
-            self.first_skip_reason.get_or_insert(format!("blob {digest} is listed and absent"));
+            self.first_skip_reason.get_or_insert(format!("blob {digest} is listed but missing"));
             return Ok(None);
         };
         let actual = digest_bytes(&bytes);
