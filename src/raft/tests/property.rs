@@ -40,7 +40,7 @@ fn node_facts(n: u128) -> NodeFacts {
         labels: BTreeMap::new(),
         capacity: Resources { cpu_milli: 4000, memory_bytes: 8_000_000_000, disk_bytes: 0 },
         platform: "linux/amd64".into(),
-        version: "0.1.0".into(),
+        version: "0.2.0".into(),
         addresses: Vec::new(),
         hops: Vec::new(),
         witness: false,
@@ -120,6 +120,7 @@ fn action() -> impl Strategy<Value = Action> {
 fn actions(count: std::ops::Range<usize>) -> impl Strategy<Value = Vec<Action>> {
     vec(action(), count).prop_map(|mut actions| {
         actions.insert(0, Action::InitCluster { cluster_id: 7, timing: Default::default() });
+        actions.insert(1, Action::RaiseFeatureLevel { level: crate::model::cluster::features::LEVEL_2 });
         actions
     })
 }

@@ -576,7 +576,7 @@ fn cases() -> Vec<(&'static str, &'static str)> {
         ),
         (
             "[process.a]\nport = 1\n[[tcp]]\nlisten = 5",
-            "5: \"listen\" in [[tcp]] is not supported yet: remove it",
+            "5: unknown key \"listen\" in [[tcp]]: known keys are process, port, public_port",
         ),
         ("[process.a]\ntcp = 5", "3: unknown key \"tcp\" in [process.a]: it belongs in [[tcp]]"),
         (
