@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpSocket, TcpStream};
 
 /// For conditions that come in milliseconds on an idle machine.
 pub const DEADLINE: Duration = Duration::from_secs(30);
@@ -188,7 +188,10 @@ pub struct App {
 
 impl App {
     pub async fn start(name: &'static str) -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        // One test opens 500 connections at once; the default queue holds 128.
+        let listener = socket.listen(1024).unwrap();
         let address = listener.local_addr().unwrap();
         let seen = Arc::new(AtomicU64::new(0));
         let hidden = Arc::new(AtomicU64::new(0));

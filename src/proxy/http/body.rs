@@ -363,7 +363,12 @@ impl Download {
 
     fn finish(&mut self) {
         let Some((Source::Here(mut sender), lease)) = self.source.take() else { return };
-        if !sender.is_reusable {
+        // An app that left a body unread may close the connection without announcing it, as gunicorn does.
+        if sender
+            .upload
+            .take()
+            .is_some_and(|(upload, status)| status.as_u16() >= 400 || upload.is_unfinished())
+        {
             return;
         }
         if sender.is_ready() {

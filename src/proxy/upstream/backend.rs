@@ -8,10 +8,10 @@ use crate::model::ids::InstanceId;
 use crate::model::ids::ReleaseNumber;
 use crate::model::routes;
 use crate::proxy::hop::Peer;
-use crate::proxy::http::body::Outgoing;
+use crate::proxy::http::body::{Outgoing, Upload};
 use crate::proxy::http::connection::MAX_HEADER_FIELDS;
 use crate::proxy::tick;
-use http::{Request, Response};
+use http::{Request, Response, StatusCode};
 use hyper::body::Incoming;
 use hyper::client::conn::TrySendError;
 use hyper::client::conn::http1::{self, SendRequest};
@@ -32,8 +32,8 @@ pub type Key = (InstanceId, u32);
 pub struct Sender {
     requests: SendRequest<Outgoing>,
     heads: Heads,
-    /// It may go back to the pool after the current exchange.
-    pub is_reusable: bool,
+    /// The request body of the current exchange, and the status of its response.
+    pub upload: Option<(Rc<Upload>, StatusCode)>,
 }
 
 impl Sender {
@@ -293,7 +293,7 @@ impl Backend {
             // What went wrong is told to whoever waits for an answer.
             let _ = connection.await;
         });
-        Ok(Sender { requests, heads, is_reusable: true })
+        Ok(Sender { requests, heads, upload: None })
     }
 
     /// A new connection for one request that may leave HTTP.
@@ -310,7 +310,7 @@ impl Backend {
         tokio::task::spawn_local(async move {
             let _ = connection.with_upgrades().await;
         });
-        Ok(Sender { requests, heads, is_reusable: true })
+        Ok(Sender { requests, heads, upload: None })
     }
 
     /// # Errors

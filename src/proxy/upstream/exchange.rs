@@ -395,11 +395,7 @@ async fn here(
         None => return Err(Failure::Final(Problem::TimedOut)),
         Some(Ok(response)) => {
             backend.answered();
-            // An app that left a body unread may close the connection without announcing it, as gunicorn does.
-            sender.is_reusable = ask
-                .upload
-                .as_ref()
-                .is_none_or(|upload| response.status().as_u16() < 400 && !upload.is_unfinished());
+            sender.upload = ask.upload.clone().map(|upload| (upload, response.status()));
             return Ok(Exchanged::new(response, Source::Here(sender), lease, None));
         }
         Some(Err(error)) => error,
