@@ -56,9 +56,12 @@ async fn reflection_lists_the_public_services_and_their_files_in_both_versions()
                     "nodectl.v1.Nodes",
                     "nodectl.v1.Rebalancer",
                     "nodectl.v1.Registry",
+                    "nodectl.v1.Routing",
                     "nodectl.v1.Secrets",
                     "nodectl.v1.SshKeys",
+                    "nodectl.v1.Tasks",
                     "nodectl.v1.Tokens",
+                    "nodectl.v1.Upgrades",
                     "nodectl.v1.VolumeData",
                     "nodectl.v1.Volumes",
                 ]
