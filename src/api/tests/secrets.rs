@@ -213,7 +213,7 @@ async fn what_cannot_be_a_secret_or_a_variable_is_refused() {
     world.deploy(file).await.expect("a file may have any bytes");
     world.settle();
     let mistyped = world.deploy(&file.replace("\"db\"", "\"dv\"")).await.expect_err("not there");
-    assert!(mistyped.message().contains("nodectl.toml:3: \"process.web.secrets\" names"), "{mistyped}");
+    assert!(mistyped.message().contains("nodectl.toml:3: \"process.web.secrets\" refers to"), "{mistyped}");
     let missing = v1::RemoveSecretRequest { name: "bd".into(), ..Default::default() };
     let missing = client(&world).remove(missing).await.expect_err("not there");
     assert_eq!(missing.code(), Code::NotFound);

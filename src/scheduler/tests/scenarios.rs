@@ -1,5 +1,5 @@
 //! Runs the scripts of `testdata/` and compares what they show with what is written there.
-//! `UPDATE_GOLDEN=1 cargo test --lib scheduler::scenarios` writes it anew: read the
+//! `UPDATE_GOLDEN=1 cargo test --lib scheduler::tests::scenarios` writes it anew: read the
 //! difference before you commit it.
 
 use super::script;
