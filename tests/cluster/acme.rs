@@ -136,6 +136,7 @@ fn a_new_leader_finishes_the_order_and_renews_without_a_restart() {
 }
 
 #[test]
+#[ignore = "long: just test-full"]
 fn a_worker_answers_tls_alpn_when_port_80_is_blocked() {
     const HOST: &str = "shop.example.test";
     if !has_tools(TOOLS) {
