@@ -5,7 +5,7 @@
 //! is not made yet, or was lost with its node) is freed nowhere while it is needed.
 
 use super::Effects;
-use crate::model::cluster::node::Node;
+use crate::model::cluster::node::{Node, NodeStatus};
 use crate::model::command::{HolderChange, Rejection, Reply};
 use crate::model::ids::{AppKey, Digest, NodeId};
 use crate::model::state::ClusterState;
@@ -54,10 +54,14 @@ impl ClusterState {
 
     /// What the node must not free.
     pub fn images_to_keep_on(&self, node: NodeId) -> BTreeSet<Digest> {
-        let held_by_it = |image: &Digest| self.holders.get(image).is_none_or(|nodes| nodes.contains(&node));
+        let is_down = |id: &NodeId| self.nodes.get(id).is_some_and(|node| node.status == NodeStatus::Down);
+        // While every recorded holder is down, a cached copy may be the last one.
+        let must_keep = |image: &Digest| {
+            self.holders.get(image).is_none_or(|nodes| nodes.contains(&node) || nodes.iter().all(is_down))
+        };
         let mut keep = self.images_run_on(node);
         keep.extend(self.images_to_go_back_to(node));
-        keep.extend(self.needed_images().into_iter().filter(held_by_it));
+        keep.extend(self.needed_images().into_iter().filter(must_keep));
         keep
     }
 
@@ -112,7 +116,6 @@ impl ClusterState {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::cluster::node::NodeStatus;
     use crate::model::command::{Action, Command, ImageRecord, NodeFacts};
     use crate::model::ids::TenantName;
     use crate::model::time::Timestamp;
@@ -198,6 +201,8 @@ mod tests {
         let gone = Action::RemoveImage { tenant: TenantName::default_tenant(), name: "one".into() };
         act(&mut state, gone).unwrap();
         assert_eq!(state.images_to_keep_on(NodeId(1)), [digest(3)].into(), "nobody needs it");
+        act(&mut state, Action::SetNodeStatus { node: NodeId(2), status: NodeStatus::Down }).unwrap();
+        assert_eq!(state.images_to_keep_on(NodeId(1)), [digest(2), digest(3)].into(), "its holder is down");
     }
 
     #[test]
