@@ -6,6 +6,7 @@
 //! with a floor under their deviation, since a steady network must not make a detector hasty.
 //! Two bounds hold whatever the history says: no suspicion before `least`, none later than `most`.
 
+use crate::model::cluster::Session;
 use crate::model::ids::NodeId;
 use crate::model::time::Timestamp;
 use std::collections::{BTreeMap, VecDeque};
@@ -54,6 +55,7 @@ struct History {
     sum: u128,
     squares: u128,
     is_suspect: bool,
+    session: Option<Session>,
 }
 
 impl Detector {
@@ -90,6 +92,17 @@ impl Detector {
         }
         history.last_ms = history.last_ms.max(at.unix_ms);
         std::mem::take(&mut history.is_suspect).then_some(Transition::Trusted(node))
+    }
+
+    /// Counts a new session of a watched node as a sign of life. Heartbeats from before its claim
+    /// are ignored, so the node would otherwise be marked down again until the next one.
+    pub(crate) fn observe_session(&mut self, node: NodeId, session: Session, at: Timestamp) {
+        if let Some(history) = self.nodes.get_mut(&node)
+            && history.session.replace(session) != Some(session)
+        {
+            history.last_ms = history.last_ms.max(at.unix_ms);
+            history.is_suspect = false;
+        }
     }
 
     /// Who has become suspect by `now`, in the order of their ids.
@@ -227,6 +240,18 @@ mod tests {
 
     fn suspected_after(detector: &Detector, last: u64) -> u64 {
         detector.next_at().expect("it is trusted").unix_ms - at(last).unix_ms
+    }
+
+    #[test]
+    fn only_a_new_session_clears_suspicion() {
+        let mut detector = Detector::new(Settings::for_interval(Duration::from_secs(1)));
+        detector.watch(NodeId(1), Timestamp::default());
+        for (seconds, session, is_suspect) in [(0, 1, false), (60, 1, true), (61, 2, false), (120, 2, true)] {
+            let now = Timestamp::from_unix_ms(seconds * 1000);
+            detector.observe_session(NodeId(1), Session(session), now);
+            detector.suspect(now);
+            assert_eq!(detector.is_suspect(NodeId(1)), is_suspect, "after {seconds} s");
+        }
     }
 
     #[test]

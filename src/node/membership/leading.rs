@@ -45,6 +45,9 @@ impl Cluster {
             gone.into_iter().for_each(|node| detector.forget(node));
             for node in state.nodes.keys().filter(|id| **id != self.node) {
                 detector.watch(*node, time(now));
+                if let Some(holder) = state.nodes.get(node).and_then(|node| node.health.holder) {
+                    detector.observe_session(*node, holder.session, time(now));
+                }
                 if let Some(beat) = beats.get(node) {
                     detector.heartbeat(*node, time(beat.at));
                 }
