@@ -114,6 +114,10 @@ pub(super) fn parse_steps(file: &str, text: &str, escape: char) -> Result<Vec<St
 }
 
 fn parse_line(line: &Line, escape: char) -> Result<(Instruction, Vec<(String, String)>)> {
+    // The library rejects the empty list, which clears an inherited entrypoint.
+    if line.text.split_whitespace().collect::<String>().eq_ignore_ascii_case("ENTRYPOINT[]") {
+        return Ok((Instruction::Set(Setting::Entrypoint(CommandLine::Exec(Vec::new()))), Vec::new()));
+    }
     let source = format!("# escape={escape}\nFROM scratch\n{}", line.text.replace("<<", HEREDOC_MASK));
     let parsed = syntax::parse(&source).map_err(|error| Failure(format!("{error:#}")))?;
     let [_, parsed] = &parsed.instructions[..] else { fail!("expected one instruction on this line") };

@@ -89,6 +89,18 @@ fn settings_change_the_configuration() {
 }
 
 #[test]
+fn an_empty_list_clears_the_entrypoint() {
+    for text in ["FROM a\nENTRYPOINT []", "FROM a\nentrypoint [ ]"] {
+        let file = parse("F", text).unwrap();
+        let step = &file.stages[0].steps[0];
+        let Instruction::Set(setting) = &step.instruction else { panic!("{text}") };
+        let mut config = Config::inherit(json!({ "Entrypoint": ["uv"] }));
+        config.apply(setting, step, &scope()).unwrap();
+        assert_eq!(config.fields["Entrypoint"], json!([]));
+    }
+}
+
+#[test]
 fn modes_are_octal_or_symbolic() {
     for (text, mode) in [
         ("0750", Some(0o750)),
