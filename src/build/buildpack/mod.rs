@@ -88,7 +88,7 @@ fn build_heroku(
         ("RUN_IMAGE", run_image),
         ("APP_UID", &uid.to_string()),
         ("APP_GID", &gid.to_string()),
-        ("STACK", &format!("heroku-{}", heroku_version.unwrap_or("24"))),
+        ("DEFAULT_STACK", &format!("heroku-{}", heroku_version.unwrap_or("24"))),
         ("SOURCE_VERSION", revision),
     ];
     let mut image =

@@ -25,7 +25,7 @@ use super::layer::{Tree, Writer};
 use crate::images::{Platform, Store};
 use crate::model::app::secret::SecretValue;
 use expand::Scope;
-use parse::{Dockerfile, Instruction, Stage, Step};
+use parse::{Dockerfile, Instruction, Setting, Stage, Step};
 use serde_json::{Value, json};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -195,7 +195,7 @@ impl Builder<'_> {
     }
 
     fn scope(&self, image: &Image) -> Scope {
-        let variables = image.args.clone().into_iter().chain(image.config.env()).collect();
+        let variables = image.config.env().chain(image.args.clone()).collect();
         Scope { variables, escape: self.dockerfile.escape }
     }
 
@@ -207,7 +207,15 @@ impl Builder<'_> {
                 self.copy(image, step, scope, sources, destination, *is_add).map(Some)
             }
             Instruction::Workdir(path) => self.workdir(image, &scope.expand(path)?),
-            Instruction::Set(setting) => image.config.apply(setting, step, scope).map(|()| None),
+            Instruction::Set(setting) => {
+                // As in BuildKit, the later of an `ARG` and an `ENV` of the same name wins.
+                if let Setting::Env(pairs) = setting {
+                    for (name, _) in pairs {
+                        image.args.remove(&scope.expand(name)?);
+                    }
+                }
+                image.config.apply(setting, step, scope).map(|()| None)
+            }
             Instruction::Arg(args) => {
                 for (name, default) in args {
                     let value = argument(self.options, name, default.as_deref(), &self.scope(image))?;
