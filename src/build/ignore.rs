@@ -8,6 +8,8 @@ use std::path::Path;
 #[derive(Default)]
 pub(crate) struct Ignore {
     rules: Vec<Rule>,
+    /// In Git, an exception for a directory does not extend to the files in it.
+    follows_git: bool,
 }
 
 struct Rule {
@@ -25,10 +27,11 @@ impl Ignore {
 
     /// Parses a `.gitignore` or `.slugignore` file, where a name without a slash matches at any depth.
     pub fn parse_unanchored(text: &str) -> Result<Self, String> {
-        Self::parse_with(text, |pattern| match pattern.trim_end_matches('/').contains('/') {
+        let parsed = Self::parse_with(text, |pattern| match pattern.trim_end_matches('/').contains('/') {
             true => pattern.to_owned(),
             false => format!("**/{pattern}"),
-        })
+        })?;
+        Ok(Self { follows_git: true, ..parsed })
     }
 
     fn parse_with(text: &str, anchor: fn(&str) -> String) -> Result<Self, String> {
@@ -46,17 +49,24 @@ impl Ignore {
                 is_exception: line.starts_with('!'),
             });
         }
-        Ok(Self { rules })
+        Ok(Self { rules, follows_git: false })
     }
 
     /// Appends rules, which take precedence.
     pub fn extend(&mut self, other: Self) {
+        self.follows_git |= other.follows_git;
         self.rules.extend(other.rules);
     }
 
     /// Whether a relative path is excluded, by its own name or by that of a parent.
     pub fn excludes(&self, path: &Path) -> bool {
         let names = || path.ancestors().map(Path::to_string_lossy).filter(|name| !name.is_empty());
+        if self.follows_git {
+            return names().any(|name| {
+                let last = self.rules.iter().rfind(|rule| rule.regex.is_match(&name));
+                last.is_some_and(|rule| !rule.is_exception)
+            });
+        }
         let last = self.rules.iter().rfind(|rule| names().any(|name| rule.regex.is_match(&name)));
         last.is_some_and(|rule| !rule.is_exception)
     }
@@ -72,6 +82,13 @@ impl Ignore {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_git_exception_for_a_directory_keeps_its_files_ignored() {
+        let rules = Ignore::parse_unanchored("/tmp/*\n/tmp/pids/*\n!/tmp/pids/\n!/tmp/pids/.keep").unwrap();
+        assert!(rules.excludes(Path::new("tmp/pids/server.pid")));
+        assert!(!rules.excludes(Path::new("tmp/pids/.keep")));
+    }
 
     #[test]
     fn rules_are_anchored_and_the_last_match_wins() {
