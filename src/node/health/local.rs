@@ -125,7 +125,11 @@ impl Monitor {
                 observer: Observer::Node,
                 findings: self.findings.clone(),
             };
-            store.propose("node", Action::Maintain(action)).await?;
+            let proposed = store.propose("node", Action::Maintain(action)).await;
+            // Freeing space must not depend on a write. Under pressure the report is repeated anyway.
+            if !self.findings.contains_key(&Kind::DiskPressure) {
+                proposed?;
+            }
         }
         Ok(state.images_to_keep_on(self.node))
     }

@@ -36,7 +36,22 @@ impl v1::volume_data_server::VolumeData for Api {
         let record = existing(&state, &request.get_ref().tenant, &request.get_ref().volume)?;
         check_readable(&state, &record)?;
         self.wait_for_stop(&record).await;
-        Ok(Response::new(to_reply(self.host.export_volume(&record).await.map_err(Fault::from)?)))
+        let tar = to_reply(self.host.export_volume(&record).await.map_err(Fault::from)?);
+        let api = self.clone();
+        // Its node may have deleted the files while they were being read.
+        let verdict = async move {
+            match api.view(false).await {
+                Ok(view) if view.state.volumes.get(&record.key).is_some_and(|now| **now == record) => {
+                    Ok(v1::ArchiveChunk::default())
+                }
+                Ok(_) => Err(Status::aborted(format!(
+                    "volume {} was moved, replaced or removed during the export, so the archive may be incomplete",
+                    record.key
+                ))),
+                Err(fault) => Err(Status::from(fault)),
+            }
+        };
+        Ok(Response::new(tar.chain(futures_util::stream::once(verdict)).boxed()))
     }
 
     async fn import(
