@@ -132,15 +132,15 @@ fn an_app_finds_another_by_its_name_and_by_nothing_else() {
         let (node, inside) = node_with_db();
         let (shop, db) = (inside.address("shop"), inside.address("db"));
         let at = |ip: IpAddr, port: u16| SocketAddr::from((ip, port));
-        // HTTP, to the main process and by a process's name.
-        for host in ["shop.internal", "SHOP.internal.:80", "web.shop.internal"] {
+        // HTTP, to the main process, by a process's name, and by a public host of the app.
+        for host in ["shop.internal", "SHOP.internal.:80", "web.shop.internal", "shop.localhost"] {
             let page = inside.get(at(shop, 80), host, "/").expect("a page");
             assert!(
                 page.starts_with("HTTP/1.1 200") && page.contains("hello from busybox"),
                 "{host}: {page}"
             );
         }
-        for (host, status) in [("db.internal", 421), ("shop.localhost", 421), ("nobody.shop.internal", 404)] {
+        for (host, status) in [("db.internal", 421), ("db.localhost", 421), ("nobody.shop.internal", 404)] {
             let page = inside.get(at(shop, 80), host, "/").expect("a page");
             assert!(page.starts_with(&format!("HTTP/1.1 {status}")), "{host}: {page}");
         }
