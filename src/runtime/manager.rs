@@ -202,6 +202,11 @@ impl Runtime {
         cpu_weights::prioritize_proxy(&self.inner.base, pid)
     }
 
+    #[doc(hidden)]
+    pub fn turns(&self) -> cpu_weights::Turns {
+        cpu_weights::Turns(self.inner.base.clone())
+    }
+
     /// Creates, connects and starts a container. On any failure nothing is left of it.
     ///
     /// # Errors

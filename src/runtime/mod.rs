@@ -49,6 +49,8 @@ pub(crate) use rootfs::remove::remove_all;
 
 // Paths of version 0.1.
 #[doc(hidden)]
+pub use cgroup::cpu_weights::{TURNS_EVERY, Turns};
+#[doc(hidden)]
 pub use create::spec;
 #[doc(hidden)]
 pub use host::boottime;

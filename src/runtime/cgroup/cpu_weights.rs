@@ -32,3 +32,17 @@ pub(crate) fn restore(order: &ContainerConfig) {
         let _ = order.cgroup.remove_cpu_cap();
     }
 }
+
+/// Version 0.1's interface to [`prioritize_proxy`].
+pub struct Turns(pub(crate) CgroupPath);
+
+/// The interval at which version 0.1 called [`Turns::look`].
+pub const TURNS_EVERY: std::time::Duration = std::time::Duration::from_millis(500);
+
+impl Turns {
+    pub fn look(&mut self, proxy: Option<u32>) {
+        if let Some(Err(error)) = proxy.map(|pid| prioritize_proxy(&self.0, pid)) {
+            tracing::debug!(%error, "could not set the proxy's CPU weight");
+        }
+    }
+}
