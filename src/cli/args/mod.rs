@@ -90,7 +90,8 @@ pub enum Verb {
     /// Deploy an app from a directory, a manifest or an image
     #[command(
         long_about = "Deploy an app and follow its rollout to the end.\n\nIf DIR has a nodectl.toml, \
-         that manifest is deployed; if it has an index.html, it is served as a static site. Without DIR, \
+         that manifest is deployed; if it has an index.html, it is served as a static site. Otherwise \
+         it is built with its Dockerfile or a buildpack. Without DIR, \
          -f or --image, the current directory is used. Ctrl-C leaves the rollout running.",
         after_help = "Examples:\n  nodectl deploy                          use ./nodectl.toml\n  \
          nodectl deploy ./public --name shop     a static site\n  \

@@ -147,7 +147,7 @@ fn find(args: &WhatArguments, notes: &mut Vec<String>) -> anyhow::Result<Source>
         Holds::Code => Ok(Source::Code { folder }),
         Holds::Page => {
             if build::is_buildable(&folder) {
-                notes.push("served as a static site; --dockerfile or --buildpack builds it instead".into());
+                notes.push("served as a static site; to build it, use --dockerfile, --buildpack, or [build] in a nodectl.toml".into());
             }
             if by_default {
                 notes.push("this directory (found index.html)".to_owned());
