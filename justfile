@@ -7,7 +7,7 @@ verify:
 test-full:
     .ci/install
     tools/build-released
-    CI=true RUST_TEST_THREADS=2 NODECTL_FULL_LOAD=1 \
+    CI=true RUST_TEST_THREADS=2 NODECTL_FULL_LOAD=1 NODECTL_DAMAGE_ROUNDS=40 \
         NODECTL_POWER_CUTS=6 NODECTL_KILL_ROUNDS=40 NODECTL_SIM_SEEDS=300 \
         cargo test --no-fail-fast -- --include-ignored --skip child_process --skip limits_above_the_callers
 

@@ -48,6 +48,7 @@ const BOMBS: [(&str, &str, &str, usize); 6] = [
 ];
 
 #[test]
+#[ignore = "long: just test-full"]
 fn a_bomb_goes_off_in_its_own_container() {
     on_own_network(|| {
         let node = shop(1);

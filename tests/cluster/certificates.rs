@@ -126,6 +126,7 @@ impl Visitor {
 }
 
 #[test]
+#[ignore = "long: just test-full"]
 fn certificates_are_renewed_under_load_and_no_call_fails() {
     let life = seconds_of("NODECTL_SOAK_LIFE").unwrap_or(LIFE);
     let soak = seconds_of("NODECTL_SOAK_SECONDS").unwrap_or_default();

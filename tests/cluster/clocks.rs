@@ -169,6 +169,7 @@ fn time_is_right(stage: &Stage) {
 }
 
 #[test]
+#[ignore = "long: just test-full"]
 fn a_clock_that_is_set_by_an_hour_moves_neither_the_clusters_time_nor_an_instance() {
     if !cfg!(target_arch = "x86_64") {
         crate::skipped::skipped("needs x86-64, whose code it writes");

@@ -94,6 +94,7 @@ const STRATEGIES: &[(&str, &[Kind])] = &[
 ];
 
 #[test]
+#[ignore = "long: just test-full"]
 fn no_request_fails_whatever_is_deployed_and_however() {
     with_nodes(3, |stage| {
         let folder = tempfile::tempdir().expect("a folder");
@@ -155,6 +156,7 @@ fn written(stage: &Stage) -> String {
 }
 
 #[test]
+#[ignore = "long: just test-full"]
 fn a_release_command_runs_once_before_anything_of_its_release() {
     with_nodes(3, |stage| {
         let folder = tempfile::tempdir().expect("a folder");

@@ -24,6 +24,7 @@ fn said(stage: &Stage, node: &str, what: &str) -> usize {
 }
 
 #[test]
+#[ignore = "long: just test-full"]
 fn a_node_whose_disk_is_full_takes_no_part_and_catches_up_once_there_is_space() {
     // Room for the log's reserve several times over, and for the images.
     let size = 64 << 20;
@@ -62,6 +63,7 @@ fn a_node_whose_disk_is_full_takes_no_part_and_catches_up_once_there_is_space() 
 }
 
 #[test]
+#[ignore = "long: just test-full"]
 fn a_node_whose_disk_does_not_sync_takes_no_part_and_asks_it_no_second_time() {
     with_nodes_on(
         3,

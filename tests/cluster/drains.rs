@@ -37,6 +37,7 @@ fn is_on(placed: &BTreeMap<(String, String), String>, app: &str, node: &str) -> 
 }
 
 #[test]
+#[ignore = "long: just test-full"]
 fn a_drain_tells_what_has_nowhere_to_go_and_forces_it_only_at_the_deadline() {
     with_nodes(2, |stage| {
         let folder = tempfile::tempdir().expect("a folder");

@@ -88,6 +88,7 @@ fn replaced_and_never_twice(stage: &Stage, harm: &str, mend: &str) {
 }
 
 #[test]
+#[ignore = "long: just test-full"]
 fn an_exclusive_process_is_replaced_and_never_twice_while_its_node_stands_still() {
     with_nodes(3, |stage| replaced_and_never_twice(stage, "pause", "resume"));
 }
@@ -99,6 +100,7 @@ fn an_exclusive_process_is_replaced_and_never_twice_while_its_node_is_cut_off() 
 
 /// Its shim's deadline does not need its node process: it ends by itself, and is not restarted.
 #[test]
+#[ignore = "long: just test-full"]
 fn without_a_majority_an_exclusive_process_ends_and_goes_on_with_one() {
     with_nodes(3, |stage| {
         deploy(stage);

@@ -40,7 +40,7 @@ fn an_app_that_says_how_it_is_is_heard() {
             (
                 "MAINTENANCE",
                 false,
-                "is not ready: GET /cgi-bin/health on port 8080 reports that it is in maintenance",
+                "is running but not ready: GET /cgi-bin/health on port 8080 reports that it is in maintenance",
             ),
             (
                 "DEGRADED",

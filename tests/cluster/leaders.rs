@@ -67,6 +67,7 @@ fn no_acknowledged_write_is_lost_when_leaders_are_killed() {
 
 /// What was on its way to the leader is asked of the next one, and carried out once.
 #[test]
+#[ignore = "long: just test-full"]
 fn no_write_through_the_others_fails_when_leaders_are_killed() {
     with_nodes(3, |stage| {
         let mut all = Vec::new();
@@ -95,6 +96,7 @@ fn a_leader_that_stood_still_serves_nothing_stale() {
 }
 
 #[test]
+#[ignore = "long: just test-full"]
 fn a_follower_that_stood_still_serves_nothing_stale() {
     with_nodes(3, |stage| stood_still(stage, false));
 }

@@ -18,6 +18,7 @@ fn goes_on(stage: &Stage, at: &str, voters: usize) {
 
 /// The majority of three needs two: who has left must still be there when its vote is taken away.
 #[test]
+#[ignore = "long: just test-full"]
 fn two_of_three_servers_leave_at_the_same_moment() {
     with_nodes(3, |stage| {
         stage.wait_for_voters(3);
@@ -45,6 +46,7 @@ fn of_two_servers_the_leader_leaves() {
 }
 
 #[test]
+#[ignore = "long: just test-full"]
 fn a_server_that_was_removed_while_it_stood_still_stops_when_it_goes_on() {
     with_nodes(4, |stage| {
         stage.wait_for_voters(3);

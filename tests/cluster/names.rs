@@ -35,7 +35,8 @@ fn db_manifest(dir: &Path, extra: &str) -> String {
 }
 
 fn tools(dir: &Path) -> String {
-    image::busybox(dir, "tools:1", HTTPD).to_str().expect("UTF-8").to_owned()
+    // Clients run in the network namespaces of these containers, also while they are being stopped.
+    image::busybox_with_stop_signal(dir, "tools:1", HTTPD, None).to_str().expect("UTF-8").to_owned()
 }
 
 /// A line from the service, which says that it is joined.
@@ -345,6 +346,7 @@ fn deploy_shop_and_db(stage: &Stage, dir: &Path) {
 }
 
 #[test]
+#[ignore = "long: just test-full"]
 fn a_database_is_found_from_every_node_and_wherever_it_moves() {
     with_nodes(3, |stage| {
         let dir = tempfile::tempdir().expect("a folder");
@@ -403,6 +405,7 @@ fn a_database_is_found_from_every_node_and_wherever_it_moves() {
 }
 
 #[test]
+#[ignore = "long: just test-full"]
 fn a_connection_to_a_node_that_is_lost_is_cut_and_not_ended() {
     with_nodes(3, |stage| {
         let dir = tempfile::tempdir().expect("a folder");

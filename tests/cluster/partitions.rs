@@ -56,11 +56,13 @@ fn a_leader_that_is_cut_off_in_silence_neither_splits_the_cluster_nor_serves_wha
 }
 
 #[test]
+#[ignore = "long: just test-full"]
 fn a_leader_that_is_cut_off_with_errors_neither_splits_the_cluster_nor_serves_what_is_old() {
     with_nodes(3, |stage| isolated(stage, "partition LEADER --reject"));
 }
 
 #[test]
+#[ignore = "long: just test-full"]
 fn a_leader_that_is_not_heard_and_one_that_hears_nobody_split_nothing() {
     with_nodes(3, |stage| {
         isolated(stage, "partition LEADER --one-way");
@@ -69,6 +71,7 @@ fn a_leader_that_is_not_heard_and_one_that_hears_nobody_split_nothing() {
 }
 
 #[test]
+#[ignore = "long: just test-full"]
 fn two_nodes_that_meet_only_through_a_third_keep_the_cluster() {
     with_nodes(3, |stage| {
         for reject in ["", " --reject"] {
@@ -86,6 +89,7 @@ fn two_nodes_that_meet_only_through_a_third_keep_the_cluster() {
 }
 
 #[test]
+#[ignore = "long: just test-full"]
 fn without_a_quorum_a_node_answers_stale_reads_and_refuses_writes_with_the_names_of_the_missing() {
     with_nodes(3, |stage| {
         let runtime = load::runtime();
@@ -134,6 +138,7 @@ fn without_a_quorum_a_node_answers_stale_reads_and_refuses_writes_with_the_names
 }
 
 #[test]
+#[ignore = "long: just test-full"]
 fn a_node_comes_back_with_its_disk_and_with_an_empty_one() {
     with_nodes(3, |stage| {
         let writers = Writers::start(sockets(stage));
@@ -170,6 +175,7 @@ fn a_node_comes_back_with_its_disk_and_with_an_empty_one() {
 }
 
 #[test]
+#[ignore = "long: just test-full"]
 fn servers_leave_and_others_come_while_writes_go_on() {
     with_nodes(3, |stage| {
         stage.stop();
@@ -198,6 +204,7 @@ fn servers_leave_and_others_come_while_writes_go_on() {
 }
 
 #[test]
+#[ignore = "long: just test-full"]
 fn all_nodes_find_each_other_at_new_addresses_with_one_hint_each() {
     with_nodes(3, |stage| {
         let writers = Writers::start(sockets(stage));
@@ -223,6 +230,7 @@ fn all_nodes_find_each_other_at_new_addresses_with_one_hint_each() {
 }
 
 #[test]
+#[ignore = "long: just test-full"]
 fn a_node_joins_while_another_is_cut_off() {
     with_nodes(4, |stage| {
         let (cut, joins) = ("node-2", "node-4");

@@ -329,6 +329,7 @@ impl Thief {
 }
 
 #[test]
+#[ignore = "long: just test-full"]
 fn a_worker_has_the_secrets_of_what_it_runs_and_gets_no_others() {
     with_nodes(6, |stage| {
         let worker = worker(stage);

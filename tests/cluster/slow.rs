@@ -64,6 +64,7 @@ fn reign(stage: &Stage) -> (String, u64) {
 }
 
 #[test]
+#[ignore = "long: just test-full"]
 fn on_lan_timing_links_of_50_ms_depose_no_leader() {
     with_nodes(3, |stage| {
         stage.chaos("slow node-1 node-2 node-3 --delay 50ms");
@@ -110,6 +111,7 @@ fn on_lan_timing_links_of_50_ms_depose_no_leader() {
 }
 
 #[test]
+#[ignore = "long: just test-full"]
 fn on_wan_timing_links_of_200_ms_that_lose_three_packets_in_ten_lose_no_write() {
     with_nodes_and(3, &["--timing", "wan"], |stage| {
         stage.chaos("slow node-1 node-2 node-3 --delay 200ms --loss 30%");

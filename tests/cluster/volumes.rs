@@ -100,6 +100,7 @@ fn on_node(stage: &Stage, at: &str) -> Result<(String, bool), String> {
 }
 
 #[test]
+#[ignore = "long: just test-full"]
 fn an_instance_waits_for_the_node_that_has_its_data() {
     with_nodes(3, |stage| {
         let folder = tempfile::tempdir().expect("a folder");

@@ -220,6 +220,7 @@ fn secrets(keys: &Path) -> BTreeMap<String, Vec<u8>> {
 }
 
 #[test]
+#[ignore = "long: just test-full"]
 fn a_worker_that_reaches_no_server_serves_and_restarts_what_dies() {
     with_nodes(6, |stage| {
         let worker = worker(stage);
@@ -229,6 +230,7 @@ fn a_worker_that_reaches_no_server_serves_and_restarts_what_dies() {
 
 /// It has the state, and nobody who would take a change of it.
 #[test]
+#[ignore = "long: just test-full"]
 fn a_server_without_a_quorum_serves_and_restarts_what_dies() {
     with_nodes(3, |stage| goes_on_alone(stage, "node-2".to_owned()));
 }

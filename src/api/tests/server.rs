@@ -264,6 +264,7 @@ async fn a_status_too_large_for_a_message_leaves_the_log_tails_out() {
 }
 
 #[tokio::test]
+#[ignore = "long: just test-full"]
 async fn five_thousand_apps_are_listed() {
     let world = World::new().await;
     world.deployed("app = \"shop\"\n[process.web]").await;

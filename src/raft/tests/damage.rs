@@ -83,7 +83,7 @@ impl Spread {
 }
 
 fn rounds() -> u64 {
-    std::env::var("NODECTL_DAMAGE_ROUNDS").ok().and_then(|n| n.parse().ok()).unwrap_or(40)
+    std::env::var("NODECTL_DAMAGE_ROUNDS").ok().and_then(|n| n.parse().ok()).unwrap_or(12)
 }
 
 /// Damages one copy after another; counts what became of them.

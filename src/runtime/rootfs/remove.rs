@@ -102,6 +102,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long: just test-full"]
     fn fifty_thousand_levels_are_removed_and_nothing_beside_them() {
         let at = tempfile::tempdir().expect("a folder");
         let (root, beside) = (at.path().join("root"), at.path().join("beside"));

@@ -104,8 +104,18 @@ fn upgrade_to_another_build(nodes: &[Node]) -> serde_json::Value {
 
 #[test]
 fn a_bad_binary_is_refused_or_rolled_back_and_a_good_one_is_installed() {
-    on_own_network(|| {
-        let mut nodes = cluster(Path::new(BINARY), &["worker"]);
+    try_bad_and_good_binaries(&[], &["node-1"]);
+}
+
+#[test]
+#[ignore = "long: just test-full"]
+fn a_worker_is_upgraded_first_and_its_failure_halts_the_rollout() {
+    try_bad_and_good_binaries(&["worker"], &["node-2", "node-1"]);
+}
+
+fn try_bad_and_good_binaries(joiners: &'static [&str], order: &'static [&str]) {
+    on_own_network(move || {
+        let mut nodes = cluster(Path::new(BINARY), joiners);
         let server = &nodes[0];
         let binary = broken_binary(server, "0.1.0", "");
         assert_refused(server, &binary, &[], "a downgrade across levels");
@@ -118,9 +128,14 @@ fn a_bad_binary_is_refused_or_rolled_back_and_a_good_one_is_installed() {
 
         without_disruption(&mut nodes, |nodes| {
             let crashing = broken_binary(&nodes[0], "9.0.0", "return 3");
-            assert_refused(&nodes[0], &crashing, &[], "node-2 returned to the previous binary");
-            assert!(fs::read(&nodes[1].binary).unwrap() == fs::read(BINARY).unwrap());
-            assert_eq!(upgrade_to_another_build(nodes), serde_json::json!(["node-2", "node-1"]));
+            assert_refused(
+                &nodes[0],
+                &crashing,
+                &[],
+                &format!("{} returned to the previous binary", order[0]),
+            );
+            assert!(fs::read(&nodes[joiners.len()].binary).unwrap() == fs::read(BINARY).unwrap());
+            assert_eq!(upgrade_to_another_build(nodes), serde_json::json!(order));
         });
         // Containers that the old process started can still be stopped.
         nodes[0].ok(&["app", "rm", "shop"]);
