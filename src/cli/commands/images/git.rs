@@ -136,7 +136,7 @@ pub async fn run(GitVerb::Remote(args): GitVerb, client: Client) -> anyhow::Resu
     let exists = git(&["remote"])?.lines().any(|name| name == args.remote);
     git(&["remote", if exists { "set-url" } else { "add" }, "--", &args.remote, &url])?;
     if args.https {
-        trust_cluster(&url, &cluster.authority_pem)?;
+        configure_https(&url, &cluster.authority_pem)?;
     }
     if out.is_json() {
         return out.json(&json!({ "remote": args.remote, "url": url, "host_key": cluster.host_key }));
@@ -151,12 +151,15 @@ pub async fn run(GitVerb::Remote(args): GitVerb, client: Client) -> anyhow::Resu
     Ok(())
 }
 
-/// Makes this repository trust the cluster's CA, for `url` only.
-fn trust_cluster(url: &str, authority_pem: &str) -> anyhow::Result<()> {
+/// Makes this repository trust the cluster's CA and use HTTP/1.1, for `url` only.
+fn configure_https(url: &str, authority_pem: &str) -> anyhow::Result<()> {
     let digest = blake3::hash(authority_pem.as_bytes()).to_string();
     let file = format!("{}/nodectl-ca-{}.pem", git(&["rev-parse", "--absolute-git-dir"])?, &digest[..8]);
     std::fs::write(&file, authority_pem).with_context(|| format!("could not write {file}"))?;
-    git(&["config", &format!("http.{}.sslCAInfo", url.replacen("git@", "", 1)), &file]).map(drop)
+    let section = format!("http.{}", url.replacen("git@", "", 1));
+    git(&["config", &format!("{section}.sslCAInfo"), &file])?;
+    // Git with libcurl 7.88 (Debian 12) corrupts a large HTTP/2 upload when its socket buffer fills.
+    git(&["config", &format!("{section}.version"), "HTTP/1.1"]).map(drop)
 }
 
 fn git(arguments: &[&str]) -> anyhow::Result<String> {
