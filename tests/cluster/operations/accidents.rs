@@ -105,6 +105,7 @@ fn of_a_worker_and_its_clone_only_the_first_to_start_runs() {
         let mut clone = lab.boot(3);
         clone.start("node run");
         clone.page("solo", "/");
+        assert!(clone.runs_containers());
         original.spawn("node run");
         super::lab::wait_for_text("duplicate-identity: node m2 has a clone", || {
             assert!(!original.runs_containers(), "the exclusive app runs twice");

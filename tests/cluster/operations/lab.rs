@@ -253,7 +253,8 @@ impl Host<'_> {
     }
 
     pub fn runs_containers(&self) -> bool {
-        self.shell("cat /proc/[0-9]*/comm || true").contains("nodectl-shim")
+        // Not by process name: a starting node briefly runs `shim --probe`, which has no container.
+        self.shell("cat /proc/[0-9]*/cmdline || true").contains("nodectl\0shim\0/")
     }
 }
 
