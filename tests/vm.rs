@@ -27,7 +27,7 @@ fn run(vm: Vm, command: &str) -> Output {
 fn tests(which: &[&str], name: &str) -> PathBuf {
     let mut cargo = Command::new(env!("CARGO"));
     // What cargo told this test about its package would look to build scripts like a change.
-    let told = ["CARGO_PKG_", "CARGO_MANIFEST_", "CARGO_BIN_", "CARGO_CRATE_", "CARGO_PRIMARY_"];
+    let told = ["CARGO_PKG_", "CARGO_MANIFEST_", "CARGO_BIN_", "CARGO_CRATE_", "CARGO_PRIMARY_", "OUT_DIR"];
     for (name, _) in std::env::vars_os() {
         if told.iter().any(|prefix| name.to_string_lossy().starts_with(prefix)) {
             cargo.env_remove(name);
