@@ -11,6 +11,7 @@ pub mod build; // source -> image: static sites
 pub mod cli; // one file for each verb; talks only gRPC
 pub mod clock; // where time, randomness and fresh ids enter
 pub mod controller; // leader-only loops: watch, plan, propose
+pub mod devcluster; // several nodes on one machine, with fault injection
 pub mod discovery; // names inside containers: DNS
 pub mod git; // deploys by git push
 pub mod images; // content-addressed blobs, import, unpacking
@@ -24,11 +25,13 @@ pub mod raft; // makes the model durable and replicated
 mod registry; // pure: URLs, records and retention of the cluster's OCI registry
 pub mod runtime; // containers on this host: shims, networks, logs, exec
 pub mod scheduler; // pure: what should run where, and why not
-pub mod stage; // several nodes on one machine, and what can happen to them
 pub mod task; // runs one-off commands and builds
 pub mod telemetry; // what the node says of itself
 pub mod upgrade; // replaces a running node's binary
 pub mod vault; // secrets: sealed at rest, and to the node that is to have them
+
+#[doc(hidden)]
+pub use devcluster as stage;
 
 #[cfg(test)]
 #[path = "../tests/support/skipped.rs"]

@@ -4,7 +4,7 @@
 mod start;
 
 use nodectl::cli::{self, Parsed};
-use nodectl::{build, node, proxy, runtime, stage, upgrade};
+use nodectl::{build, devcluster, node, proxy, runtime, upgrade};
 use std::ffi::OsString;
 use std::process::ExitCode;
 
@@ -20,7 +20,7 @@ fn main() -> ExitCode {
     let _ = rustix::thread::set_name(match verb {
         Some("shim") => c"nodectl-shim",
         Some("proxy") => c"nodectl-proxy",
-        Some(stage::OUTSIDE | stage::INSIDE) => c"nodectl-stage",
+        Some(devcluster::OUTSIDE | devcluster::INSIDE) => c"nodectl-stage",
         _ => c"nodectl",
     });
     // Hidden verbs: nobody types them. They come first: some are run by the OCI command line under
@@ -35,8 +35,8 @@ fn main() -> ExitCode {
         Some("proxy") => return proxy::main(),
         Some("static-server") => return build::static_server_main(args.into_iter().skip(1)),
         Some(upgrade::SUPERVISOR_VERB) => return upgrade::supervisor_main(&args[1..]),
-        Some(stage::OUTSIDE) => return stage::outside_main(),
-        Some(stage::INSIDE) => return stage::inside_main(),
+        Some(devcluster::OUTSIDE) => return devcluster::outside_main(),
+        Some(devcluster::INSIDE) => return devcluster::inside_main(),
         // Parsing these may read a secret from standard input, which a later restart would find empty.
         Some("join" | "restore") if !args.iter().any(|arg| arg == "--service") => {
             runtime::run_from_sealed_copy()
@@ -59,7 +59,7 @@ fn main() -> ExitCode {
         }
         Parsed::Stage(options) => {
             runtime::run_from_sealed_copy();
-            start::stage(options)
+            start::devcluster(options)
         }
         Parsed::Dev(options) => {
             runtime::run_from_sealed_copy();

@@ -1,9 +1,9 @@
-//! Starts nodes from parsed options. Connects `cli`, `node` and `stage`, which do not import each
+//! Starts nodes from parsed options. Connects `cli`, `node` and `devcluster`, which do not import each
 //! other.
 
 use nodectl::cli::{self, How, MemberOptions, MemberUp, RecoverOptions, StageOptions, StageUp};
 use nodectl::model::cluster::members::RequestedRole;
-use nodectl::{node, stage};
+use nodectl::{devcluster, node};
 use std::path::Path;
 use std::process::ExitCode;
 
@@ -57,10 +57,10 @@ pub fn member(options: MemberOptions) -> ExitCode {
     }
     let data_dir = options.data_dir.clone();
     let is_restored = matches!(options.how, How::Restore { .. });
-    let people_port = std::env::var(stage::PEOPLE_PORT).ok().and_then(|port| port.parse().ok());
-    let dev_https = std::env::var_os(stage::LOCAL_CA_DIR).map(|dir| node::DevHttps::Forwarded {
+    let people_port = std::env::var(devcluster::PEOPLE_PORT).ok().and_then(|port| port.parse().ok());
+    let dev_https = std::env::var_os(devcluster::LOCAL_CA_DIR).map(|dir| node::DevHttps::Forwarded {
         ca_dir: dir.into(),
-        port: std::env::var(stage::PUBLIC_HTTPS_PORT).ok().and_then(|port| port.parse().ok()),
+        port: std::env::var(devcluster::PUBLIC_HTTPS_PORT).ok().and_then(|port| port.parse().ok()),
     });
     let leave_running = options.leave_running;
     let run = node::Options { data_dir, part: node::Part::Member, leave_running, people_port, dev_https };
@@ -168,10 +168,10 @@ fn choice(options: &MemberOptions) -> node::Choice {
 }
 
 /// Runs several nodes on this machine.
-pub fn stage(options: StageOptions) -> ExitCode {
+pub fn devcluster(options: StageOptions) -> ExitCode {
     let StageOptions { site, data_dir, nodes, zones, http, https, subnet, wide, certificate_life } = options;
-    let options = stage::Options { data_dir, nodes, zones, http, https, subnet, wide, certificate_life };
-    stage::main(options, |up| {
+    let options = devcluster::Options { data_dir, nodes, zones, http, https, subnet, wide, certificate_life };
+    devcluster::main(options, |up| {
         cli::dev_announce_https(up.https_port, &up.data_dir);
         let nodes = up.nodes.into_iter().map(|node| (node.name, node.zone, node.address, node.log)).collect();
         let up = StageUp { http: up.http, socket: up.socket, nodes };
