@@ -1,34 +1,37 @@
 //! nodectl: run web applications on your own machines.
 //!
-//! One crate, one binary. Each room below has one purpose; imports go one way, and
-//! `tests/tidy.rs` holds them to the table in ARCHITECTURE.md. In reading order:
+//! One crate, one binary. Each module has one purpose; imports go one way, and `tests/tidy.rs`
+//! holds them to the table in ARCHITECTURE.md.
 
 mod acme; // obtains and renews certificates
 pub mod agent; // makes this host match its assignments
-pub mod api; // the gRPC server
-pub mod backup; // state and keys in one sealed file
-pub mod build; // source -> image: static sites
-pub mod cli; // one file for each verb; talks only gRPC
-pub mod clock; // where time, randomness and fresh ids enter
+pub mod api; // the gRPC server and the HTTP endpoints on its port
+mod background; // named background tasks with a failure policy
+pub mod backup; // state and keys in one encrypted file
+pub mod build; // builds images from Dockerfiles, buildpacks and static sites
+pub mod cli; // the command-line client
+pub mod clock; // the source of time, randomness and new ids
+mod cluster; // a node's enrolment, certificates, recovery and state source
 pub mod controller; // leader-only loops: watch, plan, propose
 pub mod devcluster; // several nodes on one machine, with fault injection
-pub mod discovery; // names inside containers: DNS
+pub mod discovery; // DNS for containers
 pub mod git; // deploys by git push
+mod host; // this machine's adapters, health checks, metrics and loops
 pub mod images; // content-addressed blobs, import, unpacking
-pub mod mesh; // connections between members: dialled by identity, accepted with it
-pub mod model; // values and pure rules: ClusterState::apply, projections, the manifest
-pub mod node; // the composition root
-pub mod pki; // who is who on the wire: authority, identities, tokens, TLS
+pub mod mesh; // authenticated connections between members
+pub mod model; // pure: ClusterState::apply, projections, the manifest
+pub mod node; // start-up and shutdown order
+pub mod pki; // the cluster CA, identities, tokens and TLS settings
 pub mod proto; // the generated wire types, and their mapping to the model
 pub mod proxy; // the process that faces the internet
 pub mod raft; // makes the model durable and replicated
 mod registry; // pure: URLs, records and retention of the cluster's OCI registry
 pub mod runtime; // containers on this host: shims, networks, logs, exec
-pub mod scheduler; // pure: what should run where, and why not
+pub mod scheduler; // pure: placement, rollouts and explanations
 pub mod task; // runs one-off commands and builds
-pub mod telemetry; // what the node says of itself
+pub mod telemetry; // logging and metric primitives
 pub mod upgrade; // replaces a running node's binary
-pub mod vault; // secrets: sealed at rest, and to the node that is to have them
+pub mod vault; // encrypts secrets at rest and for delivery to nodes
 
 #[doc(hidden)]
 pub use devcluster as stage;

@@ -57,7 +57,7 @@ pub struct Host {
     images: images::Store,
     source: Option<Arc<dyn ImageSource>>,
     secrets: Option<Arc<dyn Secrets>>,
-    running: Arc<Mutex<BTreeMap<(InstanceId, u32), Watched>>>,
+    running: Arc<Mutex<BTreeMap<(InstanceId, u32), WatchedContainer>>>,
     /// Folders of volumes that starts under way are about to mount.
     mounting: Arc<Mutex<Vec<PathBuf>>>,
     ended: mpsc::UnboundedSender<Ended>,
@@ -69,14 +69,14 @@ pub struct Host {
     leases: Leases,
 }
 
-/// A container, and whether its watcher has removed all that was left of it.
+/// A container, and whether its watcher has cleaned up after it.
 #[derive(Clone)]
-struct Watched {
+struct WatchedContainer {
     container: Container,
     removed: watch::Receiver<bool>,
 }
 
-impl Watched {
+impl WatchedContainer {
     async fn stop(&self, signal: Option<i32>, grace: Option<Duration>) {
         self.container.stop(signal, grace).await;
         // A watcher that is gone without a word ended with the node.
@@ -157,7 +157,7 @@ impl Host {
     pub async fn renew(&self, confirmed: &Confirmed) {
         let running: Vec<Container> = {
             let running = self.running.lock().expect("no panic while it is held");
-            let is_confirmed = |watched: &&Watched| {
+            let is_confirmed = |watched: &&WatchedContainer| {
                 let container = &watched.container;
                 confirmed.instances.contains(&container.instance()) && container.state() == State::Running
             };
@@ -202,8 +202,11 @@ impl Host {
     }
 
     /// The folders of an instance's volumes, which are not removed while the guard lives.
-    fn claim_volumes(&self, assignment: &Assignment) -> Result<(Vec<runtime::Mount>, Mounting), String> {
-        let mut guard = Mounting { folders: Vec::new(), mounting: self.mounting.clone() };
+    fn claim_volumes(
+        &self,
+        assignment: &Assignment,
+    ) -> Result<(Vec<runtime::Mount>, MountReservation), String> {
+        let mut guard = MountReservation { folders: Vec::new(), mounting: self.mounting.clone() };
         let mut mounts = Vec::new();
         let process = assignment.process().ok_or("its process is not defined in its release")?;
         for mount in &process.mounts {
@@ -252,7 +255,7 @@ impl Host {
     pub async fn stop_all(&self) {
         self.closing.cancel();
         *self.is_closed.write().await = true;
-        let all: Vec<Watched> =
+        let all: Vec<WatchedContainer> =
             self.running.lock().expect("no panic while it is held").values().cloned().collect();
         let mut stops = tokio::task::JoinSet::new();
         for watched in all {
@@ -261,7 +264,7 @@ impl Host {
         while stops.join_next().await.is_some() {}
     }
 
-    fn get(&self, instance: InstanceId, attempt: u32) -> Option<Watched> {
+    fn get(&self, instance: InstanceId, attempt: u32) -> Option<WatchedContainer> {
         self.running.lock().expect("no panic while it is held").get(&(instance, attempt)).cloned()
     }
 
@@ -269,7 +272,7 @@ impl Host {
     fn watch(&self, container: Container) {
         let key = (container.instance(), container.attempt());
         let (tell_removed, removed) = watch::channel(false);
-        let watched = Watched { container: container.clone(), removed };
+        let watched = WatchedContainer { container: container.clone(), removed };
         self.running.lock().expect("no panic while it is held").insert(key, watched);
         let host = self.clone();
         tokio::spawn(async move {
@@ -293,7 +296,11 @@ impl Host {
         }
     }
 
-    async fn launch(&self, assignment: &Assignment, attempt: u32) -> Result<(Launch, Mounting), String> {
+    async fn launch(
+        &self,
+        assignment: &Assignment,
+        attempt: u32,
+    ) -> Result<(Launch, MountReservation), String> {
         let process = assignment.process().ok_or("its process is not defined in its release")?.clone();
         let digest = &assignment.release.image;
         let _kept = match &self.source {
@@ -388,19 +395,19 @@ fn is_at(mount: &runtime::Mount, folder: &Path) -> bool {
 }
 
 /// Volumes that a start is about to mount.
-struct Mounting {
+struct MountReservation {
     folders: Vec<PathBuf>,
     mounting: Arc<Mutex<Vec<PathBuf>>>,
 }
 
-impl Mounting {
+impl MountReservation {
     fn add(&mut self, folder: PathBuf) {
         self.mounting.lock().expect("no panic while it is held").push(folder.clone());
         self.folders.push(folder);
     }
 }
 
-impl Drop for Mounting {
+impl Drop for MountReservation {
     fn drop(&mut self) {
         let mut mounting = self.mounting.lock().expect("no panic while it is held");
         for folder in &self.folders {

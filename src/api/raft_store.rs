@@ -98,8 +98,8 @@ async fn unless_lost<T, E>(
     }
 }
 
-/// What people are told.
-trait Told {
+/// Turns Raft errors into messages that name nodes.
+trait ErrorContext {
     /// A server that is there, by the name that people know.
     fn named(&self, id: u64) -> String;
     /// Who leads if not this server; else who would be needed for there to be a leader.
@@ -110,7 +110,7 @@ trait Told {
     fn needed(&self) -> String;
 }
 
-impl Told for Handle {
+impl ErrorContext for Handle {
     fn named(&self, id: u64) -> String {
         let state = Handle::view(self).state;
         let node = state.nodes.values().find(|node| node.raft_id == Some(RaftId(id)));

@@ -1,7 +1,7 @@
 //! The command-line client: one file per command, using only gRPC. Commands that run a node, such
 //! as `dev`, are parsed here and returned to `main` for dispatch.
 //!
-//! Start reading at `args/mod.rs` (what can be typed), then `run` below. `output/mod.rs` says how things
+//! Start reading at `args.rs` (what can be typed), then `run` below. `output/mod.rs` says how things
 //! look to people, `views/mod.rs` how they look as JSON, `failure.rs` how they go wrong.
 
 mod args;
@@ -16,15 +16,22 @@ mod terminal;
 mod views;
 
 use crate::model::edge::HttpsListen;
-use args::{AppVerb, Arguments, ClusterVerb, ImageVerb, NodeVerb, ServiceVerb, TokenVerb, Verb, VolumeVerb};
+use args::{Arguments, Verb};
 use clap::FromArgMatches;
+use commands::apps::app::AppVerb;
+use commands::apps::volume::VolumeVerb;
+use commands::images::image::ImageVerb;
 pub use commands::nodes::addresses::{AddressOptions, AddressesHeld, held as addresses_held};
 pub use commands::nodes::backup::{RecoverOptions, RecoveryReport, held};
+use commands::nodes::cluster::ClusterVerb;
 pub use commands::nodes::dev::{announce_https as dev_announce_https, is_up as dev_is_up};
 pub use commands::nodes::devcluster::{StageOptions, StageUp, is_up as stage_is_up};
 pub use commands::nodes::doctor::{DoctorCheck, DoctorOptions};
 pub use commands::nodes::enrol::{How, MemberOptions, MemberUp, Role, is_up as member_is_up};
+use commands::nodes::node::NodeVerb;
+use commands::nodes::service::ServiceVerb;
 pub use commands::nodes::service::enable::start as start_service;
+use commands::nodes::token::TokenVerb;
 
 use std::ffi::OsString;
 use std::net::SocketAddr;
@@ -133,7 +140,7 @@ fn member(options: anyhow::Result<MemberOptions>) -> Parsed {
 
 /// Fills in defaults, and refuses a folder that could not be deployed before a node is started
 /// for it. Paths become absolute: a node may change its working directory.
-fn dev_options(args: args::DevArguments) -> anyhow::Result<DevOptions> {
+fn dev_options(args: crate::cli::commands::nodes::devcluster::DevArguments) -> anyhow::Result<DevOptions> {
     check_site(&args)?;
     let data_dir = match args.data_dir {
         Some(data_dir) => data_dir,
@@ -148,12 +155,15 @@ fn dev_options(args: args::DevArguments) -> anyhow::Result<DevOptions> {
     })
 }
 
-fn stage_options(args: args::DevArguments, nodes: u8) -> anyhow::Result<StageOptions> {
+fn stage_options(
+    args: crate::cli::commands::nodes::devcluster::DevArguments,
+    nodes: u8,
+) -> anyhow::Result<StageOptions> {
     check_site(&args)?;
     commands::nodes::devcluster::options(args, nodes)
 }
 
-fn check_site(args: &args::DevArguments) -> anyhow::Result<()> {
+fn check_site(args: &crate::cli::commands::nodes::devcluster::DevArguments) -> anyhow::Result<()> {
     let Some(site) = &args.dir else { return Ok(()) };
     commands::deployments::deploy::check_folder(
         site,
@@ -194,7 +204,7 @@ async fn run(verb: Verb, client: client::Client) -> anyhow::Result<ExitCode> {
         }
         Verb::Backup(args) => commands::nodes::backup::run(args, client).await?,
         Verb::Upgrade(args) => commands::nodes::upgrade::run(args, client).await?,
-        Verb::Chaos(verb) => commands::nodes::devcluster::chaos(verb, client).await?,
+        Verb::Chaos(verb) => commands::nodes::chaos::run(verb, client).await?,
         Verb::Leave(args) => return commands::nodes::node::leave(args, client).await,
         Verb::Login(args) => commands::nodes::login::login(args).await?,
         Verb::Token(TokenVerb::Create(args)) => commands::nodes::token::create(args, client).await?,

@@ -1,10 +1,30 @@
 //! Parses targets (`shop`, `shop/web`, `shop/web.3`) and finds the default app. The server
 //! validates names again; checking here gives a faster error.
 
-use super::args::TargetArguments;
 use super::failure::Failure;
+use crate::cli::output::OutputArguments;
+use clap::Args;
 use std::fmt;
 use std::path::Path;
+
+/// An app, process or instance: named, or taken from `-a` or ./nodectl.toml.
+#[derive(Args, Debug, Clone)]
+pub struct TargetArguments {
+    /// APP, APP/PROCESS or APP/PROCESS.N [default: the app in ./nodectl.toml]
+    #[arg(value_parser = parse_target)]
+    pub target: Option<Target>,
+    /// App name (alternative to TARGET)
+    #[arg(short, long, value_parser = parse_app, conflicts_with = "target")]
+    pub app: Option<String>,
+}
+
+#[derive(Args, Debug)]
+pub struct TargetOnly {
+    #[command(flatten)]
+    pub target: TargetArguments,
+    #[command(flatten)]
+    pub output: OutputArguments,
+}
 
 /// Something that runs, as the user names it.
 #[derive(Debug, Clone, PartialEq, Eq)]

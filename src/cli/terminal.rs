@@ -48,12 +48,12 @@ impl Drop for RawMode {
 
 /// A terminal that shows nothing of what is typed, until dropped. What is left unread by then, such as the
 /// further lines of a pasted key, is thrown away: the shell that reads next would run it.
-pub struct Hidden {
+pub struct EchoGuard {
     /// Dropped after the rest was thrown away.
     _raw: RawMode,
 }
 
-impl Hidden {
+impl EchoGuard {
     /// # Errors
     /// Standard input is no terminal.
     pub fn enter() -> anyhow::Result<Self> {
@@ -80,7 +80,7 @@ impl Hidden {
     }
 }
 
-impl Drop for Hidden {
+impl Drop for EchoGuard {
     fn drop(&mut self) {
         // A long paste comes in pieces, each when there is room for it.
         for _ in 0..PIECES_MAX {

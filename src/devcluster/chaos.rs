@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-/// What is asked of names.
+/// A machine's name and zone, which chaos targets match.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Known {
+pub struct MachineName {
     pub name: String,
     pub zone: String,
 }
@@ -25,7 +25,11 @@ pub enum Error {
 ///
 /// # Errors
 /// A name that there is not, with those that there are.
-pub fn resolve(all: &[Known], leader: Option<&str>, targets: &[String]) -> Result<BTreeSet<usize>, Error> {
+pub fn resolve(
+    all: &[MachineName],
+    leader: Option<&str>,
+    targets: &[String],
+) -> Result<BTreeSet<usize>, Error> {
     let nodes = || list(all.iter().map(|known| known.name.clone()));
     let zones = || list(all.iter().map(|known| known.zone.clone()));
     // `node-1,node-2` as well as two words.
@@ -82,9 +86,9 @@ pub fn cuts(
 mod tests {
     use super::*;
 
-    fn five() -> Vec<Known> {
+    fn five() -> Vec<MachineName> {
         let zones = ["a", "b", "c", "a", "b"];
-        let name = |(at, zone): (usize, &&str)| Known {
+        let name = |(at, zone): (usize, &&str)| MachineName {
             name: format!("node-{}", at + 1),
             zone: format!("zone-{zone}"),
         };

@@ -220,10 +220,10 @@ impl Machines {
     pub async fn act(&self, request: v1::ChaosRequest) -> Result<Vec<String>, Status> {
         let what = request.what.ok_or_else(|| Status::invalid_argument("no action specified"))?;
         let leader = self.leader().await;
-        let known: Vec<chaos::Known> = self
+        let known: Vec<chaos::MachineName> = self
             .all
             .iter()
-            .map(|machine| chaos::Known { name: machine.name.clone(), zone: machine.zone.clone() })
+            .map(|machine| chaos::MachineName { name: machine.name.clone(), zone: machine.zone.clone() })
             .collect();
         let resolve = |names: &[String]| chaos::resolve(&known, leader.as_deref(), names).map_err(refused);
         let targets = match &what {

@@ -201,7 +201,7 @@ pub(crate) fn inflate<'a>(
     Ok(match compression {
         Compression::None => Box::new(source),
         Compression::Gzip => {
-            Box::new(Blamed { inner: flate2::bufread::MultiGzDecoder::new(source), what: "gzip" })
+            Box::new(InvalidDataReader { inner: flate2::bufread::MultiGzDecoder::new(source), what: "gzip" })
         }
         Compression::Zstd => {
             let decoder = zstd::stream::read::Decoder::with_buffer(source);
@@ -209,18 +209,18 @@ pub(crate) fn inflate<'a>(
             // What the format asks every decoder to bear at least is 8 MiB; 128 MiB is
             // what `zstd -d` bears, and what `zstd --ultra -22` writes.
             decoder.window_log_max(27).doing(|| "bound the zstd decoder".to_owned())?;
-            Box::new(Blamed { inner: decoder, what: "zstd" })
+            Box::new(InvalidDataReader { inner: decoder, what: "zstd" })
         }
     })
 }
 
-/// Makes a decoder's complaints refusals: the data is to blame, not the machine.
-struct Blamed<R> {
+/// Reports a decoder's errors as invalid input instead of I/O failures.
+struct InvalidDataReader<R> {
     inner: R,
     what: &'static str,
 }
 
-impl<R: Read> Read for Blamed<R> {
+impl<R: Read> Read for InvalidDataReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         self.inner.read(buffer).map_err(|error| {
             let from_the_system = error.raw_os_error().is_some();

@@ -57,7 +57,7 @@ pub(crate) fn accept_with_web(
     // One at a time is enough: the server takes them as they come.
     let (ready, taken) = mpsc::channel(1);
     let credentials = credentials.subscribe();
-    let admits: Admits = Arc::new(admits);
+    let admits: AdmissionCheck = Arc::new(admits);
     tokio::spawn(async move {
         tokio::select! {
             () = shutdown.cancelled() => {}
@@ -79,13 +79,13 @@ pub enum Entry {
     Never,
 }
 
-type Admits = Arc<dyn Fn(&Caller) -> Entry + Send + Sync>;
+type AdmissionCheck = Arc<dyn Fn(&Caller) -> Entry + Send + Sync>;
 
 async fn accept_all(
     listener: TcpListener,
     mut credentials: watch::Receiver<Credentials>,
     lifelines: ConnectionRegistry,
-    admits: Admits,
+    admits: AdmissionCheck,
     servers: Option<Servers>,
     web: Option<WebIssuer>,
     ready: mpsc::Sender<io::Result<Accepted>>,

@@ -1,29 +1,21 @@
 //! The composition root: opens the stores, starts the loops, orders the shutdown. No logic
 //! of its own. Start with `run.rs`.
 
-mod adapters;
-mod data_dir;
-mod health;
-pub mod loops;
-mod machine;
-mod membership;
-mod metrics;
 mod run;
 mod run_dir;
 mod serving;
-mod settings;
 mod signals;
-mod state_source;
-mod tasks;
 mod upgrading;
 
-pub use health::doctor;
-pub use loops::ingress::DevHttps;
-pub use membership::addresses::{Addresses, NewAddresses, addresses};
-pub use membership::enrol::{Choice, Enrolment};
-pub use membership::recovery::{Holdings, Voter, holdings, recover};
+pub use crate::cluster::addresses::{Addresses, NewAddresses, addresses};
+pub use crate::cluster::enrol::{Choice, Enrolment};
+pub use crate::cluster::recovery::{Holdings, Voter, holdings, recover};
+pub use crate::host::health::doctor;
+pub use crate::host::loops::ingress::DevHttps;
 pub use run::{Options, Part, Standing, Up};
 
+use crate::cluster::enrol;
+use crate::cluster::settings::Settings;
 use futures_util::future::LocalBoxFuture;
 use std::path::Path;
 use std::process::ExitCode;
@@ -39,7 +31,7 @@ where
 
 /// Whether a node was enrolled in that folder.
 pub fn is_enrolled(data_dir: &Path) -> bool {
-    settings::Settings::is_there(data_dir)
+    Settings::is_there(data_dir)
 }
 
 /// Whether the node in that folder is of the cluster that the token lets into.
@@ -47,7 +39,7 @@ pub fn is_enrolled(data_dir: &Path) -> bool {
 /// # Errors
 /// Its keys can't be read.
 pub fn is_of_cluster(data_dir: &Path, token: &crate::pki::Token) -> anyhow::Result<bool> {
-    let credentials = crate::pki::Keyring::open(&membership::enrol::keyring_dir(data_dir))?.credentials()?;
+    let credentials = crate::pki::Keyring::open(&enrol::keyring_dir(data_dir))?.credentials()?;
     Ok(credentials.roots().iter().any(|root| token.is_for(root)))
 }
 
@@ -75,9 +67,9 @@ fn run_in_foreground(
     foreground(async {
         if let Some((choice, enrolment)) = member {
             if enrolment.is_some() {
-                membership::enrol::check_host(choice)?;
+                enrol::check_host(choice)?;
             }
-            membership::enrol::enrol(choice, enrolment).await?;
+            enrol::enrol(choice, enrolment).await?;
         }
         run::run(options, on_up).await
     })
@@ -86,8 +78,8 @@ fn run_in_foreground(
 /// Enrols a node for a service to run.
 pub fn enrol_for_service(choice: &Choice, enrolment: Option<Enrolment>) -> ExitCode {
     foreground(async {
-        membership::enrol::check_host(choice)?;
-        membership::enrol::enrol(choice, enrolment).await
+        enrol::check_host(choice)?;
+        enrol::enrol(choice, enrolment).await
     })
 }
 
@@ -95,9 +87,9 @@ pub fn enrol_for_service(choice: &Choice, enrolment: Option<Enrolment>) -> ExitC
 pub fn enrol_only(choice: &Choice, enrolment: Option<Enrolment>, run_with: &str) -> ExitCode {
     foreground(async {
         if enrolment.is_some() {
-            membership::enrol::check_host(choice)?;
+            enrol::check_host(choice)?;
         }
-        membership::enrol::enrol(choice, enrolment).await?;
+        enrol::enrol(choice, enrolment).await?;
         println!("enrolled; run it with: {run_with} --data-dir {}", choice.data_dir.display());
         Ok(())
     })
@@ -153,4 +145,4 @@ fn hint(text: &str) -> Option<&'static str> {
 
 // Paths of version 0.1.
 #[doc(hidden)]
-pub use loops::publish;
+pub use crate::cluster::publish;

@@ -1,29 +1,29 @@
 //! Startup and shutdown of a foreground node, standalone (`nodectl dev`) or in a cluster.
 
-use super::adapters::gate::ProxyGate;
-use super::adapters::host::ThisHost;
-use super::adapters::images::Images;
-use super::adapters::secrets::Opener;
-use super::adapters::wiring::Bridge;
-use super::data_dir::DataDir;
-use super::loops::counts;
-use super::loops::ingress::{DevHttps, Ingress};
-use super::membership::cluster::Cluster;
-use super::membership::enrol::keyring_dir;
-use super::membership::worker::Link;
 use super::run_dir;
 use super::serving::{
     open_network, register, spawn_api, spawn_controller, spawn_firewall, spawn_proxy_weight, spawn_replicas,
     spawn_served, spawn_volumes, spawn_worker_api, start_proxy,
 };
-use super::settings::Settings;
 use super::signals::{Stop, StopSignal};
-use super::state_source::{Reports, StateSource};
-use super::tasks::{Policy, Tasks, waited_for};
 use super::upgrading;
 use crate::agent::leases::Leases;
 use crate::agent::{self, containers};
+use crate::background::{Policy, Tasks, waited_for};
+use crate::cluster::data_dir::DataDir;
+use crate::cluster::enrol::keyring_dir;
+use crate::cluster::member::Cluster;
+use crate::cluster::settings::Settings;
+use crate::cluster::state_source::{Reports, StateSource};
+use crate::cluster::worker::Link;
 use crate::controller::counts::Ledger;
+use crate::host::adapters::gate::ProxyGate;
+use crate::host::adapters::host::LocalHost;
+use crate::host::adapters::images::Images;
+use crate::host::adapters::secrets::Opener;
+use crate::host::adapters::wiring::Bridge;
+use crate::host::loops::counts;
+use crate::host::loops::ingress::{DevHttps, Ingress};
 use crate::model::cluster::members::Timing;
 use crate::model::ids::ViewVersion;
 use crate::model::project;
@@ -177,7 +177,7 @@ where
         ended = Err(anyhow::anyhow!(
             "another machine is running with this node's identity, so this one has \
              stopped: one data directory is a copy of the other. {}",
-            super::membership::identity::CLONE_ADVICE
+            crate::cluster::identity::CLONE_ADVICE
         ));
     } else if options.leave_running && !is_removed && stop.came() == Some(Stop::Terminate) {
         parts.leave().await;
@@ -271,7 +271,9 @@ impl Node {
         let listening = async {
             let supervisor = Arc::new(start_proxy(http, hop, gateway, limits, &run_dir, &program).await?);
             let http = supervisor.addresses().first().copied().unwrap_or(http);
-            let ingress = Ingress::open(supervisor.clone(), http, https, options).await;
+            let ingress =
+                Ingress::open(supervisor.clone(), http, https, options.dev_https.as_ref(), &options.data_dir)
+                    .await;
             if ingress.is_err() && supervisor.served().borrow().is_none() {
                 supervisor.shutdown().await;
                 let _ = std::fs::remove_dir_all(run_dir.join("proxy"));
@@ -400,7 +402,7 @@ impl Node {
         ingress.spawn(&mut tasks, &ground, vault.clone(), node);
         let assignments = ground.assignments(node, agent::acted(&data.join("acted")), &mut tasks);
         spawn_volumes(&mut tasks, containers.clone(), assignments.clone());
-        super::loops::leases::spawn(
+        crate::host::loops::leases::spawn(
             &mut tasks,
             ground.clone(),
             node,
@@ -429,7 +431,7 @@ impl Node {
         let served = spawn_served(&mut tasks, network.clone());
         ground.spawn_routes(&mut tasks, node, agent.clone(), supervisor.clone(), served, HEARD_WITHIN);
         let socket = data.join("api.sock");
-        let host = ThisHost {
+        let host = LocalHost {
             containers: containers.clone(),
             images,
             node,
@@ -444,8 +446,8 @@ impl Node {
             program: program.path().to_path_buf(),
         };
         let (cluster, listener) = mesh.unzip();
-        super::loops::git::spawn(&mut tasks, &host, vault.as_ref(), cluster.as_ref());
-        super::health::spawn(&mut tasks, &host, &runtime, cluster.as_ref());
+        crate::host::loops::git::spawn(&mut tasks, &host, vault.as_ref(), cluster.as_ref());
+        crate::host::health::spawn(&mut tasks, &host, &runtime, cluster.as_ref());
         let mesh = cluster.as_ref().zip(listener);
         let ledger = Ledger::default();
         match &ground {

@@ -1,16 +1,16 @@
 //! Starts a node's network, proxy and API, and the loops that maintain them.
 
-use super::adapters::host::ThisHost;
-use super::adapters::images::Images;
-use super::adapters::remote::EveryHost;
-use super::adapters::store::Controlled;
-use super::machine;
-use super::membership::cluster::Cluster;
-use super::state_source::Served;
-use super::tasks::{Policy, Tasks};
 use crate::agent;
 use crate::agent::containers;
+use crate::background::{Policy, Tasks};
+use crate::cluster::machine;
+use crate::cluster::member::Cluster;
+use crate::cluster::state_source::Served;
 use crate::controller::counts::Ledger;
+use crate::host::adapters::host::LocalHost;
+use crate::host::adapters::images::Images;
+use crate::host::adapters::remote::ClusterHost;
+use crate::host::adapters::store::Controlled;
 use crate::model::command::{Action, NodeFacts};
 use crate::model::ids::{NodeId, NodeName, RaftId, Zone};
 use crate::proxy::Supervisor;
@@ -174,7 +174,7 @@ pub(super) fn spawn_replicas(tasks: &mut Tasks, images: Images, raft: raft::Hand
     tasks.spawn("replicas", Policy::Essential, async move {
         tokio::select! {
             () = shutdown.cancelled() => Ok(()),
-            ended = super::loops::replicas::run(images, raft) => ended,
+            ended = crate::host::loops::replicas::run(images, raft) => ended,
         }
     });
 }
@@ -207,7 +207,7 @@ pub(super) fn spawn_controller(tasks: &mut Tasks, raft: &raft::Handle, ledger: L
 /// What servers may ask a worker: its instances' logs and commands, its blobs.
 pub(super) fn spawn_worker_api(
     tasks: &mut Tasks,
-    host: ThisHost,
+    host: LocalHost,
     images: Images,
     cluster: &Cluster,
     listener: TcpListener,
@@ -227,7 +227,7 @@ pub(super) fn spawn_worker_api(
 pub(super) fn spawn_api(
     tasks: &mut Tasks,
     raft: &raft::Handle,
-    host: ThisHost,
+    host: LocalHost,
     shared: Option<Images>,
     vault: Option<Vault>,
     data: &Path,
@@ -253,7 +253,7 @@ pub(super) fn spawn_api(
     let mut blobs = None;
     if let Some(((cluster, listener), images)) = mesh.zip(shared) {
         blobs = Some(api::Blobs::server(images.store.clone(), Arc::new(images.clone())));
-        deps.host = Arc::new(EveryHost::new(machine, images, raft.clone(), cluster.dialer.clone()));
+        deps.host = Arc::new(ClusterHost::new(machine, images, raft.clone(), cluster.dialer.clone()));
         deps.heartbeats = cluster.heartbeats.clone();
         deps.dialer = Some(cluster.dialer.clone());
         deps.gatekeeper = Some(cluster.gatekeeper()?);

@@ -1,7 +1,7 @@
 //! Connects a node to `upgrade`: its health check, and the arguments that restart it.
 
 use super::run::{Options, Part};
-use super::state_source::StateSource;
+use crate::cluster::state_source::StateSource;
 use crate::model::ids::NodeId;
 use crate::proxy::Supervisor;
 use crate::upgrade;

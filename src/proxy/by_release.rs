@@ -110,7 +110,7 @@ impl ByRelease {
         let releases = self.0.borrow();
         // Nearly always one or two.
         let cells = releases.iter().find(|(known, _)| *known == release).map(|(_, cells)| Rc::clone(cells));
-        let waits = |cells: &Rc<Cells>| Waits::new(Rc::clone(cells));
+        let waits = |cells: &Rc<Cells>| InFlightRequest::new(Rc::clone(cells));
         let waits = cells.as_ref().filter(|_| !uploads).map(waits);
         Attempt { counts: cells.map(|cells| (cells, since)), waits }
     }
@@ -129,14 +129,14 @@ impl ByRelease {
     }
 }
 
-/// Somebody who waits for an answer.
+/// A request that has no response yet.
 #[derive(Debug)]
-struct Waits {
+struct InFlightRequest {
     cells: Rc<Cells>,
     second: u64,
 }
 
-impl Waits {
+impl InFlightRequest {
     fn new(cells: Rc<Cells>) -> Self {
         let second = second();
         cells.begins(second);
@@ -144,7 +144,7 @@ impl Waits {
     }
 }
 
-impl Drop for Waits {
+impl Drop for InFlightRequest {
     fn drop(&mut self) {
         self.cells.ends(self.second, second());
     }
@@ -155,7 +155,7 @@ impl Drop for Waits {
 pub struct Attempt {
     counts: Option<(Rc<Cells>, Instant)>,
     /// `None`: its client owes a body, and may be who is slow.
-    waits: Option<Waits>,
+    waits: Option<InFlightRequest>,
 }
 
 impl Attempt {

@@ -98,8 +98,12 @@ fn run() -> Result<(), Error> {
         listeners: Default::default(),
         program: boot.program,
     };
-    let first =
-        server::First { table, closed_gates: boot.closed_gates, identity: boot.identity, edge: boot.edge };
+    let first = server::InitialState {
+        table,
+        closed_gates: boot.closed_gates,
+        identity: boot.identity,
+        edge: boot.edge,
+    };
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()

@@ -174,10 +174,10 @@ pub(super) struct ServiceCounters {
     pub silent_since_ms: Cell<u64>,
 }
 
-/// A request without an answer, until it is dropped.
-pub(super) struct Unanswered(Rc<ServiceCounters>);
+/// Counts a request as in flight until it is dropped.
+pub(super) struct InFlightGuard(Rc<ServiceCounters>);
 
-impl Unanswered {
+impl InFlightGuard {
     pub fn new(counters: &Rc<ServiceCounters>) -> Self {
         if counters.unanswered.get() == 0 {
             counters.silent_since_ms.set(tick::now_ms());
@@ -192,7 +192,7 @@ impl Unanswered {
     }
 }
 
-impl Drop for Unanswered {
+impl Drop for InFlightGuard {
     fn drop(&mut self) {
         self.0.unanswered.set(self.0.unanswered.get() - 1);
     }

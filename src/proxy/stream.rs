@@ -36,7 +36,7 @@ const MAX_TRIED: usize = 24;
 const BUFFER_BYTES: usize = 16 * 1024;
 
 /// The other side of a connection.
-enum Reached {
+enum UpstreamConnection {
     Here(TcpStream, StreamLease),
     There(hop::Opened, StreamLease),
 }
@@ -59,11 +59,11 @@ pub async fn serve(
     };
     let Some((reached, counters)) = reached else { return };
     match reached {
-        Reached::Here(mut backend, lease) => {
+        UpstreamConnection::Here(mut backend, lease) => {
             let _lease = lease;
             join(&mut client, &mut backend, &counters).await;
         }
-        Reached::There(opened, lease) => {
+        UpstreamConnection::There(opened, lease) => {
             let _lease = lease;
             hop::join(client, opened, counters).await;
         }
@@ -103,7 +103,11 @@ pub async fn connect(worker: &Worker, backend: &Backend) -> std::io::Result<TcpS
 }
 
 /// The way to an instance; `None`: there is none, and none has come in time.
-async fn reach(worker: &Rc<Worker>, number: u16, port: u16) -> Option<(Reached, Rc<ServiceCounters>)> {
+async fn reach(
+    worker: &Rc<Worker>,
+    number: u16,
+    port: u16,
+) -> Option<(UpstreamConnection, Rc<ServiceCounters>)> {
     let deadline = Instant::now() + PATIENCE;
     let mut held = None;
     let mut pause = FIRST_PAUSE;
@@ -133,7 +137,7 @@ async fn reach(worker: &Rc<Worker>, number: u16, port: u16) -> Option<(Reached, 
 }
 
 /// The first of the backends that takes the connection.
-async fn look(worker: &Rc<Worker>, service: &Service) -> Option<Reached> {
+async fn look(worker: &Rc<Worker>, service: &Service) -> Option<UpstreamConnection> {
     let mut tried = Vec::new();
     let drawn = service.backends.draw(None);
     for _ in 0..MAX_TRIED {
@@ -145,14 +149,14 @@ async fn look(worker: &Rc<Worker>, service: &Service) -> Option<Reached> {
                 // The gate may have closed while the connection was made.
                 Ok(stream) if backend.is_open() => {
                     backend.answered();
-                    return Some(Reached::Here(stream, lease));
+                    return Some(UpstreamConnection::Here(stream, lease));
                 }
                 Ok(_) => {}
                 Err(error) => worker.refused(&backend, || format!("could not connect: {error}")),
             },
             Way::There(peer) => {
                 if let Some(opened) = hop::open(worker, &backend, peer).await {
-                    return Some(Reached::There(opened, lease));
+                    return Some(UpstreamConnection::There(opened, lease));
                 }
             }
         }

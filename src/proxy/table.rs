@@ -52,9 +52,9 @@ pub struct Service {
     pub cookie: Option<Box<str>>,
 }
 
-/// What a worker has of a service beyond its tables.
+/// A worker's state for a service, which outlives routing tables.
 #[derive(Clone, Debug, Default)]
-pub struct Lasting {
+pub struct ServiceState {
     pub counters: Rc<ServiceCounters>,
     pub queue: Rc<Queue>,
     pub log: Rc<AccessLog>,
@@ -66,7 +66,7 @@ impl Table {
     pub fn build(
         table: &RoutingTable,
         mut backend: impl FnMut(&Listed) -> Rc<Backend>,
-        mut lasting: impl FnMut(&ProcessKey) -> Lasting,
+        mut lasting: impl FnMut(&ProcessKey) -> ServiceState,
         random: impl Fn() -> u64,
     ) -> Self {
         let mut places = HashMap::new();
@@ -162,11 +162,11 @@ impl Service {
     fn new(
         key: &ProcessKey,
         backends: Vec<(Rc<Backend>, bool)>,
-        lasting: Lasting,
+        lasting: ServiceState,
         listed: &routes::Service,
         random: impl Fn() -> u64,
     ) -> Self {
-        let Lasting { counters, queue, log, newest } = lasting;
+        let ServiceState { counters, queue, log, newest } = lasting;
         counters.releases.has(&listed.backends.iter().map(|backend| backend.release).collect());
         let backends = Balance::new(backends, &listed.shares, random);
         let cookie = (listed.sticky && backends.is_split()).then(|| sticky::name(key).into());
@@ -223,7 +223,7 @@ mod tests {
     }
 
     fn build(table: &RoutingTable) -> Table {
-        Table::build(table, |_| unreachable!("no backends"), |_| Lasting::default(), || 0)
+        Table::build(table, |_| unreachable!("no backends"), |_| ServiceState::default(), || 0)
     }
 
     #[test]

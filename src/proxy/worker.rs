@@ -8,7 +8,7 @@ use super::edge::listeners::{ListenerSet, Protocol};
 use super::hop::{self, Hops, Tls};
 use super::http::guard::{Phase, Watched};
 use super::stats::{InstanceStats, ServiceCounters, Stats};
-use super::table::{Lasting, Table};
+use super::table::{ServiceState, Table};
 use super::upstream::backend::{Backend, Key, Way};
 use super::upstream::pending::{PendingQueue, Queue};
 use super::{AccessEntry, AccessQuery, Limits, inside, tick};
@@ -103,7 +103,7 @@ pub struct Worker {
     /// Left the table with requests in flight.
     leaving: RefCell<Vec<Weak<Backend>>>,
     closed: RefCell<VecDeque<Key>>,
-    services: RefCell<HashMap<ProcessKey, Lasting>>,
+    services: RefCell<HashMap<ProcessKey, ServiceState>>,
     connections: RefCell<HashMap<u64, Connection>>,
     next_connection: Cell<u64>,
     /// A connection ended: there is a place, or the drain goes on.

@@ -22,7 +22,7 @@ const LINGER_TIMES: u32 = 3;
 /// How long what the leader has carried out may take to be applied here.
 const APPLY_PATIENCE: Duration = Duration::from_secs(5);
 
-pub(super) type Answer = Result<(u64, Outcome), ProposeError>;
+pub(super) type ProposalResult = Result<(u64, Outcome), ProposeError>;
 
 /// What waits to be carried, and how much is under way.
 #[derive(Default)]
@@ -43,11 +43,11 @@ struct Queue {
 
 struct Waiting {
     command: Encoded,
-    answer: oneshot::Sender<Answer>,
+    answer: oneshot::Sender<ProposalResult>,
 }
 
 impl Waiting {
-    fn new(command: Encoded) -> (Self, oneshot::Receiver<Answer>) {
+    fn new(command: Encoded) -> (Self, oneshot::Receiver<ProposalResult>) {
         let (answer, answered) = oneshot::channel();
         (Self { command, answer }, answered)
     }
@@ -111,14 +111,14 @@ impl Batches {
 }
 
 /// Where `command` lies in the log, and what became of it, once it is applied here too.
-pub(super) async fn carry(store: &Handle, command: &Encoded) -> Answer {
+pub(super) async fn carry(store: &Handle, command: &Encoded) -> ProposalResult {
     let (waiting, answered) = Waiting::new(command.clone());
     begin(store, store.inner.batches.join([waiting]));
     answered.await.unwrap_or(Err(ProposeError::Unknown))
 }
 
 /// Like [`carry`] for commands that come together, in their order.
-pub(super) async fn carry_all(store: &Handle, commands: Vec<Encoded>) -> Vec<Answer> {
+pub(super) async fn carry_all(store: &Handle, commands: Vec<Encoded>) -> Vec<ProposalResult> {
     let (waiting, answered): (Vec<_>, Vec<_>) = commands.into_iter().map(Waiting::new).unzip();
     begin(store, store.inner.batches.join(waiting));
     let mut answers = Vec::with_capacity(answered.len());
@@ -154,7 +154,7 @@ async fn carry_on(store: Handle, mut batch: Vec<Waiting>) {
 }
 
 /// Tells each of `batch` what became of his, once it is applied here: waiting for it one by one, each would wake twice.
-async fn answer(store: Handle, batch: Vec<Waiting>, answers: Vec<Answer>) {
+async fn answer(store: Handle, batch: Vec<Waiting>, answers: Vec<ProposalResult>) {
     let done = answer_failed(batch, answers);
     if let Some(last) = done.iter().flat_map(|(_, answer)| answer).map(|(index, _)| *index).max() {
         store.applied_to(last, tokio::time::Instant::now() + APPLY_PATIENCE).await;
@@ -163,14 +163,14 @@ async fn answer(store: Handle, batch: Vec<Waiting>, answers: Vec<Answer>) {
 }
 
 /// Tells those whose command came to nothing, who have nothing to wait for; the others are left.
-fn answer_failed(batch: Vec<Waiting>, answers: Vec<Answer>) -> Vec<(Waiting, Answer)> {
+fn answer_failed(batch: Vec<Waiting>, answers: Vec<ProposalResult>) -> Vec<(Waiting, ProposalResult)> {
     let answers = answers.into_iter().chain(std::iter::repeat(Err(ProposeError::Unknown)));
     let (done, failed) = batch.into_iter().zip(answers).partition::<Vec<_>, _>(|(_, answer)| answer.is_ok());
     failed.into_iter().for_each(tell);
     done
 }
 
-fn tell((waiting, answer): (Waiting, Answer)) {
+fn tell((waiting, answer): (Waiting, ProposalResult)) {
     // Whoever asked may have gone.
     let _ = waiting.answer.send(answer);
 }
@@ -182,7 +182,7 @@ mod tests {
     use std::pin::pin;
     use std::task::Poll;
 
-    fn waiting(bytes: usize) -> (Waiting, oneshot::Receiver<Answer>) {
+    fn waiting(bytes: usize) -> (Waiting, oneshot::Receiver<ProposalResult>) {
         Waiting::new(Encoded::of(vec![0; bytes].into()))
     }
 

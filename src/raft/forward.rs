@@ -15,7 +15,7 @@ use tonic::Status;
 /// How long the leader may take for one change; longer than any sync of a disk that works.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-type Answer = Result<(u64, Outcome), Forwarded>;
+type ForwardResult = Result<(u64, Outcome), Forwarded>;
 
 /// Why the leader did not carry out what was forwarded.
 #[derive(Clone)]
@@ -36,7 +36,7 @@ pub(super) async fn propose(
     store: &Handle,
     leader: &Leader,
     commands: Vec<Bytes>,
-) -> Result<Vec<Answer>, Forwarded> {
+) -> Result<Vec<ForwardResult>, Forwarded> {
     let channel = store.channel_of(leader).ok_or(Forwarded::NotLeader)?;
     let mut client = network::client(channel);
     let replies = tokio::time::timeout(PATIENCE, client.propose(v1::ProposeRequest { commands })).await;
@@ -47,7 +47,7 @@ pub(super) async fn propose(
     }
 }
 
-fn answer(reply: v1::ProposeReply) -> Answer {
+fn answer(reply: v1::ProposeReply) -> ForwardResult {
     match reply.result {
         Some(Wire::Outcome(outcome)) => match Outcome::try_from(outcome) {
             Ok(outcome) => Ok((reply.index, outcome)),

@@ -146,7 +146,7 @@ impl Handle {
     ) -> Handle {
         let (tell, leadership) = watch::channel(Leadership::default());
         let (tell_leader, leader) = watch::channel(None);
-        let tellers = Tellers { leadership: tell, leader: tell_leader };
+        let tellers = Notifiers { leadership: tell, leader: tell_leader };
         let caretaker = tokio::spawn(take_care(raft.clone(), snapshots, too_much, tellers));
         let open = Mutex::new(Some(Open { held, caretaker }));
         let broken = Arc::new(Notify::new());
@@ -528,7 +528,7 @@ fn leadership(metrics: &RaftMetrics<TypeConfig>) -> Leadership {
 
 /// Tells of leadership, takes snapshots when the log has grown by much, and deletes what the
 /// older of the two snapshots holds. Ends with Raft.
-async fn take_care(raft: Engine, snapshots: Arc<Snapshots>, too_much: Arc<Notify>, tellers: Tellers) {
+async fn take_care(raft: Engine, snapshots: Arc<Snapshots>, too_much: Arc<Notify>, tellers: Notifiers) {
     let mut metrics = raft.metrics();
     let mut newest = None;
     loop {
@@ -556,12 +556,12 @@ async fn take_care(raft: Engine, snapshots: Arc<Snapshots>, too_much: Arc<Notify
     }
 }
 
-struct Tellers {
+struct Notifiers {
     leadership: watch::Sender<Leadership>,
     leader: watch::Sender<Option<Leader>>,
 }
 
-impl Drop for Tellers {
+impl Drop for Notifiers {
     /// Whoever has stopped does not lead, however it stopped.
     fn drop(&mut self) {
         self.leadership.send_modify(|told| told.is_leader = false);

@@ -74,14 +74,14 @@ async fn on_a_thread<T: Send + 'static>(
     tokio::task::spawn_blocking(work).await.unwrap_or_else(|e| Err(io::Error::other(e)))
 }
 
-/// Bytes of commands since the last snapshot; asks for one when they are many.
-pub(super) struct Growth {
+/// Counts command bytes since the last snapshot, and requests one past the limit.
+pub(super) struct SnapshotTrigger {
     bytes: u64,
     limit_bytes: u64,
     pub too_much: Arc<Notify>,
 }
 
-impl Growth {
+impl SnapshotTrigger {
     pub fn new(limit_bytes: u64) -> Self {
         Self { bytes: 0, limit_bytes, too_much: Arc::default() }
     }
@@ -99,11 +99,11 @@ pub(super) struct Machine {
     applied: Applied,
     hub: Hub,
     snapshots: Arc<Snapshots>,
-    growth: Growth,
+    growth: SnapshotTrigger,
 }
 
 impl Machine {
-    pub fn new(applied: Applied, hub: Hub, snapshots: Arc<Snapshots>, growth: Growth) -> Self {
+    pub fn new(applied: Applied, hub: Hub, snapshots: Arc<Snapshots>, growth: SnapshotTrigger) -> Self {
         hub.reach(applied.last.map_or(0, |id| id.index));
         Self { applied, hub, snapshots, growth }
     }

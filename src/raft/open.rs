@@ -18,7 +18,7 @@ use super::error::Error;
 use super::handle::{Handle, Setting, StoreResources};
 use super::hub::Hub;
 use super::log::LogStore;
-use super::machine::{Growth, Machine, Snapshots};
+use super::machine::{Machine, SnapshotTrigger, Snapshots};
 use super::network::Network;
 use super::parts::{self, Opened};
 use super::recover::{Recovered, recover};
@@ -223,7 +223,7 @@ impl Store {
         }
         let hub = Hub::new(applied.view.clone());
         let snapshots = Arc::new(Snapshots::new(config.dir.join("snapshots"), queue.clone(), snapshots));
-        let growth = Growth::new(config.snapshot_every_bytes);
+        let growth = SnapshotTrigger::new(config.snapshot_every_bytes);
         let too_much = growth.too_much.clone();
         let machine = Machine::new(applied, hub.clone(), snapshots.clone(), growth);
         let log = LogStore::new(index, disk.clone(), queue.clone());

@@ -1,7 +1,7 @@
 //! Proposes commands locally or through the leader, retrying on the next leader if the outcome is
 //! unknown. Idempotency keys (`model/idempotency.rs`) ensure they are applied once.
 
-use super::batch::{self, Answer};
+use super::batch::{self, ProposalResult};
 use super::error::ProposeError;
 use super::forward::{self, Forwarded};
 use super::handle::{Handle, Leader, fatal};
@@ -44,24 +44,24 @@ impl Default for Calls {
     }
 }
 
-/// A call until it is dropped.
-struct Begun<'a> {
+/// Registers a call until it is dropped.
+struct PendingCall<'a> {
     calls: &'a Calls,
     name: Call,
 }
 
 impl Calls {
-    fn begin(&self) -> Begun<'_> {
+    fn begin(&self) -> PendingCall<'_> {
         let mut numbers = self.numbers.lock().expect("no panic while the list is locked");
         numbers.last += 1;
         let number = numbers.last;
         numbers.open.insert(number);
         let settled = numbers.open.first().copied().unwrap_or(number);
-        Begun { calls: self, name: Call { caller: self.caller, number, settled } }
+        PendingCall { calls: self, name: Call { caller: self.caller, number, settled } }
     }
 }
 
-impl Drop for Begun<'_> {
+impl Drop for PendingCall<'_> {
     fn drop(&mut self) {
         if let Ok(mut numbers) = self.calls.numbers.lock() {
             numbers.open.remove(&self.name.number);
@@ -124,7 +124,7 @@ impl Handle {
         Ok(outcome.into_result()?)
     }
 
-    fn encode(&self, call: &Begun<'_>, by: &str, action: Action) -> Result<Encoded, ProposeError> {
+    fn encode(&self, call: &PendingCall<'_>, by: &str, action: Action) -> Result<Encoded, ProposeError> {
         let command = Command { call: Some(call.name), ..Command::new(self.now(), by, action) };
         let command = Encoded::new(&command);
         if command.len() > COMMAND_BYTES_MAX {
@@ -150,7 +150,7 @@ impl Handle {
     }
 
     /// Here, or else at whoever leads. As many results, in their order.
-    pub(super) async fn propose_all(&self, commands: Vec<Encoded>) -> Vec<Answer> {
+    pub(super) async fn propose_all(&self, commands: Vec<Encoded>) -> Vec<ProposalResult> {
         if self.other_leader().is_none() {
             let here = self.propose_all_here(commands.clone()).await;
             let is_elsewhere = here.iter().all(|one| matches!(one, Err(ProposeError::NoLeader { .. })));
@@ -187,7 +187,7 @@ impl Handle {
     }
 
     /// At this server, if it leads: one message to Raft, one append.
-    async fn propose_all_here(&self, commands: Vec<Encoded>) -> Vec<Answer> {
+    async fn propose_all_here(&self, commands: Vec<Encoded>) -> Vec<ProposalResult> {
         let many = commands.len();
         if let Err(missing) = self.check_quorum() {
             return vec![Err(ProposeError::NoQuorum { missing }); many];
@@ -237,7 +237,7 @@ impl Handle {
     }
 }
 
-fn count(result: &Answer, began: Instant) {
+fn count(result: &ProposalResult, began: Instant) {
     match result {
         Ok(_) => figures::PROPOSALS.took(began.elapsed()),
         // Another's to take: it counts there.
@@ -246,7 +246,7 @@ fn count(result: &Answer, began: Instant) {
     }
 }
 
-fn carried_out(index: u64, Response(outcome): Response) -> Answer {
+fn carried_out(index: u64, Response(outcome): Response) -> ProposalResult {
     let missing = || ProposeError::Storage("a command was applied without an outcome".into());
     outcome.map(|outcome| (index, outcome)).ok_or_else(missing)
 }

@@ -16,7 +16,7 @@ use tokio::sync::oneshot;
 /// need not wait for its end.
 const ROUNDS_AT_A_TIME: u32 = 2;
 
-type Answer = Result<(), ReadError>;
+type ReadResult = Result<(), ReadError>;
 
 #[derive(Default)]
 pub(super) struct Rounds {
@@ -25,13 +25,13 @@ pub(super) struct Rounds {
 
 #[derive(Default)]
 struct Waiting {
-    readers: Vec<oneshot::Sender<Answer>>,
+    readers: Vec<oneshot::Sender<ReadResult>>,
     under_way: u32,
 }
 
 impl Rounds {
     /// Whether the caller is to run rounds, until none is needed.
-    fn join(&self, reader: oneshot::Sender<Answer>) -> bool {
+    fn join(&self, reader: oneshot::Sender<ReadResult>) -> bool {
         let mut waiting = self.waiting.lock().expect("no panic while it is locked");
         waiting.readers.push(reader);
         let begins = waiting.under_way < ROUNDS_AT_A_TIME;
@@ -40,7 +40,7 @@ impl Rounds {
     }
 
     /// Those for whom a round is to begin now; `None` once nobody waits.
-    fn next(&self) -> Option<Vec<oneshot::Sender<Answer>>> {
+    fn next(&self) -> Option<Vec<oneshot::Sender<ReadResult>>> {
         let mut waiting = self.waiting.lock().expect("no panic while it is locked");
         if waiting.readers.is_empty() {
             waiting.under_way -= 1;
@@ -66,7 +66,7 @@ impl Handle {
     }
 
     /// When it is done, this server has applied all that was acknowledged before it began.
-    async fn read_round(&self) -> Answer {
+    async fn read_round(&self) -> ReadResult {
         let give_up = self.give_up();
         loop {
             let leader = match self.read_here().await {
@@ -96,7 +96,7 @@ impl Handle {
     }
 
     /// A quorum confirms that this server leads, and everything acknowledged before is applied.
-    async fn read_here(&self) -> Answer {
+    async fn read_here(&self) -> ReadResult {
         self.check_quorum().map_err(|missing| ReadError::NoQuorum { missing })?;
         self.engine().ensure_linearizable(ReadPolicy::ReadIndex).await.map(drop).map_err(read_error)
     }

@@ -148,10 +148,14 @@ fn rank(vote: &Vote) -> (u64, u64, bool) {
     (vote.leader_id.term, vote.leader_id.node_id, vote.committed)
 }
 
-type Kept = Vec<(SnapshotMeta, SnapshotFile)>;
+type RetainedSnapshots = Vec<(SnapshotMeta, SnapshotFile)>;
 
 /// The state at the newest sound snapshot from which the log goes on.
-fn newest_snapshot(disk: &dyn Disk, dir: &Path, purged: Option<LogId>) -> Result<(Applied, Kept), Fault> {
+fn newest_snapshot(
+    disk: &dyn Disk,
+    dir: &Path,
+    purged: Option<LogId>,
+) -> Result<(Applied, RetainedSnapshots), Fault> {
     let pointers: Option<v1::SnapshotPointers> = named(disk, Name::Snapshots, Kind::SnapshotPointers)?;
     let pointers = pointers.unwrap_or_default().snapshots;
     let mut damage = None;

@@ -6,7 +6,7 @@ use crate::runtime::exit::Exit;
 use crate::runtime::host::boottime::BootTime;
 use crate::runtime::launch::ContainerConfig;
 use crate::runtime::manager::{Error, Inner};
-use crate::runtime::reclaim::Remains;
+use crate::runtime::reclaim::Leftovers;
 use crate::runtime::shim;
 use crate::runtime::shim::protocol::{self, Answer, Reply, Request, Snapshot, Verb};
 use std::net::IpAddr;
@@ -43,7 +43,7 @@ pub struct Container {
 struct Shared {
     runtime: Arc<Inner>,
     order: ContainerConfig,
-    remains: Remains,
+    remains: Leftovers,
     pid: i32,
     start_time: u64,
     address: Option<IpAddr>,
@@ -87,7 +87,7 @@ impl Link {
     ///
     /// The end of the connection is the end of the shim and of all that it forked and that
     /// did not yet execute the app: each has a copy of the socket, and dies with the shim.
-    pub(crate) fn open(socket: UnixStream, buffer: Vec<u8>, started: bool, remains: Remains) -> Self {
+    pub(crate) fn open(socket: UnixStream, buffer: Vec<u8>, started: bool, remains: Leftovers) -> Self {
         let (state, state_rx) = watch::channel(if started { State::Running } else { State::Created });
         let (gone, gone_rx) = watch::channel(false);
         // A caller waits for its answer, so a few are all there ever are.
@@ -204,7 +204,7 @@ impl Container {
     pub(crate) fn new(
         runtime: Arc<Inner>,
         order: ContainerConfig,
-        remains: Remains,
+        remains: Leftovers,
         snapshot: &Snapshot,
         address: Option<IpAddr>,
         link: Link,

@@ -17,7 +17,7 @@ use crate::runtime::launch::{
     self, ContainerConfig, Launch, LogLimits, MountSource, ORDER_FORMAT, ProcessError, UserNamespace,
 };
 use crate::runtime::logs;
-use crate::runtime::reclaim::Remains;
+use crate::runtime::reclaim::Leftovers;
 use crate::runtime::rootfs::host_paths;
 use crate::runtime::rootfs::remove::remove_all;
 use crate::runtime::seccomp::{self, Program};
@@ -296,7 +296,7 @@ impl Inner {
     async fn run(
         self: Arc<Self>,
         order: &mut ContainerConfig,
-        remains: &mut Remains,
+        remains: &mut Leftovers,
         launch: &Launch,
         shim_ended: &mut Option<JoinHandle<()>>,
     ) -> Result<Container, Error> {
@@ -436,8 +436,8 @@ impl Inner {
         self.config.data_dir.join("scratch").join(key)
     }
 
-    fn remains(&self, key: &str, id_base: Option<u32>) -> Remains {
-        Remains {
+    fn remains(&self, key: &str, id_base: Option<u32>) -> Leftovers {
+        Leftovers {
             key: key.to_owned(),
             cgroup: self.base.child(key),
             folder: self.folder(key),

@@ -7,9 +7,9 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// What a container of this key may have had.
+/// The resources that a container may have left behind.
 #[derive(Clone, Debug)]
-pub(crate) struct Remains {
+pub(crate) struct Leftovers {
     pub key: String,
     pub cgroup: CgroupPath,
     pub folder: PathBuf,
@@ -18,7 +18,7 @@ pub(crate) struct Remains {
     pub ids: Pool,
 }
 
-impl Remains {
+impl Leftovers {
     /// Kills what still runs, and removes all of it; idempotent. Blocking.
     ///
     /// The run folder goes last: as long as it is there, a later sweep tries again.

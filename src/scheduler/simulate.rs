@@ -204,8 +204,8 @@ pub fn survives(state: &ClusterState) -> Survives {
     }
 }
 
-/// A state at rest, and what has no place in it.
-struct Rest {
+/// A converged state, and the instances that it could not place.
+struct SettledState {
     state: ClusterState,
     unplaced: Vec<Unplaced>,
     unsettled: bool,
@@ -215,7 +215,7 @@ struct Rest {
 
 /// As it would be without anything happening: what is under way is finished first, so that it is
 /// not taken for a consequence.
-fn settle_present(state: &ClusterState) -> Rest {
+fn settle_present(state: &ClusterState) -> SettledState {
     let mut world = Copy::of(state);
     world.catch_up();
     world.settle(None)
@@ -295,7 +295,7 @@ impl Copy {
     }
 
     /// Plans until nothing changes. `dirty`: what has to be planned at first; `None` is all.
-    fn settle(mut self, dirty: Option<BTreeSet<AppKey>>) -> Rest {
+    fn settle(mut self, dirty: Option<BTreeSet<AppKey>>) -> SettledState {
         let mut agenda = match dirty {
             Some(dirty) => WorkQueue::of(&self.state, dirty),
             None => WorkQueue::full(),
@@ -327,12 +327,12 @@ impl Copy {
                 Some(at) => self.state.now = self.state.now.max(at),
                 None => {
                     let unplaced = unplaced.into_values().flatten().collect();
-                    return Rest { state: self.state, unplaced, unsettled: false, last };
+                    return SettledState { state: self.state, unplaced, unsettled: false, last };
                 }
             }
         }
         let unplaced = unplaced.into_values().flatten().collect();
-        Rest { state: self.state, unplaced, unsettled: true, last }
+        SettledState { state: self.state, unplaced, unsettled: true, last }
     }
 
     /// What was told to stop is gone, and what is being started for the first time is ready.
@@ -391,11 +391,11 @@ impl Copy {
     }
 }
 
-type Places = BTreeMap<(AppKey, String), Option<NodeName>>;
+type Placements = BTreeMap<(AppKey, String), Option<NodeName>>;
 
 /// Where each slot is that runs on a node which is up.
-fn places(state: &ClusterState) -> Places {
-    let mut places = Places::new();
+fn places(state: &ClusterState) -> Placements {
+    let mut places = Placements::new();
     for instance in state.instances().filter(|i| i.desired == Desired::Run) {
         let node = state.nodes.get(&instance.node);
         let up = node.filter(|node| node.status == NodeStatus::Up).map(|node| node.name.clone());
@@ -405,7 +405,7 @@ fn places(state: &ClusterState) -> Places {
     places
 }
 
-fn compare(before: &Rest, after: &Rest, start: Timestamp) -> Simulation {
+fn compare(before: &SettledState, after: &SettledState, start: Timestamp) -> Simulation {
     let (was, is) = (places(&before.state), places(&after.state));
     let moves = is.iter().filter_map(|((app, name), to)| {
         let to = to.clone()?;

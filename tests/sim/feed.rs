@@ -6,7 +6,7 @@ use nodectl::model::command::Touched;
 use nodectl::model::ids::ViewVersion;
 use nodectl::model::project::{self, Assignments};
 use nodectl::model::routes::{DeltaRefused, RoutingTable, TableDelta};
-use nodectl::node::loops::publish::{Tables, newer_assignments};
+use nodectl::node::publish::{Tables, newer_assignments};
 use std::rc::Rc;
 
 /// Those who follow one server's view.

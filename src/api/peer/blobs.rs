@@ -201,10 +201,10 @@ impl v1::blobs_server::Blobs for Blobs {
     }
 }
 
-type Piece = Result<Option<bytes::Bytes>, Status>;
+type ChunkResult = Result<Option<bytes::Bytes>, Status>;
 
 /// Reads ahead of the caller, no further than it takes; `None` is a good end.
-async fn send(mut reader: images::BlobReader, tell: mpsc::Sender<Piece>, place: OwnedSemaphorePermit) {
+async fn send(mut reader: images::BlobReader, tell: mpsc::Sender<ChunkResult>, place: OwnedSemaphorePermit) {
     let _place = place;
     loop {
         let next = blocking(move || Ok((reader.next(CHUNK_BYTES), reader))).await;

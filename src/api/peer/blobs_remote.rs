@@ -138,10 +138,14 @@ impl Peer for RemoteBlobs {
     }
 }
 
-type Piece = Result<Option<Bytes>, String>;
+type ChunkResult = Result<Option<Bytes>, String>;
 
 /// Passes chunks on until the end, which is `None`, or until nobody wants them.
-async fn receive(mut client: BlobsClient<Channel>, request: v1::FetchRequest, tell: mpsc::Sender<Piece>) {
+async fn receive(
+    mut client: BlobsClient<Channel>,
+    request: v1::FetchRequest,
+    tell: mpsc::Sender<ChunkResult>,
+) {
     let silent = || Err(format!("no data received for {} seconds", SILENCE.as_secs()));
     let mut chunks = match tokio::time::timeout(SILENCE, client.fetch(request)).await {
         Ok(Ok(chunks)) => chunks.into_inner(),
@@ -166,7 +170,7 @@ async fn receive(mut client: BlobsClient<Channel>, request: v1::FetchRequest, te
 
 /// The chunks as one stream, for a thread that may block.
 struct Incoming {
-    told: mpsc::Receiver<Piece>,
+    told: mpsc::Receiver<ChunkResult>,
     chunk: Bytes,
     is_over: bool,
 }

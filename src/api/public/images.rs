@@ -203,7 +203,12 @@ impl Api {
         self.until_stopped(futures_util::stream::unfold(Some(import), Import::step))
     }
 
-    async fn import_task(self, kind: Kind, mut chunks: Chunks, progress: Progress) -> Result<Brought, Fault> {
+    async fn import_task(
+        self,
+        kind: Kind,
+        mut chunks: Chunks,
+        progress: Progress,
+    ) -> Result<ImportResult, Fault> {
         let Some(first) = next(&mut chunks).await? else {
             return Err(Fault::Invalid("nothing was uploaded".into()));
         };
@@ -236,7 +241,7 @@ impl Api {
         let state = self.store.view().state;
         let notes = secured.into_iter().filter_map(|(_, secured)| secured.note).collect();
         let images = loaded.into_iter().map(|image| loaded_image(&state, image)).collect();
-        Ok(Brought { images, notes })
+        Ok(ImportResult { images, notes })
     }
 
     async fn receive(&self, first: Chunk, mut chunks: Chunks, progress: &Progress) -> Result<Upload, Fault> {
@@ -339,7 +344,7 @@ fn give_names(loaded: &mut [Loaded], name: Option<String>, kind: Kind) -> Result
 
 /// An import under way, as its caller sees it.
 struct Import {
-    task: AbortOnDropHandle<Result<Brought, Fault>>,
+    task: AbortOnDropHandle<Result<ImportResult, Fault>>,
     steps: watch::Receiver<Step>,
 }
 
@@ -372,13 +377,13 @@ impl Import {
     }
 }
 
-/// What came of an import.
-struct Brought {
+/// The images that an import produced, and notes for the user.
+struct ImportResult {
     images: Vec<v1::LoadedImage>,
     notes: Vec<String>,
 }
 
-fn done(brought: Brought, bytes: u64) -> v1::LoadProgress {
+fn done(brought: ImportResult, bytes: u64) -> v1::LoadProgress {
     v1::LoadProgress { stage: "done".into(), bytes, images: brought.images, notes: brought.notes }
 }
 

@@ -1,7 +1,7 @@
 //! Chooses the file for a path: index pages, `.html` left out, route prefixes and the single-page fallback.
 
 use super::file::{Opened, open};
-use super::path::Wanted;
+use super::path::RequestPath;
 use crate::model::manifest::site::{PREFIXES_VARIABLE, SPA_VARIABLE};
 use http::HeaderMap;
 use std::fs::File;
@@ -32,7 +32,7 @@ impl Site {
     }
 
     /// Returns the file to send with its name, or `Folder` if the URL needs a trailing slash.
-    pub fn locate(&self, wanted: &Wanted, headers: &HeaderMap) -> io::Result<(PathBuf, Opened)> {
+    pub fn locate(&self, wanted: &RequestPath, headers: &HeaderMap) -> io::Result<(PathBuf, Opened)> {
         let below_prefix = self.prefixes.iter().find_map(|prefix| wanted.path.strip_prefix(prefix).ok());
         let path = below_prefix.unwrap_or(&wanted.path);
         let file = |name: PathBuf| {

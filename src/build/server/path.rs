@@ -6,9 +6,9 @@ use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::PathBuf;
 
-/// Where a request's path leads.
+/// The file or directory that a request names.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Wanted {
+pub(super) struct RequestPath {
     /// Relative to the root; empty for the root itself.
     pub path: PathBuf,
     /// The path ended in a slash: a folder is meant.
@@ -24,7 +24,7 @@ pub(super) enum PathError {
 }
 
 /// Decodes the path of a request's target, which starts with a slash.
-pub(super) fn wanted(raw: &str) -> Result<Wanted, PathError> {
+pub(super) fn wanted(raw: &str) -> Result<RequestPath, PathError> {
     let rest = raw.strip_prefix('/').ok_or(PathError::Malformed)?;
     let as_folder = rest.is_empty() || rest.ends_with('/');
     let mut path = PathBuf::new();
@@ -37,7 +37,7 @@ pub(super) fn wanted(raw: &str) -> Result<Wanted, PathError> {
         }
         path.push(name);
     }
-    Ok(Wanted { path, as_folder })
+    Ok(RequestPath { path, as_folder })
 }
 
 fn decode(part: &str) -> Result<OsString, PathError> {
@@ -81,7 +81,7 @@ mod tests {
 
     #[test]
     fn paths_lead_below_the_root_or_nowhere() {
-        let found = |path: &str, as_folder| Ok(Wanted { path: path.into(), as_folder });
+        let found = |path: &str, as_folder| Ok(RequestPath { path: path.into(), as_folder });
         for (raw, expected) in [
             ("/", found("", true)),
             ("/a/b.html", found("a/b.html", false)),

@@ -4,7 +4,7 @@ use super::conditional::{Answer, Validators, decide};
 use super::connection::Activity;
 use super::file::{Content, Opened, open};
 use super::lookup::Site;
-use super::path::{PathError, Wanted, encoded, wanted};
+use super::path::{PathError, RequestPath, encoded, wanted};
 use super::types::{cache_control, content_type};
 use http::header::{
     ACCEPT_RANGES, ALLOW, CACHE_CONTROL, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, ETAG, HeaderValue,
@@ -42,7 +42,12 @@ pub(super) fn respond<B>(site: &Site, request: &Request<B>, activity: &Rc<Activi
     response
 }
 
-fn find<B>(site: &Site, request: &Request<B>, wanted: &Wanted, activity: &Rc<Activity>) -> Response<Content> {
+fn find<B>(
+    site: &Site,
+    request: &Request<B>,
+    wanted: &RequestPath,
+    activity: &Rc<Activity>,
+) -> Response<Content> {
     match site.locate(wanted, request.headers()) {
         Ok((name, Opened::File(file, validators))) => send(request, &name, file, validators, activity),
         Ok((_, Opened::Folder)) => redirect(request, wanted),
@@ -98,7 +103,7 @@ fn send<B>(
 
 /// To the same path with a slash. Built from the parts that were found to be harmless, so
 /// that it never leads to another host.
-fn redirect<B>(request: &Request<B>, wanted: &Wanted) -> Response<Content> {
+fn redirect<B>(request: &Request<B>, wanted: &RequestPath) -> Response<Content> {
     // A route with `strip_prefix` has removed the start of the path.
     let prefix = request
         .headers()

@@ -1,9 +1,12 @@
 //! Resolves the API address: `--addr`, then the saved login, then the default socket.
 
-use crate::cli::commands::nodes::login::{self, Login};
+use super::login::{self, Login};
 use crate::cli::failure::Failure;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+
+/// The port of the mesh.
+pub const PORT: u16 = 7400;
 
 /// Where to ask, and whether that was named or is the default.
 pub enum Address {
@@ -56,7 +59,7 @@ fn parse(text: &str) -> Result<Parsed, Failure> {
         let bare = bare.trim_end_matches('/');
         return bare
             .parse()
-            .or_else(|_| bare.parse().map(|ip| SocketAddr::new(ip, crate::cli::commands::nodes::enrol::PORT)))
+            .or_else(|_| bare.parse().map(|ip| SocketAddr::new(ip, PORT)))
             .map(Parsed::Mesh)
             .map_err(|_| {
                 Failure::usage(format!("the address {text:?} is not an IP address with a port")).hint(hint)

@@ -2,10 +2,10 @@
 
 pub(super) mod address;
 pub(super) mod follow;
+pub(super) mod login;
 pub(super) mod resolve;
 pub(super) mod upload;
 
-use super::commands::nodes::login::Login;
 use super::failure::Failure;
 use crate::proto::v1::apps_client::AppsClient;
 use crate::proto::v1::cluster_client::ClusterClient;
@@ -22,6 +22,7 @@ use crate::proto::v1::tokens_client::TokensClient;
 use crate::proto::v1::volumes_client::VolumesClient;
 use address::Address;
 use hyper_util::rt::TokioIo;
+use login::Login;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;

@@ -41,17 +41,17 @@ pub fn spawn_upload(produce: impl FnOnce(&mut dyn Write) -> anyhow::Result<()> +
 }
 
 impl Upload {
-    /// Splits off the chunks, for the request; [`Sending::drive`] then runs the call.
-    pub fn split(self) -> (ReceiverStream<Bytes>, Sending) {
-        (self.chunks, Sending { failed: self.failed })
+    /// Splits off the chunks, for the request; [`UploadTask::drive`] then runs the call.
+    pub fn split(self) -> (ReceiverStream<Bytes>, UploadTask) {
+        (self.chunks, UploadTask { failed: self.failed })
     }
 }
 
-pub struct Sending {
+pub struct UploadTask {
     failed: oneshot::Receiver<Failed>,
 }
 
-impl Sending {
+impl UploadTask {
     /// Runs the call that consumes the chunks.
     ///
     /// # Errors

@@ -1,8 +1,13 @@
 //! `nodectl completions SHELL`: made from the same tree as the help.
 
-use crate::cli::args::{Arguments, CompletionsArguments};
-use clap::CommandFactory;
+use crate::cli::args::Arguments;
+use clap::{Args, CommandFactory};
 use std::io::{self, Write};
+
+#[derive(Args, Debug)]
+pub struct CompletionsArguments {
+    pub shell: clap_complete::Shell,
+}
 
 pub fn run(args: CompletionsArguments) -> anyhow::Result<()> {
     // Into memory first: the generator panics where a reader goes away.

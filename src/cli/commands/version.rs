@@ -1,8 +1,7 @@
 //! `nodectl version`: prints the client and node versions.
 
-use crate::cli::args::OutputOnly;
 use crate::cli::client::{Client, request};
-use crate::cli::output::Out;
+use crate::cli::output::{Out, OutputOnly};
 use crate::cli::views;
 use crate::proto::v1::ClusterStatusRequest;
 

@@ -3,10 +3,31 @@
 pub(super) mod states;
 pub(super) mod units;
 
-use super::args::OutputArguments;
-use clap::ValueEnum;
+use clap::{Args, ValueEnum};
 use serde::Serialize;
 use std::io::{self, IsTerminal, Write};
+
+#[derive(Args, Debug, Clone, Copy, Default)]
+pub struct OutputArguments {
+    /// Output format; JSON field names are stable
+    #[arg(short = 'o', long = "output", value_enum, default_value_t = Format::Human, value_name = "FORMAT", hide_default_value = true)]
+    pub format: Format,
+}
+
+#[derive(Args, Debug)]
+pub struct OutputOnly {
+    #[command(flatten)]
+    pub output: OutputArguments,
+}
+
+#[derive(Args, Debug)]
+pub struct ReadArguments {
+    /// Read the node's local state, which may be stale, without contacting the leader
+    #[arg(long)]
+    pub stale: bool,
+    #[command(flatten)]
+    pub output: OutputArguments,
+}
 
 #[derive(ValueEnum, Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Format {

@@ -123,7 +123,7 @@ impl Token {
     pub fn new(view: &v1::TokenView) -> Self {
         let token = view.token.clone().unwrap_or_default();
         Self {
-            kind: crate::cli::commands::nodes::token::kind(token.kind),
+            kind: token_kind(token.kind),
             id: token.id,
             created_at: units::rfc3339(token.created_at_ms),
             created_by: token.created_by,
@@ -314,4 +314,15 @@ pub struct Voter {
     pub name: String,
     pub address: String,
     pub is_here: bool,
+}
+
+pub fn token_kind(kind: i32) -> &'static str {
+    match v1::TokenKind::try_from(kind) {
+        Ok(v1::TokenKind::Server) => "server",
+        Ok(v1::TokenKind::Worker) => "worker",
+        Ok(v1::TokenKind::Operator) => "operator",
+        Ok(v1::TokenKind::Metrics) => "metrics",
+        Ok(v1::TokenKind::Push) => "push",
+        _ => "unknown",
+    }
 }

@@ -94,8 +94,8 @@ impl Drop for Part {
     }
 }
 
-/// Who is asked in one fetch, and what came of it.
-pub(super) struct Asking<'a> {
+/// The peers of one fetch, and their results.
+pub(super) struct BlobFetch<'a> {
     pub store: &'a Store,
     pub limits: &'a Limits,
     peers: &'a [Arc<dyn Peer>],
@@ -111,22 +111,22 @@ struct Met {
     last: Option<String>,
 }
 
-/// Why a peer gave no more.
-enum Broke {
+/// Why a transfer from a peer ended early.
+enum TransferError {
     Peer(String),
     /// What it sent can't be the blob.
     Lied(String),
     Disk(io::Error),
 }
 
-impl<'a> Asking<'a> {
+impl<'a> BlobFetch<'a> {
     pub fn new(
         store: &'a Store,
         peers: &'a [Arc<dyn Peer>],
         limits: &'a Limits,
         progress: &'a (dyn Fn(u64) + Sync),
     ) -> Self {
-        Asking { store, limits, peers, met: Mutex::new(vec![Met::default(); peers.len()]), progress }
+        BlobFetch { store, limits, peers, met: Mutex::new(vec![Met::default(); peers.len()]), progress }
     }
 
     /// The blob, verified. `size` is what the image says; a document of which only the digest is
@@ -152,16 +152,16 @@ impl<'a> Asking<'a> {
                 };
                 match self.take_from(&*peer, &name, digest, size, part) {
                     Ok(()) => {}
-                    Err(Broke::Peer(why)) => {
+                    Err(TransferError::Peer(why)) => {
                         self.note(n, why, false);
                         continue;
                     }
-                    Err(Broke::Lied(why)) => {
+                    Err(TransferError::Lied(why)) => {
                         *slot = None;
                         self.note(n, why, true);
                         continue;
                     }
-                    Err(Broke::Disk(error)) => {
+                    Err(TransferError::Disk(error)) => {
                         *slot = None;
                         return Err(disk(error));
                     }
@@ -186,11 +186,12 @@ impl<'a> Asking<'a> {
         digest: &Digest,
         size: Option<u64>,
         part: &mut Part,
-    ) -> Result<(), Broke> {
+    ) -> Result<(), TransferError> {
         if size == Some(part.bytes) {
             return Ok(());
         }
-        let mut reader = peer.open(digest, part.bytes).map_err(|error| Broke::Peer(error.to_string()))?;
+        let mut reader =
+            peer.open(digest, part.bytes).map_err(|error| TransferError::Peer(error.to_string()))?;
         let most = size.unwrap_or(self.limits.max_document_bytes);
         let mut buffer = vec![0; BUFFER_BYTES];
         loop {
@@ -199,23 +200,23 @@ impl<'a> Asking<'a> {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
                 // Everything is here: whether it is right is seen next.
                 Err(_) if size == Some(part.bytes) => return Ok(()),
-                Err(error) => return Err(Broke::Peer(error.to_string())),
+                Err(error) => return Err(TransferError::Peer(error.to_string())),
             };
             if read == 0 {
                 return match size {
                     Some(size) if part.bytes < size => {
-                        Err(Broke::Peer(format!("it ended after {} of {size} bytes", part.bytes)))
+                        Err(TransferError::Peer(format!("it ended after {} of {size} bytes", part.bytes)))
                     }
                     _ => Ok(()),
                 };
             }
             if part.bytes + read as u64 > most {
-                return Err(Broke::Lied(format!("it sent more than {most} bytes")));
+                return Err(TransferError::Lied(format!("it sent more than {most} bytes")));
             }
             if !part.from.contains(name) {
                 part.from.insert(name.to_owned());
             }
-            part.add(&buffer[..read]).map_err(Broke::Disk)?;
+            part.add(&buffer[..read]).map_err(TransferError::Disk)?;
             (self.progress)(read as u64);
         }
     }

@@ -18,7 +18,7 @@ use super::limits::Limits;
 use super::store::{Pin, Store};
 use super::unpack::Unpacked;
 use crate::model::ids::Digest;
-use blob::Asking;
+use blob::BlobFetch;
 use std::collections::BTreeMap;
 use std::io::{self, Read};
 use std::sync::{Arc, Mutex};
@@ -64,7 +64,7 @@ impl Store {
         if let Ok(pin) = self.pin(manifest) {
             return Ok(Fetched { image: self.image(manifest)?, pin });
         }
-        let asking = Asking::new(self, peers, limits, progress);
+        let asking = BlobFetch::new(self, peers, limits, progress);
         let what = format!("image {manifest}");
         let refused = |fault: Fault| fault.into_error(&what, self.root());
         // Pinned before they are looked for: what is found here stays.
@@ -96,7 +96,7 @@ impl Store {
         }
         // The document limit is the one that bounds a download of unknown size.
         let limits = Limits { max_document_bytes: Limits::default().max_archive_bytes, ..Limits::default() };
-        let part = Asking::new(self, peers, &limits, &|_| {}).download(digest, None, &mut slot)?;
+        let part = BlobFetch::new(self, peers, &limits, &|_| {}).download(digest, None, &mut slot)?;
         self.publish_blob(digest, part.path())
     }
 
@@ -132,7 +132,7 @@ impl Store {
             Err(Error::NotFound(_) | Error::Damaged { .. }) => {}
             found => return found,
         }
-        let asking = Asking::new(self, peers, limits, &|_| {});
+        let asking = BlobFetch::new(self, peers, limits, &|_| {});
         Ok(asking.documents(manifest, &format!("image {manifest}"))?.image)
     }
 }
@@ -144,7 +144,7 @@ struct Documents {
     config_bytes: Vec<u8>,
 }
 
-impl Asking<'_> {
+impl BlobFetch<'_> {
     fn documents(&self, manifest: &Digest, what: &str) -> Result<Documents, Error> {
         let refused = |fault: Fault| fault.into_error(what, self.store.root());
         let manifest_bytes = self.document(manifest, None)?;

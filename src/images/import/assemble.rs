@@ -6,7 +6,7 @@ use super::super::limits::Limits;
 use super::super::platform::Platform;
 use super::super::store::{Staging, Store};
 use super::super::streams::{BUFFER_BYTES, Compression, HashingWriter, digest_bytes};
-use super::{Found, Imported};
+use super::{Imported, SourceImage};
 use oci_spec::image::ImageManifest;
 use serde_json::{Value, json};
 use std::fs::File;
@@ -62,7 +62,7 @@ pub(super) fn publish(
     staging.add_document(&image.manifest, &manifest_bytes)?;
     let pin = staging.publish(std::slice::from_ref(&image.manifest))?;
     let found =
-        Found { image, manifest_bytes, config_bytes, layers: Vec::new(), names: Vec::new(), tag: None };
+        SourceImage { image, manifest_bytes, config_bytes, layers: Vec::new(), names: Vec::new(), tag: None };
     Ok(found.into_imported(&pin))
 }
 

@@ -8,7 +8,7 @@ use super::super::error::{Doing, Fault, refuse, shown};
 use super::super::limits::Limits;
 use super::super::source::{Member, Source};
 use super::super::streams::{Compression, Metered, digest_bytes};
-use super::{Found, LayerSource, archive_name};
+use super::{LayerSource, SourceImage, archive_name};
 use crate::model::ids::Digest;
 use oci_spec::image::{ImageConfiguration, ImageManifest};
 use serde::{Deserialize, Serialize};
@@ -44,7 +44,7 @@ struct Pointer<'a> {
 }
 
 /// The images that `manifest.json` lists.
-pub(super) fn find(source: &Source, listing: &[u8], limits: &Limits) -> Result<Vec<Found>, Fault> {
+pub(super) fn find(source: &Source, listing: &[u8], limits: &Limits) -> Result<Vec<SourceImage>, Fault> {
     let saved: Vec<Saved> = document::json(listing, "manifest.json")?;
     if saved.is_empty() {
         refuse!("manifest.json lists no image");
@@ -52,7 +52,7 @@ pub(super) fn find(source: &Source, listing: &[u8], limits: &Limits) -> Result<V
     saved.iter().map(|saved| find_one(source, saved, limits)).collect()
 }
 
-fn find_one(source: &Source, saved: &Saved, limits: &Limits) -> Result<Found, Fault> {
+fn find_one(source: &Source, saved: &Saved, limits: &Limits) -> Result<SourceImage, Fault> {
     let config_name = &saved.config;
     let Some(config_bytes) = source.read_document(config_name, limits)? else {
         refuse!("the configuration {} is listed but missing", shown(config_name.as_bytes()));
@@ -81,7 +81,7 @@ fn find_one(source: &Source, saved: &Saved, limits: &Limits) -> Result<Found, Fa
         .flatten()
         .map(|name| archive_name(name))
         .collect::<Result<BTreeSet<_>, _>>()?;
-    Ok(Found {
+    Ok(SourceImage {
         image,
         manifest_bytes,
         config_bytes,

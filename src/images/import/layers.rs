@@ -5,7 +5,7 @@ use super::super::error::{Doing, Fault, refuse};
 use super::super::limits::Limits;
 use super::super::store::Staging;
 use super::super::unpack::Unpacked;
-use super::{Found, LayerSource, Progress};
+use super::{LayerSource, Progress, SourceImage};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read};
 use std::sync::Mutex;
@@ -33,7 +33,7 @@ enum Event {
 /// Stages every layer that the store does not have.
 pub(super) fn stage(
     staging: &mut Staging,
-    found: &[Found],
+    found: &[SourceImage],
     limits: &Limits,
     progress: &mut dyn FnMut(Progress),
 ) -> Result<(), Fault> {
@@ -95,7 +95,7 @@ pub(crate) fn check_sum(sum: Unpacked, limits: &Limits) -> Result<(), Fault> {
 }
 
 /// One job for each blob that is not in the store; the first of each content unpacks.
-fn plan(staging: &mut Staging, found: &[Found]) -> Result<Vec<Job>, Fault> {
+fn plan(staging: &mut Staging, found: &[SourceImage]) -> Result<Vec<Job>, Fault> {
     let mut jobs: Vec<Job> = Vec::new();
     let mut unpacking = BTreeSet::new();
     let mut planned = BTreeMap::new();

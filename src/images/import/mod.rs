@@ -60,7 +60,7 @@ pub struct Imported {
 }
 
 /// An image in a source, its documents verified, its layers not yet read.
-pub(super) struct Found {
+pub(super) struct SourceImage {
     pub image: Image,
     pub manifest_bytes: Vec<u8>,
     pub config_bytes: Vec<u8>,
@@ -119,7 +119,7 @@ impl Store {
 /// Unpacks the missing layers and publishes all images at once.
 fn store_images(
     mut staging: Staging,
-    found: Vec<Found>,
+    found: Vec<SourceImage>,
     limits: &Limits,
     progress: &mut dyn FnMut(Progress),
 ) -> Result<Vec<Imported>, Fault> {
@@ -133,7 +133,7 @@ fn store_images(
     Ok(found.into_iter().map(|one| one.into_imported(&pin)).collect())
 }
 
-impl Found {
+impl SourceImage {
     fn into_imported(self, pin: &Pin) -> Imported {
         Imported {
             names: self.names,
@@ -146,7 +146,7 @@ impl Found {
     }
 }
 
-fn find(source: &Source, limits: &Limits) -> Result<Vec<Found>, Problem> {
+fn find(source: &Source, limits: &Limits) -> Result<Vec<SourceImage>, Problem> {
     let layout = source.read_document("oci-layout", limits)?;
     let index = source.read_document("index.json", limits)?;
     let saved = source.read_document("manifest.json", limits)?;

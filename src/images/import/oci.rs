@@ -7,7 +7,7 @@ use super::super::limits::Limits;
 use super::super::name::ImageName;
 use super::super::source::Source;
 use super::select::{Selector, annotation};
-use super::{Found, LayerSource, Problem, archive_name};
+use super::{LayerSource, Problem, SourceImage, archive_name};
 use crate::model::ids::Digest;
 use oci_spec::image::Descriptor;
 use serde::Deserialize;
@@ -35,7 +35,7 @@ pub(super) fn find(
     layout: &[u8],
     index: &[u8],
     limits: &Limits,
-) -> Result<Vec<Found>, Problem> {
+) -> Result<Vec<SourceImage>, Problem> {
     let layout: LayoutFile = document::json(layout, "oci-layout")?;
     if !layout.version.starts_with("1.") {
         return Err(Fault::Refused(format!(
@@ -51,7 +51,7 @@ pub(super) fn find(
     }
     let read = |digest: &Digest, _| source.read_document(&blob_name(digest), limits);
     let mut selector = Selector::new(&read, limits);
-    let mut found: BTreeMap<Digest, Found> = BTreeMap::new();
+    let mut found: BTreeMap<Digest, SourceImage> = BTreeMap::new();
     for (label, descriptors) in groups {
         // A name means one image; entries without one may be several different images.
         let wanted = if label.name.is_some() { 1 } else { usize::MAX };

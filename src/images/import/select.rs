@@ -6,7 +6,7 @@ use super::super::error::{Fault, refuse, shown};
 use super::super::limits::Limits;
 use super::super::platform::Platform;
 use super::super::streams::digest_bytes;
-use super::{Found, Problem};
+use super::{Problem, SourceImage};
 use crate::model::ids::Digest;
 use oci_spec::image::Descriptor;
 use std::collections::BTreeSet;
@@ -33,7 +33,7 @@ pub(in crate::images) fn select_one(
     root: &[u8],
     read: ReadDocument<'_>,
     limits: &Limits,
-) -> Result<Found, Problem> {
+) -> Result<SourceImage, Problem> {
     let (descriptor, root_digest) = (document::describe(root)?, digest_bytes(root));
     let read = |digest: &Digest, kind| {
         if *digest == root_digest { Ok(Some(root.to_vec())) } else { read(digest, kind) }
@@ -66,7 +66,7 @@ impl<'a> Selector<'a> {
 
     /// Up to `wanted` images of the best-fitting platform, in the order of the index, without
     /// layer sources.
-    pub fn select(&mut self, descriptors: &[Descriptor], wanted: usize) -> Result<Vec<Found>, Fault> {
+    pub fn select(&mut self, descriptors: &[Descriptor], wanted: usize) -> Result<Vec<SourceImage>, Fault> {
         let mut fitting = Vec::new();
         for descriptor in descriptors {
             self.visit(descriptor, 1, &mut fitting)?;
@@ -93,7 +93,7 @@ impl<'a> Selector<'a> {
         &mut self,
         descriptor: &Descriptor,
         depth: usize,
-        fitting: &mut Vec<(u32, Found)>,
+        fitting: &mut Vec<(u32, SourceImage)>,
     ) -> Result<(), Fault> {
         self.descriptors_seen += 1;
         if self.descriptors_seen > MAX_DESCRIPTORS {
@@ -133,8 +133,14 @@ impl<'a> Selector<'a> {
         };
         // The index may be finer than the configuration, which often leaves the variant out.
         let rank = platform(descriptor).and_then(|listed| listed.rank_on(&self.machine)).unwrap_or(rank);
-        let found =
-            Found { image, manifest_bytes, config_bytes, layers: Vec::new(), names: Vec::new(), tag: None };
+        let found = SourceImage {
+            image,
+            manifest_bytes,
+            config_bytes,
+            layers: Vec::new(),
+            names: Vec::new(),
+            tag: None,
+        };
         fitting.push((rank, found));
         Ok(())
     }

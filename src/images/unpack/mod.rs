@@ -23,7 +23,7 @@ use super::error::{Doing, Fault, refuse, shown};
 use super::limits::Limits;
 use super::paths::{self, EntryTarget};
 use super::tar::{Entry, Kind, Reader};
-use root::{Directory, Found, Root};
+use root::{Directory, ExistingEntry, Root};
 use rustix::fs::{self, AtFlags, FileType, Mode, OFlags, Timespec};
 use rustix::io::Errno;
 use std::collections::BTreeSet;
@@ -134,9 +134,11 @@ impl Unpacker<'_> {
 
     fn make_folder(&mut self, entry: &Entry, parent: &Directory, name: &[u8]) -> Result<(), Fault> {
         let made = match root::look(parent.as_fd(), name)? {
-            Found::Some(FileType::Directory) => root::open_folder(parent.as_fd(), name)?,
-            Found::Nothing => root::make_folder(parent.as_fd(), name)?,
-            Found::Some(_) | Found::Whiteout => self.root.replace_with_folder(parent.as_fd(), name)?,
+            ExistingEntry::Some(FileType::Directory) => root::open_folder(parent.as_fd(), name)?,
+            ExistingEntry::Nothing => root::make_folder(parent.as_fd(), name)?,
+            ExistingEntry::Some(_) | ExistingEntry::Whiteout => {
+                self.root.replace_with_folder(parent.as_fd(), name)?
+            }
         };
         self.root.record_time(parent.join(name), Some(entry.mtime))?;
         attributes::set_on_descriptor(made.as_fd(), entry)
@@ -211,13 +213,13 @@ impl Unpacker<'_> {
         let target_folder = target_parent.as_fd();
         match root::look(target_folder, &target_name)? {
             // `linkat` links a symbolic link itself, never its target.
-            Found::Some(FileType::RegularFile | FileType::Fifo | FileType::Symlink) => {}
-            Found::Some(other) => refuse!("it is a hard link to {}", root::named(other)),
-            Found::Whiteout => refuse!("it is a hard link to {}, a whiteout", shown(&entry.link)),
-            Found::Nothing if self.skipped_devices.contains(&target_parent.join(&target_name)) => {
+            ExistingEntry::Some(FileType::RegularFile | FileType::Fifo | FileType::Symlink) => {}
+            ExistingEntry::Some(other) => refuse!("it is a hard link to {}", root::named(other)),
+            ExistingEntry::Whiteout => refuse!("it is a hard link to {}, a whiteout", shown(&entry.link)),
+            ExistingEntry::Nothing if self.skipped_devices.contains(&target_parent.join(&target_name)) => {
                 return Ok(());
             }
-            Found::Nothing => return missing(),
+            ExistingEntry::Nothing => return missing(),
         }
         if root::same_file(folder, name, target_folder, &target_name)? {
             return Ok(());
@@ -234,11 +236,11 @@ impl Unpacker<'_> {
         let folder = self.root.folder(parent)?;
         let folder = folder.as_fd();
         match root::look(folder, name)? {
-            Found::Nothing => root::make_whiteout(folder, name),
-            Found::Some(FileType::Directory) => {
+            ExistingEntry::Nothing => root::make_whiteout(folder, name),
+            ExistingEntry::Some(FileType::Directory) => {
                 attributes::set_opaque(root::open_folder(folder, name)?.as_fd())
             }
-            Found::Some(_) | Found::Whiteout => Ok(()),
+            ExistingEntry::Some(_) | ExistingEntry::Whiteout => Ok(()),
         }
     }
 }

@@ -25,9 +25,9 @@ pub(super) const FOLDER_MODE: u32 = 0o755;
 /// Links followed in one path; the kernel's own limit.
 const MAX_LINKS: usize = 40;
 
-/// What stands at a name.
+/// The entry that a path already has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Found {
+pub(super) enum ExistingEntry {
     Nothing,
     Some(FileType),
     /// A whiteout that this layer's archive asked for.
@@ -143,9 +143,11 @@ impl<'a> Root<'a> {
                 false => lower.entry(&name),
             };
             let target = match (look(parent.as_fd(), &name)?, below) {
-                (Found::Some(FileType::Symlink), _) => read_link(parent.as_fd(), &name)?,
-                (Found::Nothing, LowerEntry::Symlink(target)) => target,
-                (found, _) if missing == Missing::Stop && found != Found::Some(FileType::Directory) => {
+                (ExistingEntry::Some(FileType::Symlink), _) => read_link(parent.as_fd(), &name)?,
+                (ExistingEntry::Nothing, LowerEntry::Symlink(target)) => target,
+                (found, _)
+                    if missing == Missing::Stop && found != ExistingEntry::Some(FileType::Directory) =>
+                {
                     return Ok(None);
                 }
                 (found, below) => {
@@ -171,18 +173,18 @@ impl<'a> Root<'a> {
         &mut self,
         parent: &Directory,
         name: &[u8],
-        found: Found,
+        found: ExistingEntry,
         below: LowerEntry,
     ) -> Result<(Rc<Directory>, Lower), Fault> {
         let path = parent.join(name);
         let fd = match found {
-            Found::Some(FileType::Directory) => open_folder(parent.as_fd(), name)?,
-            Found::Some(other) => refuse!("its parent {} is {}", shown(&path), named(other)),
-            Found::Whiteout => {
+            ExistingEntry::Some(FileType::Directory) => open_folder(parent.as_fd(), name)?,
+            ExistingEntry::Some(other) => refuse!("its parent {} is {}", shown(&path), named(other)),
+            ExistingEntry::Whiteout => {
                 self.record_time(path.clone(), Some((0, 0)))?;
                 self.replace_with_folder(parent.as_fd(), name)?
             }
-            Found::Nothing => {
+            ExistingEntry::Nothing => {
                 self.record_time(path.clone(), None)?;
                 let fd = make_folder(parent.as_fd(), name)?;
                 if let LowerEntry::Directory(_, metadata) = &below {
@@ -248,14 +250,14 @@ impl<'a> Root<'a> {
     }
 }
 
-pub(super) fn look(folder: BorrowedFd<'_>, name: &[u8]) -> Result<Found, Fault> {
+pub(super) fn look(folder: BorrowedFd<'_>, name: &[u8]) -> Result<ExistingEntry, Fault> {
     match fs::statat(folder, name, AtFlags::SYMLINK_NOFOLLOW) {
         Ok(stat) => Ok(match FileType::from_raw_mode(stat.st_mode) {
             // The only devices in a layer's folder are the whiteouts that we make.
-            FileType::CharacterDevice => Found::Whiteout,
-            kind => Found::Some(kind),
+            FileType::CharacterDevice => ExistingEntry::Whiteout,
+            kind => ExistingEntry::Some(kind),
         }),
-        Err(Errno::NOENT) => Ok(Found::Nothing),
+        Err(Errno::NOENT) => Ok(ExistingEntry::Nothing),
         Err(error) => Err(error).doing(|| format!("look at {}", shown(name))),
     }
 }

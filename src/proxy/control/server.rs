@@ -44,8 +44,8 @@ pub struct Control {
     pub program: String,
 }
 
-/// What a proxy must know from its first request on.
-pub struct First {
+/// The state that a proxy needs before its first request.
+pub struct InitialState {
     pub table: Option<RoutingTable>,
     pub closed_gates: Vec<wire::CloseGate>,
     pub identity: Option<wire::Identity>,
@@ -73,7 +73,7 @@ impl Drop for Link {
 /// The control socket or the signals can't be had.
 pub async fn run(
     mut control: Control,
-    first: First,
+    first: InitialState,
     mut troubles: mpsc::Receiver<wire::Trouble>,
     ready: impl FnOnce(),
 ) -> io::Result<()> {

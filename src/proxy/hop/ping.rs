@@ -30,7 +30,7 @@ pub type Verdict = (NodeId, bool);
 /// Watches the peers that matter.
 #[derive(Debug)]
 pub struct Pinger {
-    watched: BTreeMap<NodeId, Watched>,
+    watched: BTreeMap<NodeId, PingTask>,
     tls: watch::Receiver<Option<Arc<Tls>>>,
     interval: Duration,
     /// From the ping on.
@@ -39,12 +39,12 @@ pub struct Pinger {
 }
 
 #[derive(Debug)]
-struct Watched {
+struct PingTask {
     hops: Vec<String>,
     task: AbortHandle,
 }
 
-impl Drop for Watched {
+impl Drop for PingTask {
     fn drop(&mut self) {
         self.task.abort();
     }
@@ -86,13 +86,13 @@ impl Pinger {
             let Some(hops) = hops(&node) else { continue };
             if !self.watched.contains_key(&node) {
                 let task = tokio::spawn(self.watch(node, hops)).abort_handle();
-                self.watched.insert(node, Watched { hops: hops.clone(), task });
+                self.watched.insert(node, PingTask { hops: hops.clone(), task });
             }
         }
     }
 
     fn watch(&self, node: NodeId, hops: &[String]) -> impl Future<Output = ()> + use<> {
-        let one = One {
+        let one = PeerMonitor {
             node,
             addresses: hops.iter().filter_map(|hop| hop.parse().ok()).collect(),
             interval: self.interval,
@@ -104,8 +104,8 @@ impl Pinger {
     }
 }
 
-/// One peer that is watched.
-struct One {
+/// The ping state of one peer.
+struct PeerMonitor {
     node: NodeId,
     addresses: Vec<SocketAddr>,
     interval: Duration,
@@ -114,7 +114,7 @@ struct One {
     verdicts: mpsc::UnboundedSender<Verdict>,
 }
 
-impl One {
+impl PeerMonitor {
     async fn run(mut self, mut tls: watch::Receiver<Option<Arc<Tls>>>) {
         loop {
             let Ok(current) = tls.wait_for(Option::is_some).await.map(|tls| tls.clone()) else { return };

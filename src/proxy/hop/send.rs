@@ -9,7 +9,9 @@ use crate::model::ids::ViewVersion;
 use crate::proxy::http::body::{Outgoing, Source};
 use crate::proxy::http::pages::Problem;
 use crate::proxy::upstream::backend::{Backend, Lease};
-use crate::proxy::upstream::exchange::{By, Exchanged, Failure, UpstreamRequest, error_chain, in_time};
+use crate::proxy::upstream::exchange::{
+    By, Failure, UpstreamRequest, UpstreamResponse, error_chain, in_time,
+};
 use bytes::Bytes;
 use http::{Request, Response};
 use http_body_util::BodyExt;
@@ -30,7 +32,7 @@ pub async fn attempt(
     peer: &Rc<Peer>,
     ask: &UpstreamRequest,
     another: impl Fn() -> bool,
-) -> Result<Exchanged, Failure> {
+) -> Result<UpstreamResponse, Failure> {
     let limits = worker.limits();
     let backend = Rc::clone(lease.backend());
     let request = head::request(ask, backend.key).map_err(|error| {
@@ -77,7 +79,10 @@ pub async fn attempt(
                 true => whole_if_short(&mut response, peer, &another).await?,
                 false => Vec::new(),
             };
-            Ok(Exchanged { held, ..Exchanged::new(response, Source::There(stream), lease, feed) })
+            Ok(UpstreamResponse {
+                held,
+                ..UpstreamResponse::new(response, Source::There(stream), lease, feed)
+            })
         }
         Some(Err(error)) => {
             ask.record_cause(format!(

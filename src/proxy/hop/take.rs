@@ -13,7 +13,7 @@ use crate::proxy::http::guard::Watched;
 use crate::proxy::http::headers;
 use crate::proxy::http::pages::Problem;
 use crate::proxy::upstream::balance::Balance;
-use crate::proxy::upstream::exchange::{Backends, Exchanged, Failed, UpstreamRequest, exchange};
+use crate::proxy::upstream::exchange::{Backends, Failed, UpstreamRequest, UpstreamResponse, exchange};
 use ::bytes::Bytes;
 use http::header::{CONNECTION, UPGRADE};
 use http::{HeaderValue, Request, Response, StatusCode, Version};
@@ -160,11 +160,11 @@ async fn handle(
 fn answer(
     worker: &Worker,
     sender: &Rc<Sender>,
-    exchanged: Exchanged,
+    exchanged: UpstreamResponse,
     raw: Option<Incoming>,
     active: Active,
 ) -> Response<Reply> {
-    let Exchanged { mut response, source, lease, .. } = exchanged;
+    let UpstreamResponse { mut response, source, lease, .. } = exchanged;
     let counters = Rc::clone(&worker.hop_counters);
     let upgraded = response.status() == StatusCode::SWITCHING_PROTOCOLS;
     headers::prepare_response(response.headers_mut(), upgraded);

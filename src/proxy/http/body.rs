@@ -64,7 +64,7 @@ pub enum Cut {
 pub struct Upload {
     body: RefCell<Incoming>,
     length: Option<u64>,
-    kept: RefCell<Kept>,
+    kept: RefCell<ReplayBuffer>,
     /// Of those that were begun, the one that may take from the body.
     attempt: Cell<u32>,
     /// The kept piece that it sends next; beyond them comes the body itself.
@@ -77,9 +77,9 @@ pub struct Upload {
     counters: Rc<ServiceCounters>,
 }
 
-/// The beginning of an upload.
+/// The start of a request body, kept for a retry.
 #[derive(Debug)]
-struct Kept {
+struct ReplayBuffer {
     pieces: Vec<Piece>,
     bytes: usize,
     /// Nothing that was taken is missing.
@@ -93,7 +93,7 @@ enum Piece {
     Trailers(HeaderMap),
 }
 
-impl Kept {
+impl ReplayBuffer {
     fn keep(&mut self, frame: &Frame<Bytes>) {
         if !self.whole {
             return;
@@ -119,7 +119,7 @@ impl Kept {
     }
 }
 
-impl Drop for Kept {
+impl Drop for ReplayBuffer {
     fn drop(&mut self) {
         self.forget();
     }
@@ -129,7 +129,7 @@ impl Upload {
     /// `in_all` counts what all uploads of the worker keep.
     pub fn new(body: Incoming, counters: Rc<ServiceCounters>, in_all: Rc<Cell<usize>>) -> Self {
         let length = body.size_hint().exact();
-        let kept = Kept { pieces: Vec::new(), bytes: 0, whole: true, in_all };
+        let kept = ReplayBuffer { pieces: Vec::new(), bytes: 0, whole: true, in_all };
         Self {
             body: RefCell::new(body),
             length,

@@ -13,10 +13,10 @@ use crate::proxy::hop;
 use crate::proxy::inside::Entered;
 use crate::proxy::routing::forwarded::Origin;
 use crate::proxy::routing::{Route, compress};
-use crate::proxy::stats::{Unanswered, count};
+use crate::proxy::stats::{InFlightGuard, count};
 use crate::proxy::table::Service;
 use crate::proxy::upstream;
-use crate::proxy::upstream::exchange::{Backends, Exchanged, Failed, UpstreamRequest, exchange};
+use crate::proxy::upstream::exchange::{Backends, Failed, UpstreamRequest, UpstreamResponse, exchange};
 use crate::proxy::upstream::idle_timeout::IdleTimeout;
 use crate::proxy::upstream::{pending, sticky};
 use crate::proxy::worker::{ConnectionRegistration, Worker};
@@ -232,7 +232,7 @@ impl Call<'_> {
         if worker.is_crowded_by(&service.counters) && Box::pin(worker.turns_away(&service.counters)).await {
             return self.refuse(&Problem::Crowded, None, active);
         }
-        let unanswered = Unanswered::new(&service.counters);
+        let unanswered = InFlightGuard::new(&service.counters);
         let result = if service.queue.moves() {
             Err(Failed { problem: Problem::NothingReady, sent: false, nobody_left: true })
         } else {
@@ -264,7 +264,7 @@ impl Call<'_> {
     fn respond(
         &self,
         ask: &UpstreamRequest,
-        mut exchanged: Exchanged,
+        mut exchanged: UpstreamResponse,
         on_upgrade: Option<OnUpgrade>,
         mut active: Active,
     ) -> Response<Reply> {
@@ -311,11 +311,11 @@ impl Call<'_> {
 fn answer(
     client: &Rc<Client>,
     service: &Service,
-    exchanged: Exchanged,
+    exchanged: UpstreamResponse,
     on_upgrade: Option<OnUpgrade>,
     mut active: Active,
 ) -> Response<Reply> {
-    let Exchanged { mut response, source, lease, feed, held, .. } = exchanged;
+    let UpstreamResponse { mut response, source, lease, feed, held, .. } = exchanged;
     let counters = Rc::clone(&service.counters);
     let by_hop = hop::upgraded_to(response.headers()).filter(|_| matches!(source, Source::There(_)));
     if let Some(protocol) = by_hop {

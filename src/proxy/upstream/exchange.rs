@@ -133,9 +133,9 @@ impl UpstreamRequest {
     }
 }
 
-/// A backend's answer, and what it came on.
+/// A backend's response and its connection.
 #[derive(Debug)]
-pub struct Exchanged {
+pub struct UpstreamResponse {
     pub response: Response<Incoming>,
     pub source: Source,
     pub lease: Lease,
@@ -147,7 +147,7 @@ pub struct Exchanged {
     pub attempt: Attempt,
 }
 
-impl Exchanged {
+impl UpstreamResponse {
     pub fn new(response: Response<Incoming>, source: Source, lease: Lease, feed: Option<hop::Feed>) -> Self {
         Self { response, source, lease, feed, held: Vec::new(), attempt: Attempt::default() }
     }
@@ -210,7 +210,7 @@ pub async fn exchange(
     counters: &ServiceCounters,
     ask: &UpstreamRequest,
     began: Option<Instant>,
-) -> Result<Exchanged, Failed> {
+) -> Result<UpstreamResponse, Failed> {
     let mut drawn = backends.with(|balance| balance.draw(ask.had));
     let (mut tried, mut broken, mut closed, mut sent) = (Vec::new(), 0, 0, false);
     let mut problem = Problem::NothingReady;
@@ -245,7 +245,7 @@ pub async fn exchange(
                 }
                 worker.budget_earned();
                 note(worker, backends, counters, &backend, !exchanged.response.status().is_server_error());
-                return Ok(Exchanged { attempt: heard, ..exchanged });
+                return Ok(UpstreamResponse { attempt: heard, ..exchanged });
             }
             Err(failure) => failure,
         };
@@ -324,7 +324,7 @@ async fn send(
     tried: &[Key],
     ask: &UpstreamRequest,
     anew: bool,
-) -> Result<Exchanged, Failure> {
+) -> Result<UpstreamResponse, Failure> {
     ask.last_backend.set(Some((backend.key.0, backend.release)));
     let lease = backend.lease();
     let ended = match &backend.way {
@@ -377,7 +377,7 @@ async fn here(
     lease: Lease,
     ask: &UpstreamRequest,
     anew: bool,
-) -> Result<Exchanged, Failure> {
+) -> Result<UpstreamResponse, Failure> {
     let backend = Rc::clone(lease.backend());
     let kept = if anew { None } else { backend.take_idle(ask.may_happen_twice() && ask.upload.is_none()) };
     let was_kept = kept.is_some();
@@ -396,7 +396,7 @@ async fn here(
         Some(Ok(response)) => {
             backend.answered();
             sender.upload = ask.upload.clone().map(|upload| (upload, response.status()));
-            return Ok(Exchanged::new(response, Source::Here(sender), lease, None));
+            return Ok(UpstreamResponse::new(response, Source::Here(sender), lease, None));
         }
         Some(Err(error)) => error,
     };

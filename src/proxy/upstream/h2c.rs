@@ -8,7 +8,7 @@ use crate::proxy::stats::count;
 use crate::proxy::tick;
 use crate::proxy::upstream::backend::{Backend, Lease};
 use crate::proxy::upstream::exchange::{
-    By, Exchanged, Failure, UpstreamRequest, connect_failed, error_chain, in_time,
+    By, Failure, UpstreamRequest, UpstreamResponse, connect_failed, error_chain, in_time,
 };
 use crate::proxy::worker::Worker;
 use http::header::{CONNECTION, HOST};
@@ -102,7 +102,11 @@ impl Pool {
 ///
 /// # Errors
 /// The app did not respond.
-pub async fn attempt(worker: &Worker, lease: Lease, ask: &UpstreamRequest) -> Result<Exchanged, Failure> {
+pub async fn attempt(
+    worker: &Worker,
+    lease: Lease,
+    ask: &UpstreamRequest,
+) -> Result<UpstreamResponse, Failure> {
     let backend = Rc::clone(lease.backend());
     let connection = backend.h2c.get(&backend, ask.connect_timeout(worker)).await;
     let connection = connection.map_err(|error| connect_failed(worker, &backend, ask, &error))?;
@@ -120,7 +124,7 @@ pub async fn attempt(worker: &Worker, lease: Lease, ask: &UpstreamRequest) -> Re
             Some(Ok(response)) => {
                 backend.answered();
                 connection.has_answered.set(true);
-                return Ok(Exchanged::new(response, Source::Multiplexed(connection), lease, None));
+                return Ok(UpstreamResponse::new(response, Source::Multiplexed(connection), lease, None));
             }
             Some(Err(error)) => error,
         };

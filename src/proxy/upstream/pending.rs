@@ -11,7 +11,7 @@
 //! here already, and counts. Only the proxy to which the client came lets it wait: the owner at the end of a hop
 //! answers at once.
 
-use super::exchange::{Backends, Exchanged, Failed, UpstreamRequest, exchange};
+use super::exchange::{Backends, Failed, UpstreamRequest, UpstreamResponse, exchange};
 use crate::model::ids::AppKey;
 use crate::proxy::hop::STREAM_WINDOW;
 use crate::proxy::http::guard::Watched;
@@ -191,10 +191,10 @@ impl Drop for Turn {
     }
 }
 
-/// One more in a service's figures for as long as it waits.
-struct Waits(Rc<ServiceCounters>, Rc<Cell<usize>>);
+/// Counts a request as waiting until it is dropped.
+struct WaitingGuard(Rc<ServiceCounters>, Rc<Cell<usize>>);
 
-impl Waits {
+impl WaitingGuard {
     fn new(worker: &Worker, counters: &Rc<ServiceCounters>) -> Self {
         count(&counters.waited, 1);
         count(&counters.waiting, 1);
@@ -203,7 +203,7 @@ impl Waits {
     }
 }
 
-impl Drop for Waits {
+impl Drop for WaitingGuard {
     fn drop(&mut self) {
         self.0.waiting.set(self.0.waiting.get() - 1);
         self.1.set(self.1.get() - 1);
@@ -228,7 +228,7 @@ pub async fn wait(
     ask: &UpstreamRequest,
     began: Instant,
     mut failed: Failed,
-) -> Result<Exchanged, Failed> {
+) -> Result<UpstreamResponse, Failed> {
     let most = worker.limits().instance_timeout;
     let mut service = Rc::clone(service);
     loop {
@@ -240,7 +240,7 @@ pub async fn wait(
             return exchange(worker, Backends::Of(&service), &service.counters, ask, Some(Instant::now()))
                 .await;
         };
-        let waits = Waits::new(worker, &service.counters);
+        let waits = WaitingGuard::new(worker, &service.counters);
         let turn = service.queue.join();
         let turn = tokio::select! {
             // An error: nobody is coming any more.

@@ -98,7 +98,7 @@ pub(crate) enum Error {
 
 impl Error {
     /// libcontainer hands on the outermost of its reasons ("failed to prepare rootfs"), and logs the innermost.
-    fn explained(self, told: &Told) -> Self {
+    fn explained(self, told: &ErrorCapture) -> Self {
         let Error::Libcontainer(error) = &self else { return self };
         let why = crate::runtime::shim::chain(error);
         match told.first().filter(|first| !says(&why, first)) {
@@ -114,11 +114,10 @@ fn says(why: &str, more: &str) -> bool {
     more.contains(innermost) || why.contains(more)
 }
 
-/// What libcontainer logs as errors, in all of its processes: they are forked, and a file in memory is the same for
-/// each.
-struct Told(File);
+/// Captures libcontainer's error log in a memory file, which its forked processes share.
+struct ErrorCapture(File);
 
-impl Told {
+impl ErrorCapture {
     fn new() -> io::Result<Self> {
         let file = rustix::fs::memfd_create("nodectl-told", rustix::fs::MemfdFlags::CLOEXEC)?;
         Ok(Self(File::from(file)))
@@ -149,7 +148,7 @@ impl Told {
 /// # Errors
 /// The kernel or libcontainer refuses something that the specification wants.
 pub(crate) fn make(spec: Spec, bundle: Bundle<'_>) -> Result<i32, Error> {
-    let told = Told::new().map_err(Error::Write)?;
+    let told = ErrorCapture::new().map_err(Error::Write)?;
     let dispatch = told.dispatch().map_err(Error::Write)?;
     let made = tracing::dispatcher::with_default(&dispatch, || build(spec, bundle));
     made.map_err(|error| error.explained(&told))

@@ -27,12 +27,12 @@ pub struct Reader {
     /// The file being read and how far; `None` before the first file exists.
     at: Option<(FileName, u64)>,
     torn: Vec<u8>,
-    only: Option<Only>,
+    only: Option<InstanceFilter>,
 }
 
 /// One instance's part of a slot's log.
 #[derive(Debug)]
-struct Only {
+struct InstanceFilter {
     data_dir: PathBuf,
     instance: u64,
     /// Earlier attempts are passed over; `None` until the first look says which is the last.
@@ -47,8 +47,11 @@ impl Reader {
     /// What one instance has written and will write, with all its attempts or from the last
     /// on. It may not have written yet.
     pub fn of_instance(data_dir: &Path, instance: u64, earlier_attempts: bool) -> Self {
-        let only =
-            Only { data_dir: data_dir.to_owned(), instance, from_attempt: earlier_attempts.then_some(0) };
+        let only = InstanceFilter {
+            data_dir: data_dir.to_owned(),
+            instance,
+            from_attempt: earlier_attempts.then_some(0),
+        };
         Self { dir: PathBuf::new(), at: None, torn: Vec::new(), only: Some(only) }
     }
 

@@ -31,16 +31,16 @@ pub struct Host {
     veth_prefix: String,
     allowed_gateway_ports: Vec<(Proto, u16)>,
     people: BTreeSet<u16>,
-    inside: Mutex<Lead>,
+    inside: Mutex<Redirects>,
     /// Present if this node enabled forwarding.
     forwarding_guard: Option<Table>,
     /// Other containers' bridges, as the tables that were last written have them.
     known_bridges: Mutex<Option<BTreeSet<String>>>,
 }
 
-/// Where containers are led, and for which addresses and ports.
+/// The redirects to the proxy, with their addresses and ports.
 #[derive(Debug, Default)]
-struct Lead {
+struct Redirects {
     to: Option<Inside>,
     /// `None`: not known yet; what the kernel has stays.
     served: Option<BTreeSet<SocketAddrV4>>,
@@ -100,7 +100,7 @@ impl Host {
             veth_prefix: format!("nv{}-", config.tag),
             allowed_gateway_ports: config.allowed_gateway_ports.clone(),
             people: config.people_ports.iter().copied().collect(),
-            inside: Mutex::new(Lead { to: config.inside, served: None, members: None }),
+            inside: Mutex::new(Redirects { to: config.inside, served: None, members: None }),
             known_bridges: Mutex::default(),
         })
     }
@@ -142,7 +142,7 @@ impl Host {
         Ok(())
     }
 
-    fn inside(&self) -> MutexGuard<'_, Lead> {
+    fn inside(&self) -> MutexGuard<'_, Redirects> {
         self.inside.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

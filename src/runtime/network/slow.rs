@@ -72,7 +72,7 @@ pub fn start(cable: (u32, &str), patch: (u32, &str), lag: Lag, seed: u64) -> io:
     let detour = Detour(Arc::new(Mutex::new(lag)));
     let (carried, name) = (detour.clone(), patch.1.to_owned());
     std::thread::Builder::new().name(format!("slow {}", cable.1)).spawn(move || {
-        let ended = carry(&machine, &switch, &carried, Dice(seed));
+        let ended = carry(&machine, &switch, &carried, LossGenerator(seed));
         tracing::debug!(patch = name, ?ended, "a slow cable is gone");
         // It goes by itself when the namespace does.
         let _ = Socket::route().and_then(|mut route| links::delete(&mut route, &name));
@@ -110,7 +110,7 @@ fn tap(link: u32) -> io::Result<OwnedFd> {
 }
 
 /// Until a link is gone, which is the error.
-fn carry(machine: &OwnedFd, switch: &OwnedFd, detour: &Detour, mut dice: Dice) -> io::Result<()> {
+fn carry(machine: &OwnedFd, switch: &OwnedFd, detour: &Detour, mut dice: LossGenerator) -> io::Result<()> {
     let mut buffer = vec![0; FRAME];
     let (mut held, mut held_bytes) = (VecDeque::<(Instant, Vec<u8>)>::new(), 0);
     loop {
@@ -186,9 +186,9 @@ fn is_ip(frame: &[u8]) -> bool {
 }
 
 /// SplitMix64 (Steele, Lea and Flood, 2014).
-struct Dice(u64);
+struct LossGenerator(u64);
 
-impl Dice {
+impl LossGenerator {
     fn falls(&mut self, percent: u8) -> bool {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
@@ -205,7 +205,7 @@ mod tests {
     #[test]
     fn as_many_are_lost_as_was_said() {
         for (percent, expected) in [(0, 0..=0), (30, 2700..=3300), (100, 10_000..=10_000)] {
-            let mut dice = Dice(11);
+            let mut dice = LossGenerator(11);
             let lost = (0..10_000).filter(|_| dice.falls(percent)).count();
             assert!(expected.contains(&lost), "{lost} of 10000 at {percent} %");
         }

@@ -13,7 +13,7 @@ use super::args::Create;
 use super::foreground::own_pipes;
 use super::log::{Log, timestamp};
 use super::record::{Container, Record, Status, boot_id, mount_of, refuse_taken};
-use super::signal::HeldBack;
+use super::signal::BlockedSignals;
 use super::{Error, adapt, config, propagation};
 use crate::runtime::cgroup::device_filter;
 use crate::runtime::cgroup::{self, CgroupPath, Layout};
@@ -75,7 +75,7 @@ pub(super) fn create(
     };
     let mut container = Container::make(root, record, &config.text)?;
     let others = sys::children();
-    let signals = HeldBack::new().map_err(|error| Error::io("hold back signals", error))?;
+    let signals = BlockedSignals::new().map_err(|error| Error::io("hold back signals", error))?;
     let made = fork_and_make(&mut container, spec, filters, keep_fds, (args, streams), &signals);
     made.inspect_err(|_| undo(&container, &others, log))?;
     container.unlock();
@@ -104,7 +104,7 @@ fn fork_and_make(
     filters: Filters,
     keep_fds: i32,
     (args, streams): (&Create, Option<[OwnedFd; 3]>),
-    signals: &HeldBack,
+    signals: &BlockedSignals,
 ) -> Result<(), Error> {
     let devices = device_rules(&spec);
     let waits_for_memory = waits_for_memory(&spec);
@@ -191,7 +191,7 @@ fn follow(
     container: &mut Container,
     socket: OwnedFd,
     agent: Option<&Agent>,
-    signals: &HeldBack,
+    signals: &BlockedSignals,
 ) -> Result<i32, Error> {
     let mut socket = Some(socket);
     loop {

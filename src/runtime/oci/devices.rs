@@ -56,8 +56,8 @@ pub(super) fn scaffold() -> oci_spec::Result<[Mount; 2]> {
     Ok([cover("/")?, cover(DEV)?])
 }
 
-/// Something in the scaffold's /dev, and its path from there.
-enum Made {
+/// An entry of the temporary /dev, with its relative path.
+enum DevEntry {
     Folder(PathBuf),
     Link(PathBuf, PathBuf),
     /// A device or a file, as a mount of its own.
@@ -92,7 +92,7 @@ fn look_at(folder: &OwnedFd, name: impl rustix::path::Arg) -> Result<Statx, Errn
     rustix::fs::statx(folder, name, flags, StatxFlags::BASIC_STATS | StatxFlags::MNT_ID)
 }
 
-fn gather(folder: &OwnedFd, path: &Path, made: &mut Vec<Made>) -> io::Result<()> {
+fn gather(folder: &OwnedFd, path: &Path, made: &mut Vec<DevEntry>) -> io::Result<()> {
     let open = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
     for entry in Dir::new(rustix::fs::openat(folder, ".", open, Mode::empty())?)? {
         let entry = entry?;
@@ -107,24 +107,24 @@ fn gather(folder: &OwnedFd, path: &Path, made: &mut Vec<Made>) -> io::Result<()>
             | OpenTreeFlags::AT_SYMLINK_NOFOLLOW;
         match FileType::from_raw_mode(found.stx_mode.into()) {
             FileType::Directory => {
-                made.push(Made::Folder(path.clone()));
+                made.push(DevEntry::Folder(path.clone()));
                 gather(&rustix::fs::openat(folder, name, PLACE, Mode::empty())?, &path, made)?;
             }
             FileType::Symlink => {
                 let leads_to = rustix::fs::readlinkat(folder, name, Vec::new())?;
-                made.push(Made::Link(path, OsStr::from_bytes(leads_to.as_bytes()).into()));
+                made.push(DevEntry::Link(path, OsStr::from_bytes(leads_to.as_bytes()).into()));
             }
-            _ => made.push(Made::Node(path, rustix::mount::open_tree(folder, name, clone)?)),
+            _ => made.push(DevEntry::Node(path, rustix::mount::open_tree(folder, name, clone)?)),
         }
     }
     Ok(())
 }
 
 /// What is there already stays, and so does what is bound in its place; over what is another device, or none, this one is mounted.
-fn supply(root: &Root, made: &Made) -> io::Result<()> {
+fn supply(root: &Root, made: &DevEntry) -> io::Result<()> {
     match made {
-        Made::Folder(path) => folder(root, path).map(drop),
-        Made::Link(path, leads_to) => {
+        DevEntry::Folder(path) => folder(root, path).map(drop),
+        DevEntry::Link(path, leads_to) => {
             let (parent, name) = place(root, path)?;
             let found = rustix::fs::readlinkat(&parent, name, Vec::new());
             let is_it = found.is_ok_and(|found| found.as_bytes() == leads_to.as_os_str().as_bytes());
@@ -138,7 +138,7 @@ fn supply(root: &Root, made: &Made) -> io::Result<()> {
                 Err(error) => Err(error.into()),
             }
         }
-        Made::Node(path, tree) => {
+        DevEntry::Node(path, tree) => {
             let wanted = look_at(tree, "")?;
             let (parent, name) = place(root, path)?;
             let kind = FileType::from_raw_mode(wanted.stx_mode.into());

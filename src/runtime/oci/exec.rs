@@ -41,7 +41,7 @@ pub(super) fn exec(root: &Path, args: &Exec, log: &Log) -> Result<ExitCode, Erro
     let spec = container.spec()?;
     let process = process(args, &spec)?;
     let command = command(args, &process, &spec, &container)?;
-    let outside = Outside::reach(args, &process)?;
+    let outside = HostHandles::reach(args, &process)?;
     let (mut foreground, streams) = Foreground::new(args.detach || outside.has_terminal)?;
     let host_uid = host_uid(&spec, process.user().uid());
     own_pipes(streams.as_ref(), host_uid);
@@ -254,15 +254,15 @@ pub(super) fn limit(limit: &PosixRlimit) -> (Resource, u64, u64) {
     (resource, limit.soft(), limit.hard())
 }
 
-/// What is the host's, reached before its paths are gone.
-struct Outside {
+/// Host resources, opened before entering the container.
+struct HostHandles {
     has_terminal: bool,
     /// Who takes its master; `None`: it is shown at the caller's.
     console: Option<UnixStream>,
     pid_file: Option<PidFile>,
 }
 
-impl Outside {
+impl HostHandles {
     fn reach(args: &Exec, process: &Process) -> Result<Self, Error> {
         let has_terminal = process.terminal().unwrap_or(false);
         let console = match (&args.console_socket, has_terminal) {

@@ -4,7 +4,7 @@
 //! call that gave it away. runc has pipes for the same reason.
 
 use super::Error;
-use super::terminal::Shown;
+use super::terminal::AttachedTerminal;
 use crate::runtime::exec::helper;
 use crate::runtime::host::sys;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -33,7 +33,7 @@ struct Copied {
 #[derive(Default)]
 pub(super) struct Foreground {
     copied: Vec<Copied>,
-    shown: Option<Shown>,
+    shown: Option<AttachedTerminal>,
 }
 
 impl Foreground {
@@ -59,7 +59,7 @@ impl Foreground {
         Ok((foreground, Some(streams)))
     }
 
-    /// Shows a terminal of the container, by its master, in the place of streams. `has_size`: as for [`Shown`].
+    /// Shows a terminal of the container, by its master, in the place of streams. `has_size`: as for [`AttachedTerminal`].
     ///
     /// # Errors
     /// There are no descriptors left, or the caller's terminal refuses.
@@ -70,7 +70,7 @@ impl Foreground {
             for (is_input, terminal) in [(true, stdin), (false, stdout)] {
                 self.copied.push(Copied { is_input, terminal, pipe: master.try_clone()? });
             }
-            self.shown = Some(Shown::new(master, has_size)?);
+            self.shown = Some(AttachedTerminal::new(master, has_size)?);
             Ok(())
         };
         show().map_err(|error| Error::io("show the container's terminal", error))
@@ -147,13 +147,13 @@ fn forward_rest(copied: &Copied) {
     }
 }
 
-/// What was typed and is not yet in the pipe.
-struct Typed {
+/// Terminal input that is not in the pipe yet.
+struct PendingInput {
     copied: Copied,
     left: Vec<u8>,
 }
 
-impl Typed {
+impl PendingInput {
     /// Whoever reads from a terminal in the background of a shell is stopped by it, or told of an error.
     fn is_in_front(&self) -> bool {
         let group = rustix::termios::tcgetpgrp(&self.copied.terminal);
@@ -192,7 +192,7 @@ impl Typed {
 /// Sends what this process is sent on to another, and copies, until that ends. It is to be waited for then.
 ///
 /// In one thread: a process that has joined another pid namespace can start no more (clone(2), EINVAL).
-fn pass_on(pid: i32, copied: Vec<Copied>, shown: Option<&Shown>) -> io::Result<()> {
+fn pass_on(pid: i32, copied: Vec<Copied>, shown: Option<&AttachedTerminal>) -> io::Result<()> {
     let ended = sys::pidfd_open(pid)?;
     let mut set = SigSet::all();
     for keep in [Signal::SIGCHLD, Signal::SIGSEGV, Signal::SIGBUS, Signal::SIGFPE, Signal::SIGILL] {
@@ -201,14 +201,14 @@ fn pass_on(pid: i32, copied: Vec<Copied>, shown: Option<&Shown>) -> io::Result<(
     set.thread_block()?;
     let signals = SignalFd::with_flags(&set, SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK)?;
     let (typed, mut written): (Vec<_>, Vec<_>) = copied.into_iter().partition(|copied| copied.is_input);
-    let mut typed = typed.into_iter().next().map(|copied| Typed { copied, left: Vec::new() });
+    let mut typed = typed.into_iter().next().map(|copied| PendingInput { copied, left: Vec::new() });
     loop {
         let waits_for_front =
             typed.as_ref().is_some_and(|typed| typed.left.is_empty() && !typed.is_in_front());
         let mut all: Vec<PollFd<'_>> =
             [ended.as_fd(), signals.as_fd()].map(|fd| PollFd::new(fd, PollFlags::POLLIN)).to_vec();
         all.extend(written.iter().map(|copied| PollFd::new(copied.pipe.as_fd(), PollFlags::POLLIN)));
-        all.extend(typed.iter().filter(|_| !waits_for_front).map(Typed::wanted));
+        all.extend(typed.iter().filter(|_| !waits_for_front).map(PendingInput::wanted));
         let patience = if waits_for_front { PollTimeout::from(LOOK_EVERY) } else { PollTimeout::NONE };
         match poll(&mut all, patience) {
             Err(nix::errno::Errno::EINTR) => continue,

@@ -6,7 +6,7 @@ use super::create::{create, kept_descriptors};
 use super::foreground::Foreground;
 use super::log::Log;
 use super::record::{Container, Status, boot_id};
-use super::terminal::Arrival;
+use super::terminal::ConsoleSocket;
 use super::{Error, config, signal};
 use crate::runtime::cgroup::CgroupPath;
 use crate::runtime::create::bundle;
@@ -206,7 +206,7 @@ pub(super) fn run(root: &Path, args: &Run, log: &Log) -> Result<ExitCode, Error>
     let mut create_args = args.create.clone();
     let is_shown =
         !args.detach && create_args.console_socket.is_none() && config::wants_terminal(&create_args.bundle);
-    let arrival = is_shown.then(|| Arrival::new(root)).transpose()?;
+    let arrival = is_shown.then(|| ConsoleSocket::new(root)).transpose()?;
     if let Some(arrival) = &arrival {
         create_args.console_socket = Some(arrival.path.clone());
     }

@@ -25,12 +25,12 @@ pub(super) fn parse(text: &str) -> Option<i32> {
 
 /// SIGTERM and SIGINT held back, so that what is begun can be undone; they take effect when this is
 /// dropped. One that the caller had ignored (a shell does so for what it runs in the background) stays so.
-pub(super) struct HeldBack {
+pub(super) struct BlockedSignals {
     signals: SignalFd,
     before: SigSet,
 }
 
-impl HeldBack {
+impl BlockedSignals {
     /// # Errors
     /// The kernel refuses.
     pub(super) fn new() -> io::Result<Self> {
@@ -56,7 +56,7 @@ impl HeldBack {
     }
 }
 
-impl Drop for HeldBack {
+impl Drop for BlockedSignals {
     fn drop(&mut self) {
         self.let_through();
     }

@@ -12,13 +12,13 @@ use std::os::unix::fs::DirBuilderExt;
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 
-/// Where the master of a container's terminal arrives while it is created.
-pub(super) struct Arrival {
+/// Receives the master of a container's terminal during creation.
+pub(super) struct ConsoleSocket {
     listener: UnixListener,
     pub path: PathBuf,
 }
 
-impl Arrival {
+impl ConsoleSocket {
     /// In the folder of containers, which is nobody else's.
     pub(super) fn new(root: &Path) -> Result<Self, Error> {
         let name = format!("~{}.terminal", std::process::id());
@@ -48,20 +48,20 @@ impl Arrival {
     }
 }
 
-impl Drop for Arrival {
+impl Drop for ConsoleSocket {
     fn drop(&mut self) {
         let _ = fs::remove_file(&self.path);
     }
 }
 
-/// A container's terminal, shown at the caller's.
-pub(super) struct Shown {
+/// A container's terminal, attached to the caller's.
+pub(super) struct AttachedTerminal {
     pub master: OwnedFd,
     /// The first of the caller's streams that is a terminal, and how it was set.
     caller: Option<(OwnedFd, Termios)>,
 }
 
-impl Shown {
+impl AttachedTerminal {
     /// `has_size`: it was made with one. Until this is dropped the caller's terminal passes on what is typed as it
     /// is: it is echoed, and Ctrl-C understood, inside.
     pub(super) fn new(master: OwnedFd, has_size: bool) -> io::Result<Self> {
@@ -93,7 +93,7 @@ impl Shown {
     }
 }
 
-impl Drop for Shown {
+impl Drop for AttachedTerminal {
     fn drop(&mut self) {
         if let Some((terminal, before)) = &self.caller {
             let _ = tcsetattr(terminal, OptionalActions::Drain, before);

@@ -88,14 +88,14 @@ fn run(folder: &Path) -> io::Result<()> {
     shim.serve()
 }
 
-/// What a shim needs from its folder, open whatever becomes of the path.
-struct Home {
+/// A shim's directory, held open in case its path changes.
+struct ShimDirectory {
     /// As `/proc/self/fd/N`, which no mount hides.
     path: PathBuf,
     _dir: OwnedFd,
 }
 
-impl Home {
+impl ShimDirectory {
     fn file(&self, name: &str) -> PathBuf {
         self.path.join(name)
     }
@@ -157,7 +157,7 @@ fn start_up(folder: &Path) -> Result<serve::Shim, String> {
         move |error: io::Error| format!("{what}: {error}")
     };
     let dir: OwnedFd = File::open(folder).map_err(at_home("open the run folder"))?.into();
-    let home = Home { path: sys::fd_path(&dir), _dir: dir };
+    let home = ShimDirectory { path: sys::fd_path(&dir), _dir: dir };
     let order = fs::read(home.file(ORDER)).map_err(at_home("read the order"))?;
     let order: ContainerConfig =
         serde_json::from_slice(&order).map_err(|error| format!("could not read the order: {error}"))?;

@@ -1,6 +1,6 @@
 //! The shim's loop: one poll over signals, connections and the container's output.
 
-use super::Home;
+use super::ShimDirectory;
 use super::create::Created;
 use super::lease::Lease;
 use crate::runtime::exit::Exit;
@@ -57,7 +57,7 @@ enum Phase {
 }
 
 pub(super) struct Shim {
-    home: Home,
+    home: ShimDirectory,
     order: ContainerConfig,
     listener: UnixListener,
     signals: SignalFd,
@@ -85,7 +85,7 @@ pub(super) struct Shim {
 
 impl Shim {
     pub(super) fn new(
-        home: Home,
+        home: ShimDirectory,
         order: ContainerConfig,
         listener: UnixListener,
         mut created: Created,

@@ -156,7 +156,7 @@ pub struct NodeStanding {
 
 /// Why `subject` is as it is at `now`.
 pub fn why(state: &ClusterState, subject: &Subject, now: Timestamp) -> Explanation {
-    let asker = Asker { state, now };
+    let asker = Explainer { state, now };
     match subject {
         Subject::App(key) => asker.app(key),
         Subject::Process(key) => asker.process(key, None),
@@ -194,12 +194,12 @@ pub fn candidates(
     Some(Candidates { open, refused: pool.refusal(&ask) })
 }
 
-struct Asker<'a> {
+struct Explainer<'a> {
     state: &'a ClusterState,
     now: Timestamp,
 }
 
-impl<'a> Asker<'a> {
+impl<'a> Explainer<'a> {
     fn context(&self) -> Context<'a> {
         Context::new(self.state, self.now)
     }

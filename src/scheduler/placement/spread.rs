@@ -54,7 +54,7 @@ impl<'a> Spread<'a> {
         }
     }
 
-    fn fullness(&self, node: &'a Node, among: Among) -> (Fullness, Fullness) {
+    fn fullness(&self, node: &'a Node, among: Among) -> (LoadRank, LoadRank) {
         let of = |count: Option<&Count>| {
             let Count { total, current } = count.copied().unwrap_or_default();
             let tie = i64::from(current);
@@ -65,7 +65,7 @@ impl<'a> Spread<'a> {
 }
 
 /// The highest is the fullest: the total, then what breaks a tie.
-type Fullness = (u32, i64);
+type LoadRank = (u32, i64);
 
 /// Which ones are to be stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -101,8 +101,8 @@ pub(in crate::scheduler) struct Removal<'a> {
 #[derive(Default)]
 struct Tier<'a> {
     waiting: BTreeMap<NodeId, Vec<Candidate<'a>>>,
-    groups: BTreeSet<(Fullness, &'a str)>,
-    nodes: BTreeMap<&'a str, BTreeSet<(Fullness, NodeId)>>,
+    groups: BTreeSet<(LoadRank, &'a str)>,
+    nodes: BTreeMap<&'a str, BTreeSet<(LoadRank, NodeId)>>,
 }
 
 impl<'a> Removal<'a> {
@@ -181,7 +181,7 @@ impl<'a> Removal<'a> {
 }
 
 impl<'a> Tier<'a> {
-    fn forget_node(&mut self, node: &'a Node, group: &'a str, (zone, on): (Fullness, Fullness)) {
+    fn forget_node(&mut self, node: &'a Node, group: &'a str, (zone, on): (LoadRank, LoadRank)) {
         self.waiting.remove(&node.id);
         if let Some(nodes) = self.nodes.get_mut(group) {
             nodes.remove(&(on, node.id));

@@ -2,7 +2,7 @@
 //! with one command, so a failed copy changes nothing (see `runtime::volumes::staging`).
 
 use super::target;
-use super::volumes::{Wanted, find};
+use super::volumes::{VolumeSelector, find};
 use crate::api::public::cluster::nodes;
 use crate::api::stream::Reply;
 use crate::api::{Api, Fault, tenant};
@@ -148,7 +148,7 @@ fn location(record: &VolumeRecord, node: &Node) -> v1::VolumeLocation {
 }
 
 fn existing(state: &ClusterState, tenant_name: &str, volume: &str) -> Result<VolumeRecord, Fault> {
-    match &find(state, &tenant(tenant_name)?, &Wanted::read(volume)?)?[..] {
+    match &find(state, &tenant(tenant_name)?, &VolumeSelector::read(volume)?)?[..] {
         [one] => Ok(VolumeRecord::clone(one)),
         _ => Err(Fault::Invalid(format!("{volume} has several slots: name one, such as {volume}.1"))),
     }
@@ -156,7 +156,7 @@ fn existing(state: &ClusterState, tenant_name: &str, volume: &str) -> Result<Vol
 
 /// A record, on no node, for a volume that the app's manifest declares but no instance has used.
 fn declared(state: &ClusterState, location: &v1::VolumeLocation) -> Option<VolumeRecord> {
-    let wanted = Wanted::read(&location.volume).ok().filter(|wanted| wanted.slot != Some(0))?;
+    let wanted = VolumeSelector::read(&location.volume).ok().filter(|wanted| wanted.slot != Some(0))?;
     let app = target::app(state, &tenant(&location.tenant).ok()?, &wanted.app).ok()?;
     let processes = &target::release_of(state, app)?.spec.processes;
     let (process, _) = processes.iter().find(|(_, spec)| spec.volumes().any(|name| name == wanted.name))?;

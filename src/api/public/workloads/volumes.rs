@@ -41,7 +41,7 @@ impl v1::volumes_server::Volumes for Api {
         let request = request.into_inner();
         let tenant = tenant(&request.tenant)?;
         let view = self.view(false).await?;
-        let records = find(&view.state, &tenant, &Wanted::read(&request.volume)?)?;
+        let records = find(&view.state, &tenant, &VolumeSelector::read(&request.volume)?)?;
         let asked = records.iter().map(|record| async {
             let mut view = shown(&view.state, record);
             let down = || match view.node.as_str() {
@@ -68,7 +68,7 @@ impl v1::volumes_server::Volumes for Api {
     async fn remove(&self, request: Request<v1::VolumeRequest>) -> Result<Response<v1::ChangeReply>, Status> {
         let request = request.into_inner();
         let tenant = tenant(&request.tenant)?;
-        let wanted = Wanted::read(&request.volume)?;
+        let wanted = VolumeSelector::read(&request.volume)?;
         let view = self.view(false).await?;
         find(&view.state, &tenant, &wanted)?;
         let app = AppKey { tenant, app: wanted.app };
@@ -77,13 +77,13 @@ impl v1::volumes_server::Volumes for Api {
 }
 
 /// `shop/data`, `shop/data.2`.
-pub(in crate::api) struct Wanted {
+pub(in crate::api) struct VolumeSelector {
     pub app: crate::model::ids::AppName,
     pub name: String,
     pub slot: Option<u32>,
 }
 
-impl Wanted {
+impl VolumeSelector {
     pub fn read(text: &str) -> Result<Self, Fault> {
         let bad = || {
             Fault::Invalid(format!(
@@ -98,14 +98,14 @@ impl Wanted {
         if name.is_empty() || name.contains('/') {
             return Err(bad());
         }
-        Ok(Wanted { app: target::app_name(app)?, name: name.to_owned(), slot })
+        Ok(VolumeSelector { app: target::app_name(app)?, name: name.to_owned(), slot })
     }
 }
 
 pub(in crate::api) fn find(
     state: &ClusterState,
     tenant: &TenantName,
-    wanted: &Wanted,
+    wanted: &VolumeSelector,
 ) -> Result<Vec<Arc<VolumeRecord>>, Fault> {
     let app = AppKey { tenant: tenant.clone(), app: wanted.app.clone() };
     let of_app: Vec<_> = state.volumes_of(&app).cloned().collect();

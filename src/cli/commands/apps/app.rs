@@ -1,17 +1,46 @@
 //! `nodectl app ls` and `app rm`.
 
-use crate::cli::args::{AppRmArguments, ReadArguments};
 use crate::cli::client::follow::{self, Backoff};
 use crate::cli::client::{Client, request};
 use crate::cli::commands::deployments::deploy_watch::INTERRUPTED;
 use crate::cli::failure::from_status;
-use crate::cli::output::{Out, Tone, say, shows_progress};
+use crate::cli::output::{Out, OutputArguments, ReadArguments, Tone, say, shows_progress};
+use crate::cli::target::parse_app;
 use crate::cli::views;
 use crate::proto::v1::{AppRequest, ListAppsRequest, StatusRequest};
+use clap::{Args, Subcommand};
 use indicatif::{ProgressBar, ProgressStyle};
 use std::process::ExitCode;
 use std::time::Duration;
 use tonic::{Code, Status};
+
+#[derive(Subcommand, Debug)]
+pub enum AppVerb {
+    /// List apps
+    #[command(after_help = "Example:\n  nodectl app ls -o json")]
+    Ls(ReadArguments),
+    /// Remove an app and its releases, and wait until it is gone
+    #[command(after_help = "Example:\n  nodectl app rm shop")]
+    Rm(AppRmArguments),
+}
+
+#[derive(Args, Debug)]
+pub struct AppRmArguments {
+    /// App name (never read from ./nodectl.toml)
+    #[arg(value_parser = parse_app, required_unless_present = "app_flag")]
+    pub app: Option<String>,
+    /// The app, as a flag
+    #[arg(short = 'a', long = "app", value_name = "APP", value_parser = parse_app, conflicts_with = "app")]
+    pub app_flag: Option<String>,
+    /// Also delete its volumes; otherwise a new app with the same name reuses them
+    #[arg(long)]
+    pub volumes: bool,
+    /// Return once the removal has started
+    #[arg(long)]
+    pub detach: bool,
+    #[command(flatten)]
+    pub output: OutputArguments,
+}
 
 pub async fn list(args: ReadArguments, client: Client) -> anyhow::Result<()> {
     let out = Out::new(args.output);

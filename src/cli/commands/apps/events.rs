@@ -1,12 +1,32 @@
 //! `nodectl events`: lists events, oldest first; `-f` follows them across node restarts.
 
-use crate::cli::args::EventsArguments;
 use crate::cli::client::Client;
 use crate::cli::client::follow::{Backoff, in_words};
-use crate::cli::output::units;
-use crate::cli::output::{Out, Tone, plain, say};
+use crate::cli::output::{Out, OutputArguments, Tone, plain, say, units};
+use crate::cli::target::TargetArguments;
 use crate::cli::{target, views};
 use crate::proto::v1::{Event, EventBatch, WatchEventsRequest};
+use clap::Args;
+
+#[derive(Args, Debug)]
+pub struct EventsArguments {
+    #[command(flatten)]
+    pub target: TargetArguments,
+    /// Show all events, ignoring ./nodectl.toml
+    #[arg(short = 'A', long, conflicts_with_all = ["target", "app"])]
+    pub all: bool,
+    /// Stream new events
+    #[arg(short, long)]
+    pub follow: bool,
+    /// Show only events after this position (N or N.SUB)
+    #[arg(long, value_name = "N", value_parser = parse_position)]
+    pub after: Option<Position>,
+    /// Read the node's local state, which may be stale, without contacting the leader
+    #[arg(long)]
+    pub stale: bool,
+    #[command(flatten)]
+    pub output: OutputArguments,
+}
 
 /// A place in the stream of events: everything after it is wanted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

@@ -7,7 +7,6 @@
 //! resizes ──────┘                                └─> exit status
 //! ```
 
-use crate::cli::args::ExecArguments;
 use crate::cli::client::Client;
 use crate::cli::failure::{Failure, from_status, is_broken_pipe};
 use crate::cli::output::{Tone, plain, say};
@@ -18,12 +17,40 @@ use crate::proto::INSTANCE_KEY;
 use crate::proto::v1::exec_input::Input;
 use crate::proto::v1::exec_output::Output;
 use crate::proto::v1::{ExecEof, ExecInput, ExecOutput, ExecStart};
+use clap::{Args, ValueHint};
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 use std::process::ExitCode;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
+
+#[derive(Args, Debug)]
+pub struct ExecArguments {
+    /// Pass standard input to the command
+    #[arg(short, long)]
+    pub interactive: bool,
+    /// Allocate a terminal
+    #[arg(short, long)]
+    pub tty: bool,
+    /// User name or UID, with optional :GROUP [default: from the image]
+    #[arg(short, long, value_name = "USER")]
+    pub user: Option<String>,
+    /// Working directory in the instance [default: from the image]
+    #[arg(short, long, value_name = "DIR")]
+    pub workdir: Option<String>,
+    /// Set an environment variable; K alone passes on its local value (repeatable)
+    #[arg(short, long, value_name = "K=V")]
+    pub env: Vec<String>,
+    /// App name (alternative to TARGET)
+    #[arg(short, long, value_parser = parse_target)]
+    pub app: Option<Target>,
+    /// APP, APP/PROCESS or APP/PROCESS.N; leave it out with --app
+    pub target: String,
+    /// The command and its arguments
+    #[arg(trailing_var_arg = true, allow_hyphen_values = true, required_unless_present = "app", value_name = "CMD", value_hint = ValueHint::CommandWithArguments)]
+    pub command: Vec<String>,
+}
 
 /// Pieces of input on their way: enough to keep a pipe busy, few enough that a slow reader holds
 /// its writer back.

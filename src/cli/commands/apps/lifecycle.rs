@@ -1,10 +1,9 @@
 //! `restart`, `stop`, `start`, `abort`, `promote`, `pause`, `resume`: one request each.
 
-use crate::cli::args::TargetOnly;
 use crate::cli::client::{Client, request};
 use crate::cli::failure::{Failure, from_status};
 use crate::cli::output::Out;
-use crate::cli::target::{self, Target};
+use crate::cli::target::{self, Target, TargetOnly};
 use crate::cli::views;
 use crate::proto::v1::{AppRequest, ChangeReply, RestartRequest};
 

@@ -1,14 +1,40 @@
 //! `nodectl logs`: prints logs, prefixed by instance when there are several. `-f` resumes across
 //! node restarts without losing or repeating lines.
 
-use crate::cli::args::LogsArguments;
 use crate::cli::client::follow::{Backoff, in_words};
 use crate::cli::client::{Client, request};
-use crate::cli::output::units;
-use crate::cli::output::{Out, Tone, say};
+use crate::cli::output::{Out, OutputArguments, Tone, say, units};
+use crate::cli::target::TargetArguments;
 use crate::cli::{target, views};
 use crate::proto::v1::{LogEntry, LogsRequest, StatusRequest};
+use clap::Args;
 use std::collections::{BTreeMap, BTreeSet};
+
+#[derive(Args, Debug)]
+pub struct LogsArguments {
+    #[command(flatten)]
+    pub target: TargetArguments,
+    /// Stream new lines, reconnecting if the node restarts
+    #[arg(short, long)]
+    pub follow: bool,
+    /// Show only the last N lines of each instance [default: all]
+    #[arg(short = 'n', long, value_name = "N")]
+    pub tail: Option<u32>,
+    /// Show only lines newer than a duration (90s, 5m, 2h, 1d) or a time (2026-11-21T13:00:00Z)
+    #[arg(long, value_name = "TIME", value_parser = crate::cli::output::units::parse_since)]
+    pub since: Option<crate::cli::output::units::Since>,
+    /// Show the HTTP requests that the app received instead of its output
+    #[arg(long, conflicts_with = "previous")]
+    pub access: bool,
+    /// Include earlier attempts and replaced instances
+    #[arg(short, long)]
+    pub previous: bool,
+    /// Prefix each line with its timestamp (UTC)
+    #[arg(short, long)]
+    pub timestamps: bool,
+    #[command(flatten)]
+    pub output: OutputArguments,
+}
 
 pub async fn run(args: LogsArguments, client: Client) -> anyhow::Result<()> {
     let out = Out::new(args.output);
@@ -17,13 +43,7 @@ pub async fn run(args: LogsArguments, client: Client) -> anyhow::Result<()> {
         out.note(note);
     }
     if args.access {
-        return crate::cli::commands::routing::access_log::run(
-            &args,
-            chosen.target.to_string(),
-            &out,
-            &client,
-        )
-        .await;
+        return super::access_log::run(&args, chosen.target.to_string(), &out, &client).await;
     }
     let mut request = LogsRequest {
         tenant: String::new(),
@@ -39,7 +59,7 @@ pub async fn run(args: LogsArguments, client: Client) -> anyhow::Result<()> {
     }
     let began_ms = units::now_ms();
     let first = request.clone();
-    let mut seen = Seen::default();
+    let mut seen = LogCursor::default();
     let mut backoff = Backoff::default();
     loop {
         match stream(&client, &request, &mut seen, &mut printer, &mut backoff).await {
@@ -70,7 +90,7 @@ async fn instances_of(client: &Client, target: &str) -> anyhow::Result<BTreeSet<
 async fn stream(
     client: &Client,
     request: &LogsRequest,
-    seen: &mut Seen,
+    seen: &mut LogCursor,
     printer: &mut Printer<'_>,
     backoff: &mut Backoff,
 ) -> anyhow::Result<()> {
@@ -88,9 +108,9 @@ async fn stream(
 }
 
 /// The request that goes on where the last one broke off. Nodes' clocks differ and lines of
-/// several instances are not in one order, so it asks for a little more; [`Seen`] drops what
+/// several instances are not in one order, so it asks for a little more; [`LogCursor`] drops what
 /// came before.
-fn resume(first: &LogsRequest, seen: &mut Seen, began_ms: u64) -> LogsRequest {
+fn resume(first: &LogsRequest, seen: &mut LogCursor, began_ms: u64) -> LogsRequest {
     const OVERLAP_MS: u64 = 10_000;
     seen.begin_again();
     let floor = first.since_ms.unwrap_or(0);
@@ -107,7 +127,7 @@ fn resume(first: &LogsRequest, seen: &mut Seen, began_ms: u64) -> LogsRequest {
 /// How far each instance's log has been shown. Lines of one instance come in the order of their
 /// times; several may share one.
 #[derive(Default)]
-struct Seen {
+struct LogCursor {
     instances: BTreeMap<u64, Mark>,
     /// In this connection: entries at the mark's time that came again.
     again: BTreeMap<u64, u32>,
@@ -120,7 +140,7 @@ struct Mark {
     entries: u32,
 }
 
-impl Seen {
+impl LogCursor {
     fn is_new(&mut self, entry: &LogEntry) -> bool {
         let at = entry.at_unix_nanos;
         let Some(mark) = self.instances.get_mut(&entry.instance) else {
@@ -262,7 +282,7 @@ mod tests {
 
     #[test]
     fn after_a_break_only_what_is_new_counts_also_among_lines_of_one_time() {
-        let mut seen = Seen::default();
+        let mut seen = LogCursor::default();
         for (instance, at) in [(1, 5), (1, 9), (1, 9), (2, 7)] {
             assert!(seen.is_new(&entry(instance, at)));
         }
@@ -276,7 +296,7 @@ mod tests {
 
     #[test]
     fn a_clock_that_is_set_back_hides_no_line() {
-        let mut seen = Seen::default();
+        let mut seen = LogCursor::default();
         assert!(seen.is_new(&entry(1, 9)));
         assert!(seen.is_new(&entry(1, 3)));
     }
@@ -284,7 +304,7 @@ mod tests {
     #[test]
     fn resuming_asks_for_a_little_more_and_never_for_what_was_not_wanted() {
         let first = LogsRequest { tail: Some(0), follow: true, ..LogsRequest::default() };
-        let mut seen = Seen::default();
+        let mut seen = LogCursor::default();
         assert_eq!(resume(&first, &mut seen, 77_000).since_ms, Some(77_000));
         seen.is_new(&entry(1, 50_000_000_000));
         let again = resume(&first, &mut seen, 77_000);

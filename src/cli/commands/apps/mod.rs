@@ -1,5 +1,6 @@
 //! Commands that inspect and operate apps.
 
+mod access_log;
 pub(in crate::cli) mod app;
 pub(in crate::cli) mod config;
 pub(in crate::cli) mod events;

@@ -1,12 +1,28 @@
 //! `nodectl scale web=5`: how many instances of each process run.
 
-use crate::cli::args::ScaleArguments;
 use crate::cli::client::{Client, request};
 use crate::cli::failure::{Failure, from_status};
-use crate::cli::output::Out;
+use crate::cli::output::{Out, OutputArguments};
+use crate::cli::target::parse_app;
 use crate::cli::{target, views};
 use crate::proto::v1::ScaleRequest;
+use clap::Args;
 use std::collections::BTreeMap;
+
+#[derive(Args, Debug)]
+pub struct ScaleArguments {
+    /// One or more PROCESS=COUNT pairs
+    #[arg(required = true, value_name = "PROCESS=COUNT", value_parser = parse_count)]
+    pub counts: Vec<Count>,
+    /// App name [default: the app in ./nodectl.toml]
+    #[arg(short, long, value_parser = parse_app)]
+    pub app: Option<String>,
+    /// Scale even if some instances cannot be placed yet
+    #[arg(short, long)]
+    pub yes: bool,
+    #[command(flatten)]
+    pub output: OutputArguments,
+}
 
 /// `web=5`.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -1,11 +1,9 @@
 //! `nodectl secret`: manages secrets. Values come from standard input or a hidden prompt.
 
-use crate::cli::args::OutputArguments;
 use crate::cli::client::{Client, RESEAL_WITHIN, request, request_within};
 use crate::cli::commands::deployments::redeploy::{self, RollArguments, RolledView};
 use crate::cli::failure::{Failure, from_status};
-use crate::cli::output::units;
-use crate::cli::output::{Cell, Out, Table, Tone};
+use crate::cli::output::{Cell, Out, OutputArguments, Table, Tone, units};
 use crate::cli::target::parse_secret;
 use crate::cli::terminal;
 use crate::proto::v1::{
@@ -153,7 +151,7 @@ fn name_alone(args: &SetArguments) -> Result<String, Failure> {
 fn read_value(name: &str, exact: bool) -> anyhow::Result<Vec<u8>> {
     if std::io::stdin().is_terminal() {
         // One for both: between two, what is typed ahead would be shown.
-        let mut hidden = terminal::Hidden::enter()?;
+        let mut hidden = terminal::EchoGuard::enter()?;
         let value = hidden.read(&format!("value of {name} (not shown): "))?;
         let again = hidden.read("confirm: ")?;
         drop(hidden);

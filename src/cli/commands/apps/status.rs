@@ -1,14 +1,31 @@
 //! `nodectl status`: all apps in a line each, or one app with its instances; once, or again at
 //! each change.
 
-use crate::cli::args::StatusArguments;
 use crate::cli::client::follow::Backoff;
 use crate::cli::client::{Client, request};
-use crate::cli::output::{Cell, Out, Table, Tone};
-use crate::cli::output::{states, units};
+use crate::cli::output::{Cell, Out, OutputArguments, Table, Tone, states, units};
+use crate::cli::target::TargetArguments;
 use crate::cli::views::{self, NodeNames};
 use crate::cli::{failure, target};
 use crate::proto::v1;
+use clap::Args;
+
+#[derive(Args, Debug)]
+pub struct StatusArguments {
+    #[command(flatten)]
+    pub target: TargetArguments,
+    /// Show all apps, ignoring ./nodectl.toml
+    #[arg(short = 'A', long, conflicts_with_all = ["target", "app"])]
+    pub all: bool,
+    /// Refresh on every change until Ctrl-C
+    #[arg(short, long)]
+    pub watch: bool,
+    /// Read the node's local state, which may be stale, without contacting the leader
+    #[arg(long)]
+    pub stale: bool,
+    #[command(flatten)]
+    pub output: OutputArguments,
+}
 
 pub async fn run(args: StatusArguments, client: Client) -> anyhow::Result<()> {
     let out = Out::new(args.output);

@@ -1,11 +1,9 @@
 //! `nodectl run` and `nodectl task`: one-off commands, and the history that they share with builds.
 
 use super::exec;
-use crate::cli::args::OutputArguments;
 use crate::cli::client::{Client, request};
 use crate::cli::failure::{Failure, from_status, is_broken_pipe};
-use crate::cli::output::units;
-use crate::cli::output::{Cell, Out, Table, Tone};
+use crate::cli::output::{Cell, Out, OutputArguments, Table, Tone, units};
 use crate::cli::signals::Signals;
 use crate::cli::target::{choose_app, parse_app, parse_process};
 use crate::cli::terminal::{self, RawMode};

@@ -1,13 +1,67 @@
 //! `nodectl volume`: lists, inspects and deletes volumes.
 
-use crate::cli::args::{VolumeArguments, VolumeLsArguments};
 use crate::cli::client::{Client, request};
 use crate::cli::failure::from_status;
-use crate::cli::output::units;
-use crate::cli::output::{Cell, Out, Table, Tone};
+use crate::cli::output::{Cell, Out, OutputArguments, Table, Tone, units};
+use crate::cli::target::parse_app;
 use crate::cli::views;
 use crate::proto::v1::{ListVolumesRequest, VolumeRequest, VolumeView};
+use clap::{Args, Subcommand};
 use std::collections::BTreeSet;
+
+#[derive(Subcommand, Debug)]
+pub enum VolumeVerb {
+    /// List volumes with their nodes and instances
+    #[command(after_help = "Examples:\n  nodectl volume ls\n  nodectl volume ls shop")]
+    Ls(VolumeLsArguments),
+    /// Show a volume's details and disk usage
+    #[command(after_help = "Example:\n  nodectl volume inspect shop/data.1")]
+    Inspect(VolumeArguments),
+    /// Delete an unused volume and its data
+    #[command(
+        after_help = "Examples:\n  nodectl volume rm shop/data.3\n  nodectl volume rm shop/data     for all instances"
+    )]
+    Rm(VolumeArguments),
+    #[command(flatten)]
+    Data(super::volume_data::VolumeDataVerb),
+}
+
+#[derive(Args, Debug)]
+pub struct VolumeLsArguments {
+    /// Show only this app's volumes
+    #[arg(value_parser = parse_app)]
+    pub app: Option<String>,
+    /// The app, as a flag
+    #[arg(short = 'a', long = "app", value_name = "APP", value_parser = parse_app, conflicts_with = "app")]
+    pub app_flag: Option<String>,
+    /// Read the node's local state, which may be stale, without contacting the leader
+    #[arg(long)]
+    pub stale: bool,
+    #[command(flatten)]
+    pub output: OutputArguments,
+}
+
+#[derive(Args, Debug)]
+pub struct VolumeArguments {
+    /// APP/NAME, or APP/NAME.N for a single instance's volume
+    #[arg(value_name = "VOLUME")]
+    pub volume: String,
+    /// App name (alternative to the APP/ prefix)
+    #[arg(short, long, value_parser = parse_app)]
+    pub app: Option<String>,
+    #[command(flatten)]
+    pub output: OutputArguments,
+}
+
+impl VolumeArguments {
+    /// The volume as APP/NAME.
+    pub fn qualified(&self) -> String {
+        match &self.app {
+            Some(app) if !self.volume.starts_with(&format!("{app}/")) => format!("{app}/{}", self.volume),
+            _ => self.volume.clone(),
+        }
+    }
+}
 
 pub async fn list(args: VolumeLsArguments, client: Client) -> anyhow::Result<()> {
     let out = Out::new(args.output);

@@ -2,11 +2,9 @@
 
 use crate::backup::archive;
 use crate::backup::pipe::{self, Chunks};
-use crate::cli::args::OutputArguments;
 use crate::cli::client::Client;
 use crate::cli::failure::{Failure, from_status};
-use crate::cli::output::Out;
-use crate::cli::output::units;
+use crate::cli::output::{Out, OutputArguments, units};
 use crate::proto::v1;
 use crate::proto::v1::volume_data_client::VolumeDataClient;
 use anyhow::Context;

@@ -1,11 +1,27 @@
 //! `nodectl why`: the node's own explanation, most important sentence first.
 
-use crate::cli::args::{TargetArguments, WhyArguments};
 use crate::cli::client::{Client, request};
 use crate::cli::failure::from_status;
-use crate::cli::output::{Out, plain};
+use crate::cli::output::{Out, OutputArguments, plain};
+use crate::cli::target::{TargetArguments, parse_app};
 use crate::cli::{target, views};
 use crate::proto::v1::WhyRequest;
+use clap::Args;
+
+#[derive(Args, Debug)]
+pub struct WhyArguments {
+    /// APP, APP/PROCESS, APP/PROCESS.N or a node name [default: the app in ./nodectl.toml]
+    #[arg(value_name = "THING")]
+    pub thing: Option<String>,
+    /// App name (alternative to the positional argument)
+    #[arg(short, long, value_parser = parse_app, conflicts_with = "thing")]
+    pub app: Option<String>,
+    /// Read the node's local state, which may be stale, without contacting the leader
+    #[arg(long)]
+    pub stale: bool,
+    #[command(flatten)]
+    pub output: OutputArguments,
+}
 
 pub async fn run(args: WhyArguments, client: Client) -> anyhow::Result<()> {
     let out = Out::new(args.output);

@@ -4,23 +4,78 @@
 use super::deploy_plan;
 use super::deploy_watch::{self, Rollout};
 use super::site::{Choice, Folder};
-use crate::cli::args::{DeployArguments, WhatArguments};
 use crate::cli::client::upload::{TransferBar, spawn_upload};
 use crate::cli::client::{Client, request, request_within};
 use crate::cli::commands::images::build::{self, Checkout, Project};
 use crate::cli::commands::images::image::watch_load;
 use crate::cli::failure::{Failure, from_status};
-use crate::cli::output::units;
-use crate::cli::output::{Out, Tone};
+use crate::cli::output::{Out, OutputArguments, Tone};
 use crate::cli::target::{MANIFEST, label_from, parse_app};
 use crate::cli::views;
 use crate::proto::v1::{self, BuildChunk, DeployRequest, ImageSource, ManifestSource};
+use clap::{Args, ValueHint};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use tokio_stream::StreamExt;
 
 /// The server first copies the image to the app's nodes, which takes minutes for a large one.
 const DEPLOY_WITHIN: std::time::Duration = std::time::Duration::from_secs(30 * 60);
+
+/// The source of a release.
+#[derive(Args, Debug, Default, Clone)]
+pub struct SourceArguments {
+    /// A directory with a nodectl.toml, an index.html, a Dockerfile, or source for a buildpack
+    #[arg(value_hint = ValueHint::DirPath, conflicts_with_all = ["file", "image"])]
+    pub dir: Option<PathBuf>,
+    /// Manifest file [default: ./nodectl.toml]
+    #[arg(short, long, value_name = "FILE", value_hint = ValueHint::FilePath, conflicts_with = "image")]
+    pub file: Option<PathBuf>,
+    /// Deploy an image without a manifest; it is pulled if the cluster lacks it
+    #[arg(long, value_name = "REF")]
+    pub image: Option<String>,
+    /// App name, if there is no manifest [default: the directory or image name]
+    #[arg(long, visible_alias = "app", visible_short_alias = 'a', value_name = "APP", value_parser = parse_app)]
+    pub name: Option<String>,
+    /// Port the image listens on [default: its exposed port]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
+    pub port: Option<u16>,
+    /// Set an environment variable; KEY alone copies it from this shell (repeatable)
+    #[arg(short, long, value_name = "KEY=VALUE")]
+    pub env: Vec<String>,
+    /// Keep PATH in a named volume; add :ro for read-only (repeatable)
+    #[arg(short, long, value_name = "NAME:PATH")]
+    pub volume: Vec<String>,
+    /// Reset counts set by `scale` to those in the manifest
+    #[arg(long)]
+    pub reset_scale: bool,
+    #[command(flatten)]
+    pub build: crate::cli::commands::images::build::BuildOptions,
+}
+
+#[derive(Args, Debug, Default)]
+pub struct DeployArguments {
+    #[command(flatten)]
+    pub what: SourceArguments,
+    /// Return once the rollout has started
+    #[arg(long)]
+    pub detach: bool,
+    /// Supersede a rollout in progress
+    #[arg(long)]
+    pub force: bool,
+    /// Deploy even if it removes a process or route, or instances cannot be placed yet
+    #[arg(short, long)]
+    pub yes: bool,
+    #[command(flatten)]
+    pub output: OutputArguments,
+}
+
+impl DeployArguments {
+    /// A folder, in place of whatever rollout there is.
+    pub fn of_folder(folder: PathBuf) -> Self {
+        let what = SourceArguments { dir: Some(folder), ..SourceArguments::default() };
+        Self { what, force: true, yes: true, ..Self::default() }
+    }
+}
 
 /// What is to be deployed, as it was found.
 #[derive(Debug)]
@@ -93,7 +148,7 @@ pub(in crate::cli) async fn follow_started(
 
 /// What was asked for, as a request; folders are built first.
 pub(in crate::cli) async fn request_of(
-    args: &WhatArguments,
+    args: &SourceArguments,
     client: &Client,
     out: &Out,
     notes: &mut Vec<String>,
@@ -121,7 +176,7 @@ pub(in crate::cli) async fn request_of(
     Ok(message)
 }
 
-fn find(args: &WhatArguments, notes: &mut Vec<String>) -> anyhow::Result<Source> {
+fn find(args: &SourceArguments, notes: &mut Vec<String>) -> anyhow::Result<Source> {
     if let Some(image) = &args.image {
         return Ok(Source::Image { image: image.clone() });
     }
@@ -139,13 +194,13 @@ fn find(args: &WhatArguments, notes: &mut Vec<String>) -> anyhow::Result<Source>
     let instead =
         "specify a directory, a manifest (-f FILE) or an image (--image NAME; see `nodectl image ls`)";
     match check_folder(&folder, instead)? {
-        Holds::Manifest if by_default => {
+        DirectoryKind::Manifest if by_default => {
             notes.push(format!("manifest ./{MANIFEST}"));
             manifest(Path::new(MANIFEST))
         }
-        Holds::Manifest => manifest(&folder.join(MANIFEST)),
-        Holds::Code => Ok(Source::Code { folder }),
-        Holds::Page => {
+        DirectoryKind::Manifest => manifest(&folder.join(MANIFEST)),
+        DirectoryKind::Code => Ok(Source::Code { folder }),
+        DirectoryKind::Page => {
             if build::is_buildable(&folder) {
                 notes.push("served as a static site; to build it, use --dockerfile, --buildpack, or [build] in a nodectl.toml".into());
             }
@@ -157,9 +212,9 @@ fn find(args: &WhatArguments, notes: &mut Vec<String>) -> anyhow::Result<Source>
     }
 }
 
-/// What a folder is deployed by.
+/// How a directory is deployed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Holds {
+pub enum DirectoryKind {
     Manifest,
     Page,
     /// A Dockerfile, or source that a buildpack recognizes.
@@ -170,7 +225,7 @@ pub enum Holds {
 ///
 /// # Errors
 /// There is no such folder, or neither is in it.
-pub fn check_folder(folder: &Path, instead: &str) -> anyhow::Result<Holds> {
+pub fn check_folder(folder: &Path, instead: &str) -> anyhow::Result<DirectoryKind> {
     let shown =
         if folder == Path::new(".") { "this directory".to_owned() } else { folder.display().to_string() };
     if folder.is_file() {
@@ -181,13 +236,13 @@ pub fn check_folder(folder: &Path, instead: &str) -> anyhow::Result<Holds> {
             .into());
     }
     if folder.join(MANIFEST).exists() {
-        return Ok(Holds::Manifest);
+        return Ok(DirectoryKind::Manifest);
     }
     if folder.join("index.html").is_file() {
-        return Ok(Holds::Page);
+        return Ok(DirectoryKind::Page);
     }
     if build::is_buildable(folder) {
-        return Ok(Holds::Code);
+        return Ok(DirectoryKind::Code);
     }
     if !folder.exists() {
         return Err(Failure::usage(format!("directory {shown} not found")).into());
@@ -211,7 +266,7 @@ fn manifest(file: &Path) -> anyhow::Result<Source> {
 
 /// Builds what has to be built and makes the request.
 async fn prepare(
-    args: &WhatArguments,
+    args: &SourceArguments,
     source: Source,
     client: &Client,
     out: &Out,
@@ -368,16 +423,6 @@ fn show_detached(out: &Out, rollout: &Rollout) -> anyhow::Result<ExitCode> {
         out.next(format!("nodectl status {} --watch", rollout.app));
     }
     Ok(ExitCode::SUCCESS)
-}
-
-/// How long a rollout took, if it is over.
-pub fn took_ms(deployment: &v1::Deployment) -> Option<u64> {
-    deployment.finished_at_ms.map(|end| end.saturating_sub(deployment.started_at_ms))
-}
-
-/// `in 3.2 s`, or nothing if that is not known.
-pub fn took_text(deployment: &v1::Deployment) -> String {
-    took_ms(deployment).map(|ms| format!(" in {}", units::duration(ms))).unwrap_or_default()
 }
 
 #[cfg(test)]

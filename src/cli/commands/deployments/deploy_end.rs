@@ -1,21 +1,19 @@
 //! Prints a rollout's result: the serving release, or the reason the new one failed.
 
-use super::deploy::{took_ms, took_text};
 use super::deploy_watch::Rollout;
 use crate::cli::failure::Failure;
-use crate::cli::output::states;
-use crate::cli::output::{Out, Tone, plain};
+use crate::cli::output::{Out, Tone, plain, states};
 use crate::proto::v1::{Deployment, DeploymentProgress, DeploymentStatus, Desired, Instance};
 use std::collections::BTreeSet;
 use std::process::ExitCode;
 
-/// Instances of the release that served when the rollout was first looked at.
+/// Instances of the release that was serving when the rollout started.
 #[derive(Default)]
-pub struct Old(Option<BTreeSet<u64>>);
+pub struct PreviousInstances(Option<BTreeSet<u64>>);
 
-impl Old {
+impl PreviousInstances {
     pub fn look(&mut self, progress: &DeploymentProgress) {
-        self.0.get_or_insert_with(|| Old::running(progress));
+        self.0.get_or_insert_with(|| PreviousInstances::running(progress));
     }
 
     fn running(progress: &DeploymentProgress) -> BTreeSet<u64> {
@@ -26,13 +24,13 @@ impl Old {
 
     /// None of them had to go.
     fn are_untouched(&self, last: &DeploymentProgress) -> bool {
-        let now = Old::running(last);
+        let now = PreviousInstances::running(last);
         !now.is_empty() && self.0.as_ref().is_none_or(|first| first.is_subset(&now))
     }
 
     /// Some answer requests now: those of a recreate are only on their way back.
     fn serve(last: &DeploymentProgress) -> bool {
-        let now = Old::running(last);
+        let now = PreviousInstances::running(last);
         let is_ready = |i: &Instance| i.observed.as_ref().is_some_and(|observed| observed.ready);
         last.instances.iter().any(|i| now.contains(&i.id) && is_ready(i))
     }
@@ -42,7 +40,7 @@ pub fn finish(
     out: &Out,
     rollout: &Rollout,
     progress: &DeploymentProgress,
-    old: &Old,
+    old: &PreviousInstances,
 ) -> anyhow::Result<ExitCode> {
     let deployment = progress.deployment.clone().unwrap_or_default();
     let done = deployment.status == DeploymentStatus::Done as i32;
@@ -59,7 +57,7 @@ pub fn finish(
         return Ok(if done { ExitCode::SUCCESS } else { ExitCode::FAILURE });
     }
     if !done {
-        let before = match (old.are_untouched(progress), Old::serve(progress)) {
+        let before = match (old.are_untouched(progress), PreviousInstances::serve(progress)) {
             (true, _) => "untouched",
             (false, true) => "is serving again",
             (false, false) => "is restarting",
@@ -128,4 +126,16 @@ fn failure(
         hint.push_str(&format!("more: nodectl why {0}, nodectl logs {0} --previous", rollout.app));
     }
     Failure::new(format!("{outcome}{serves}{reason}")).hint(hint)
+}
+
+/// How long a rollout took, if it is over.
+fn took_ms(deployment: &crate::proto::v1::Deployment) -> Option<u64> {
+    deployment.finished_at_ms.map(|end| end.saturating_sub(deployment.started_at_ms))
+}
+
+/// `in 3.2 s`, or nothing if that is not known.
+fn took_text(deployment: &crate::proto::v1::Deployment) -> String {
+    took_ms(deployment)
+        .map(|ms| format!(" in {}", crate::cli::output::units::duration(ms)))
+        .unwrap_or_default()
 }

@@ -1,10 +1,9 @@
 //! Previews a deploy's changes and asks for confirmation when needed.
 
-use super::plan::{headline, show_differences};
 use crate::cli::failure::Failure;
 use crate::cli::output::{Out, Tone, plain, say};
 use crate::cli::views::{DeployLine, Plan};
-use crate::proto::v1::PlanReply;
+use crate::proto::v1::{PlanDifference, PlanReply};
 use std::collections::BTreeSet;
 use std::io::{self, IsTerminal, Write};
 
@@ -80,4 +79,36 @@ fn ask(question: &str) -> io::Result<bool> {
     let mut answer = String::new();
     io::stdin().read_line(&mut answer)?;
     Ok(matches!(answer.trim().to_ascii_lowercase().as_str(), "y" | "yes"))
+}
+
+/// What becomes of the app, in a line.
+pub fn headline(reply: &PlanReply) -> String {
+    let PlanReply { app, release, reused, compared_with, .. } = reply;
+    match (compared_with, reused) {
+        (None, false) => format!("{app}: a new app, v{release}"),
+        (Some(current), true) if current == release => {
+            format!("{app}: no changes, v{release} is current")
+        }
+        (Some(current), true) => format!("{app}: v{release} again, replacing v{current}"),
+        (Some(current), false) => format!("{app}: v{release}, replacing v{current}"),
+        (None, true) => format!("{app}: v{release} again"),
+    }
+}
+
+pub fn show_differences(out: &Out, differences: &[PlanDifference]) -> anyhow::Result<()> {
+    for change in differences {
+        let (tone, text) = match (&change.before, &change.after) {
+            (None, Some(after)) => (Tone::Good, format!("+ {} = {after}", change.key)),
+            (Some(before), None) => (Tone::Bad, format!("- {} = {before}", change.key)),
+            (Some(before), Some(after)) => (Tone::Warn, format!("~ {} = {before} → {after}", change.key)),
+            (None, None) => continue,
+        };
+        let origin = match (&change.before_origin, &change.after_origin) {
+            (Some(before), Some(after)) if before != after => format!("  ({before} → {after})"),
+            (_, Some(origin)) | (Some(origin), None) => format!("  ({origin})"),
+            (None, None) => String::new(),
+        };
+        out.line(format!("  {}{origin}", out.paint.paint(tone, &text)))?;
+    }
+    Ok(())
 }

@@ -1,7 +1,6 @@
 //! Displays rollout progress: redrawn in place on a terminal, one line per event elsewhere.
 
-use crate::cli::output::states;
-use crate::cli::output::{Out, Tone, plain, say, shows_progress};
+use crate::cli::output::{Out, Tone, plain, say, shows_progress, states};
 use crate::proto::v1::exit::Exit;
 use crate::proto::v1::{Deployment, DeploymentProgress, Instance, Phase, Stage};
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
@@ -13,8 +12,8 @@ use std::time::Duration;
 const RELEASE: &str = "release";
 
 pub enum Screen {
-    Drawn(Drawn),
-    Told(RefCell<Told>),
+    Drawn(TerminalProgress),
+    Told(RefCell<PrintedProgress>),
     /// The progress is for a program.
     Silent,
 }
@@ -23,7 +22,7 @@ impl Screen {
     pub fn new(out: &Out) -> Self {
         match () {
             () if out.is_json() => Screen::Silent,
-            () if shows_progress(out) => Screen::Drawn(Drawn::new()),
+            () if shows_progress(out) => Screen::Drawn(TerminalProgress::new()),
             () => Screen::Told(RefCell::default()),
         }
     }
@@ -70,15 +69,15 @@ impl Screen {
     }
 }
 
-/// What is waited for, how the zones are, then a line for each instance.
-pub struct Drawn {
+/// Progress bars: the wait reason, the zones, then one line per instance.
+pub struct TerminalProgress {
     bars: MultiProgress,
     head: ProgressBar,
     zones: ProgressBar,
     instances: RefCell<BTreeMap<u64, ProgressBar>>,
 }
 
-impl Drawn {
+impl TerminalProgress {
     fn new() -> Self {
         let bars = MultiProgress::new();
         let head = bars.add(ProgressBar::new_spinner());
@@ -141,15 +140,15 @@ fn style(template: &str) -> ProgressStyle {
     ProgressStyle::with_template(template).expect("the template is constant and good")
 }
 
-/// What was said already.
+/// Progress that has been printed already, so that only changes follow.
 #[derive(Default)]
-pub struct Told {
+pub struct PrintedProgress {
     stage: Option<String>,
     asked: String,
     instances: BTreeMap<u64, String>,
 }
 
-impl Told {
+impl PrintedProgress {
     /// What is new.
     fn tell(&mut self, progress: &DeploymentProgress) -> Vec<String> {
         let deployment = progress.deployment.clone().unwrap_or_default();
@@ -283,7 +282,7 @@ mod tests {
 
     #[test]
     fn a_log_has_a_line_for_each_thing_that_came_out() {
-        let mut told = Told::default();
+        let mut told = PrintedProgress::default();
         let release = |phase, exit| vec![instance(1, "release", phase, false, exit)];
         let first = progress(Stage::Preparing, release(Phase::Running, None));
         assert_eq!(told.tell(&first), ["running the release command"]);

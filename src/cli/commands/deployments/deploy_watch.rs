@@ -1,13 +1,12 @@
 //! Follows a rollout across reconnects, printing progress (`deploy_screen.rs`) or NDJSON, then the
 //! result (`deploy_end.rs`). Disconnecting does not stop the rollout.
 
-use super::deploy_end::{Old, finish};
+use super::deploy_end::{PreviousInstances, finish};
 use super::deploy_screen::{Screen, zones};
 use crate::cli::client::Client;
 use crate::cli::client::follow::{self, Backoff};
 use crate::cli::failure::Failure;
-use crate::cli::output::{Out, Tone, say};
-use crate::cli::output::{states, units};
+use crate::cli::output::{Out, Tone, say, states, units};
 use crate::cli::views::{self, DeployLine};
 use crate::proto::v1::{DeploymentProgress, WatchDeploymentRequest};
 use std::process::ExitCode;
@@ -64,7 +63,7 @@ struct Watch<'a> {
     client: &'a Client,
     rollout: &'a Rollout,
     screen: Screen,
-    old: Old,
+    old: PreviousInstances,
     backoff: Backoff,
     give_up_at_ms: u64,
 }
@@ -77,7 +76,7 @@ impl<'a> Watch<'a> {
         backoff.succeeded();
         // Past its deadline and a minute, a rollout is over: then the silence is something else.
         let give_up_at_ms = units::now_ms() + 15 * 60_000;
-        Self { out, client, rollout, screen, old: Old::default(), backoff, give_up_at_ms }
+        Self { out, client, rollout, screen, old: PreviousInstances::default(), backoff, give_up_at_ms }
     }
 
     /// The last state of the rollout.

@@ -1,14 +1,15 @@
 //! `nodectl plan`: previews a deploy's changes and placements.
 
+use super::deploy::SourceArguments;
 use super::deploy::request_of;
+use super::deploy_plan::{headline, show_differences};
 use super::releases::parse_release;
-use crate::cli::args::{OutputArguments, WhatArguments};
 use crate::cli::client::{Client, request};
 use crate::cli::failure::{Failure, from_status};
-use crate::cli::output::{Out, Tone};
+use crate::cli::output::{Out, OutputArguments, Tone};
 use crate::cli::target::choose_app;
 use crate::cli::views;
-use crate::proto::v1::{CompareRequest, DeployRequest, PlanDifference, PlanReply};
+use crate::proto::v1::{CompareRequest, DeployRequest, PlanReply};
 use clap::Args;
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -16,7 +17,7 @@ use std::collections::BTreeMap;
 #[derive(Args, Debug, Default)]
 pub struct PlanArguments {
     #[command(flatten)]
-    pub what: WhatArguments,
+    pub what: SourceArguments,
     /// Second release to compare, as in `plan v3 v5`; a single one is compared with the current release
     #[arg(value_parser = parse_release, value_name = "vB", requires = "dir", conflicts_with_all = ["file", "image"])]
     pub to: Option<u64>,
@@ -68,20 +69,6 @@ pub async fn run(args: PlanArguments, client: Client) -> anyhow::Result<()> {
     }
     notes.iter().for_each(|note| out.note(note));
     show(&out, &reply)
-}
-
-/// What becomes of the app, in a line.
-pub fn headline(reply: &PlanReply) -> String {
-    let PlanReply { app, release, reused, compared_with, .. } = reply;
-    match (compared_with, reused) {
-        (None, false) => format!("{app}: a new app, v{release}"),
-        (Some(current), true) if current == release => {
-            format!("{app}: no changes, v{release} is current")
-        }
-        (Some(current), true) => format!("{app}: v{release} again, replacing v{current}"),
-        (Some(current), false) => format!("{app}: v{release}, replacing v{current}"),
-        (None, true) => format!("{app}: v{release} again"),
-    }
 }
 
 fn show(out: &Out, reply: &PlanReply) -> anyhow::Result<()> {
@@ -145,23 +132,5 @@ async fn compare(
     }
     out.line(format!("{app}: from v{from} to v{to}"))?;
     show_differences(out, &reply.differences)?;
-    Ok(())
-}
-
-pub fn show_differences(out: &Out, differences: &[PlanDifference]) -> anyhow::Result<()> {
-    for change in differences {
-        let (tone, text) = match (&change.before, &change.after) {
-            (None, Some(after)) => (Tone::Good, format!("+ {} = {after}", change.key)),
-            (Some(before), None) => (Tone::Bad, format!("- {} = {before}", change.key)),
-            (Some(before), Some(after)) => (Tone::Warn, format!("~ {} = {before} → {after}", change.key)),
-            (None, None) => continue,
-        };
-        let origin = match (&change.before_origin, &change.after_origin) {
-            (Some(before), Some(after)) if before != after => format!("  ({before} → {after})"),
-            (_, Some(origin)) | (Some(origin), None) => format!("  ({origin})"),
-            (None, None) => String::new(),
-        };
-        out.line(format!("  {}{origin}", out.paint.paint(tone, &text)))?;
-    }
     Ok(())
 }

@@ -1,11 +1,9 @@
 //! `nodectl releases` and `nodectl rollback`.
 
 use super::deploy::follow_started;
-use crate::cli::args::OutputArguments;
 use crate::cli::client::{Client, request};
 use crate::cli::failure::from_status;
-use crate::cli::output::units;
-use crate::cli::output::{Cell, Out, Table, Tone};
+use crate::cli::output::{Cell, Out, OutputArguments, Table, Tone, units};
 use crate::cli::target::{choose_app, parse_app};
 use crate::proto::v1::{AppRequest, ReleaseView, RollbackRequest};
 use clap::Args;

@@ -78,7 +78,7 @@ impl Folder {
                     header.set_size(bytes);
                     let file =
                         File::open(&entry.source).map_err(|error| cannot_read(&entry.source, &error))?;
-                    let exact = Exact { file, left: bytes, path: &entry.source };
+                    let exact = ExactLengthReader { file, left: bytes, path: &entry.source };
                     tar.append_data(&mut header, &entry.name, exact)?;
                 }
             }
@@ -186,13 +186,13 @@ fn cannot_read(path: &Path, error: &io::Error) -> Failure {
 }
 
 /// Exactly as many bytes as the header promised, else an error.
-struct Exact<'a> {
+struct ExactLengthReader<'a> {
     file: File,
     left: u64,
     path: &'a Path,
 }
 
-impl Read for Exact<'_> {
+impl Read for ExactLengthReader<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let most = usize::try_from(self.left).unwrap_or(usize::MAX).min(buffer.len());
         let count = self.file.read(&mut buffer[..most])?;

@@ -1,10 +1,9 @@
 //! `nodectl traffic v12=90 v13=10`: how an app's requests are divided between its releases.
 
 use super::releases::parse_release;
-use crate::cli::args::OutputArguments;
 use crate::cli::client::{Client, request};
 use crate::cli::failure::{Failure, from_status};
-use crate::cli::output::{Cell, Out, Table, Tone};
+use crate::cli::output::{Cell, Out, OutputArguments, Table, Tone};
 use crate::cli::target::{choose_app, parse_app};
 use crate::cli::views;
 use crate::proto::v1;

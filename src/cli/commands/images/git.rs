@@ -1,11 +1,10 @@
 //! `nodectl key` and `nodectl git remote`: set up deploys by `git push`.
 
-use crate::cli::args::{OutputArguments, OutputOnly};
 use crate::cli::client::address::Address;
 use crate::cli::client::{Client, request};
 use crate::cli::commands::routing::cert::read_pem;
 use crate::cli::failure::{Failure, from_status};
-use crate::cli::output::{Out, Table};
+use crate::cli::output::{Out, OutputArguments, OutputOnly, Table};
 use crate::cli::target::{MANIFEST, choose_app, label_from, parse_app};
 use crate::proto::v1;
 use anyhow::Context;

@@ -1,19 +1,79 @@
 //! `nodectl image`: loads, lists, inspects and removes images.
 
-use crate::cli::args::{ImageArguments, ImageGcArguments, ImageLoadArguments, OutputOnly};
 use crate::cli::client::upload::{TransferBar, Upload, spawn_upload};
 use crate::cli::client::{Client, request};
 use crate::cli::commands::deployments::site::{Choice, Folder};
 use crate::cli::failure::{Failure, from_status};
-use crate::cli::output::units;
-use crate::cli::output::{Cell, Out, Table, Tone};
+use crate::cli::output::{Cell, Out, OutputArguments, OutputOnly, Table, Tone, units};
 use crate::cli::{target, views};
 use crate::proto::v1::{self, GcRequest, ImageRequest, ListImagesRequest, LoadChunk, LoadedImage};
+use clap::{Args, Subcommand, ValueHint};
 use std::fs::File;
 use std::io;
 use std::path::Path;
+use std::path::PathBuf;
 use tokio_stream::StreamExt;
 use tonic::Streaming;
+
+#[derive(Subcommand, Debug)]
+pub enum ImageVerb {
+    /// Import a `docker save` archive or an OCI layout
+    #[command(
+        after_help = "Examples:\n  nodectl image load app.tar\n  docker save shop:1.4 | nodectl image load - --name shop:1.4"
+    )]
+    Load(ImageLoadArguments),
+    /// Download an image from a registry, or resolve its tag again
+    #[command(
+        after_help = "Examples:\n  nodectl image pull postgres:17\n  nodectl image pull ghcr.io/acme/shop:1.4"
+    )]
+    Pull(super::image_transfer::PullArguments),
+    /// Write images to an archive that `image load`, docker, podman and skopeo read
+    #[command(
+        after_help = "Examples:\n  nodectl image save shop:1.4 -o shop.tar\n  nodectl image save shop:1.4 | docker load"
+    )]
+    Save(super::image_transfer::SaveArguments),
+    /// List images and the apps that use them
+    #[command(after_help = "Example:\n  nodectl image ls")]
+    Ls(OutputOnly),
+    /// Untag an image; `image gc` frees its space once it is unused
+    #[command(after_help = "Example:\n  nodectl image rm shop:1.3")]
+    Rm(ImageArguments),
+    /// Delete image data that no name, release or instance uses
+    #[command(after_help = "Example:\n  nodectl image gc --dry-run")]
+    Gc(ImageGcArguments),
+    /// Show an image's details
+    #[command(after_help = "Example:\n  nodectl image inspect shop:1.4")]
+    Inspect(ImageArguments),
+}
+
+#[derive(Args, Debug)]
+pub struct ImageLoadArguments {
+    /// Archive, OCI layout directory, or - for standard input
+    #[arg(value_hint = ValueHint::AnyPath)]
+    pub file: PathBuf,
+    /// Image name, if the archive has none [default: the file name]
+    #[arg(long, value_name = "NAME")]
+    pub name: Option<String>,
+    #[command(flatten)]
+    pub output: OutputArguments,
+}
+
+#[derive(Args, Debug)]
+pub struct ImageArguments {
+    /// Image name or digest
+    pub image: String,
+    #[command(flatten)]
+    pub output: OutputArguments,
+}
+
+#[derive(Args, Debug)]
+pub struct ImageGcArguments {
+    /// Show how much would be freed without deleting anything
+    #[arg(long)]
+    pub dry_run: bool,
+    #[command(flatten)]
+    pub output: OutputArguments,
+}
 
 pub async fn load(args: ImageLoadArguments, client: Client) -> anyhow::Result<()> {
     let out = Out::new(args.output);

@@ -1,12 +1,10 @@
 //! `nodectl image pull` and `nodectl image save`, and the pull that precedes a deploy.
 
 use super::image::{short_digest, show_loaded};
-use crate::cli::args::OutputArguments;
 use crate::cli::client::Client;
 use crate::cli::client::upload::TransferBar;
 use crate::cli::failure::{Failure, from_status};
-use crate::cli::output::Out;
-use crate::cli::output::units;
+use crate::cli::output::{Out, OutputArguments, units};
 use crate::proto::v1::{self, deploy_request, pull_request};
 use anyhow::Context;
 use clap::{Args, ValueHint};

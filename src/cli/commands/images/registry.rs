@@ -1,9 +1,8 @@
 //! `nodectl registry`: logins, mirrors and TLS settings of the registries that the cluster pulls from.
 
-use crate::cli::args::{OutputArguments, OutputOnly};
 use crate::cli::client::{Client, request};
 use crate::cli::failure::{Failure, from_status};
-use crate::cli::output::{Cell, Out, Table, Tone};
+use crate::cli::output::{Cell, Out, OutputArguments, OutputOnly, Table, Tone};
 use crate::cli::terminal;
 use crate::proto::v1;
 use anyhow::Context;
@@ -120,7 +119,7 @@ fn read_login(args: &LoginArguments) -> anyhow::Result<v1::RegistryLoginRequest>
         }
     };
     let mut password = match is_interactive {
-        true => terminal::Hidden::enter()?.read("password or token (not shown): ")?,
+        true => terminal::EchoGuard::enter()?.read("password or token (not shown): ")?,
         false => read_limited(io::stdin()).context("could not read the password")?,
     };
     while password.pop_if(|last| b"\r\n".contains(last)).is_some() {}

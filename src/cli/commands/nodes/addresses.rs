@@ -1,12 +1,40 @@
 //! `nodectl node address`: shows or changes the local node's addresses and known servers.
 
-use super::enrol::{PORT, address_with};
-use crate::cli::args::{AddressArguments, OutputArguments};
-use crate::cli::output::Out;
+use super::enrol::address_with;
+use crate::cli::client::address::PORT;
+use crate::cli::output::{Out, OutputArguments};
 use crate::model::edge::HttpsListen;
+use clap::{Args, ValueHint};
 use serde::Serialize;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+
+#[derive(Args, Debug)]
+pub struct AddressArguments {
+    /// Address advertised to other nodes
+    #[arg(long, value_name = "IP[:PORT]")]
+    pub advertise: Option<String>,
+    /// Current address of any other server; the rest are discovered from it
+    #[arg(long, value_name = "IP[:PORT]")]
+    pub server: Option<String>,
+    /// Listen address for the API and cluster traffic
+    #[arg(long, value_name = "ADDR")]
+    pub listen: Option<SocketAddr>,
+    /// HTTP listen address
+    #[arg(long, value_name = "ADDR")]
+    pub http: Option<SocketAddr>,
+    /// HTTPS listen address, or off
+    #[arg(long, value_name = "ADDR")]
+    pub https: Option<HttpsListen>,
+    /// Listen address for traffic from other nodes' proxies
+    #[arg(long, value_name = "ADDR")]
+    pub hop: Option<SocketAddr>,
+    /// Data directory [default: /var/lib/nodectl]
+    #[arg(long, value_name = "DIR", value_hint = ValueHint::DirPath)]
+    pub data_dir: Option<PathBuf>,
+    #[command(flatten)]
+    pub output: OutputArguments,
+}
 
 /// What is to be different.
 #[derive(Debug)]

@@ -1,12 +1,11 @@
 //! The disaster recovery commands: `backup`, `restore` and `recover`.
 
+use super::enrol::MemberArguments;
 use super::enrol::{How, MemberOptions, member};
 use crate::backup::{RecoveryKey, Sealed};
-use crate::cli::args::{MemberArguments, OutputArguments};
 use crate::cli::client::{Client, request};
 use crate::cli::failure::{Failure, from_status};
-use crate::cli::output::Out;
-use crate::cli::output::units;
+use crate::cli::output::{Out, OutputArguments, units};
 use crate::cli::views;
 use crate::proto::v1;
 use anyhow::Context;

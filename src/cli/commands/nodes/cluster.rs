@@ -1,15 +1,39 @@
 //! `nodectl cluster status`.
 
 use super::node;
-use crate::cli::args::{MetricsArguments, OutputArguments, OutputOnly, SimulateArguments};
 use crate::cli::client::{Client, request};
 use crate::cli::failure::{Failure, from_status};
-use crate::cli::output::units;
-use crate::cli::output::{Cell, Out, Table, Tone};
+use crate::cli::output::{Cell, Out, OutputArguments, OutputOnly, Table, Tone, units};
 use crate::cli::views;
 use crate::proto::v1::{
     AddNodes, ClusterCondition, ClusterStatusRequest, MetricsRequest, Resources, SimulateRequest, Survival,
 };
+use clap::{Args, Subcommand};
+
+#[derive(Args, Debug)]
+pub struct MetricsArguments {
+    /// Node name [default: the node you are connected to]
+    pub node: Option<String>,
+}
+
+#[derive(Subcommand, Debug)]
+pub enum ClusterVerb {
+    /// Show the leader, nodes and fault tolerance
+    #[command(after_help = "Example:\n  nodectl cluster status")]
+    Status(OutputOnly),
+}
+
+#[derive(Args, Debug)]
+pub struct SimulateArguments {
+    /// Node or zone (zone-b, zone:b) to lose (repeatable)
+    #[arg(long, value_name = "NODE|ZONE")]
+    pub lose: Vec<String>,
+    /// Nodes to add: 3x8GB, 3x8GB,4cpu, or 3x8GB@b for zone b
+    #[arg(long, value_name = "NxMEMORY")]
+    pub add: Vec<String>,
+    #[command(flatten)]
+    pub output: OutputArguments,
+}
 
 pub async fn status(args: OutputOnly, client: Client) -> anyhow::Result<()> {
     let out = Out::new(args.output);

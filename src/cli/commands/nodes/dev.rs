@@ -1,8 +1,8 @@
 //! Prints the startup messages of `nodectl dev` and deploys its directory.
 
-use crate::cli::args::DeployArguments;
 use crate::cli::client::Client;
 use crate::cli::commands::deployments::deploy;
+use crate::cli::commands::deployments::deploy::DeployArguments;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;

@@ -1,8 +1,7 @@
 //! `nodectl doctor`: its arguments and its report. The checks themselves are in `node`.
 
-use crate::cli::args::OutputArguments;
 use crate::cli::failure::Failure;
-use crate::cli::output::{Out, Tone};
+use crate::cli::output::{Out, OutputArguments, Tone};
 use clap::{Args, ValueHint};
 use serde::Serialize;
 use std::net::SocketAddr;

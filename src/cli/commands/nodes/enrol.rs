@@ -1,18 +1,129 @@
 //! Option parsing and startup messages for `init`, `join`, `node run` and `leave`.
 
 use crate::backup::RecoveryKey;
-use crate::cli::args::{InitArguments, JoinArguments, MemberArguments, RunArguments};
+use crate::cli::client::address::PORT;
 use crate::cli::client::{Client, request};
 use crate::cli::failure::{Failure, from_status};
 use crate::model::edge::HttpsListen;
 use crate::pki::Token;
 use crate::proto::v1;
 use crate::proto::v1::TokenKind;
+use clap::{Args, ValueHint};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
+
+/// What is said of a node when it is enrolled.
+#[derive(Args, Debug)]
+pub struct MemberArguments {
+    /// Zone (failure domain) of the node
+    #[arg(long, default_value = "default", value_name = "ZONE")]
+    pub zone: String,
+    /// Node name [default: the hostname]
+    #[arg(long, value_name = "NAME")]
+    pub name: Option<String>,
+    /// Node pool to join
+    #[arg(long, default_value = "", value_name = "POOL", hide_default_value = true)]
+    pub pool: String,
+    /// Node label for placement constraints (repeatable)
+    #[arg(long, value_name = "KEY=VALUE", value_parser = parse_label)]
+    pub label: Vec<(String, String)>,
+    /// Data directory [default: /var/lib/nodectl]
+    #[arg(long, value_name = "DIR", value_hint = ValueHint::DirPath)]
+    pub data_dir: Option<PathBuf>,
+    /// Listen address for the API and cluster traffic
+    #[arg(long, value_name = "ADDR", default_value = "0.0.0.0:7400")]
+    pub listen: SocketAddr,
+    /// Address advertised to other nodes [default: this machine's address]
+    #[arg(long, value_name = "IP[:PORT]")]
+    pub advertise: Option<String>,
+    /// HTTP listen address
+    #[arg(long, value_name = "ADDR", default_value = "0.0.0.0:80")]
+    pub http: SocketAddr,
+    /// HTTPS listen address, or off [default: port 443 of the --http address]
+    #[arg(long, value_name = "ADDR")]
+    pub https: Option<HttpsListen>,
+    /// Listen address for traffic from other nodes' proxies
+    #[arg(long, value_name = "ADDR", default_value = "0.0.0.0:7401")]
+    pub hop: SocketAddr,
+    /// Lifetime of node certificates; renewed after two thirds of it [default: 24h]
+    #[arg(long, value_name = "DURATION")]
+    pub certificate_life: Option<String>,
+    /// Enroll the node and exit; run it with `nodectl service install` or `nodectl node run`
+    #[arg(long)]
+    pub no_run: bool,
+    /// Run the node as a systemd service, which survives logout and reboot
+    #[arg(long, conflicts_with = "no_run")]
+    pub service: bool,
+    /// IPv4 network for this node's containers, /16 to /28 [default: a free private one]
+    #[arg(long, value_name = "CIDR")]
+    pub container_subnet: Option<String>,
+}
+
+fn parse_label(text: &str) -> Result<(String, String), String> {
+    match text.split_once('=') {
+        Some((key, value)) if !key.is_empty() && !key.contains(char::is_whitespace) => {
+            Ok((key.to_owned(), value.to_owned()))
+        }
+        _ => Err("expected KEY=VALUE, such as disk=ssd".into()),
+    }
+}
+
+#[derive(Args, Debug)]
+pub struct InitArguments {
+    #[command(flatten)]
+    pub member: MemberArguments,
+    /// Network timing profile: lan (round trips up to 100 ms) or wan
+    #[arg(long, value_enum, default_value_t = Timing::Lan)]
+    pub timing: Timing,
+    /// Write the recovery key to a new file instead of printing it
+    #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
+    pub recovery_key_file: Option<PathBuf>,
+    /// Do not create tokens; use `nodectl token create` later
+    #[arg(long)]
+    pub no_tokens: bool,
+}
+
+#[derive(clap::ValueEnum, Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Timing {
+    Lan,
+    Wan,
+}
+
+#[derive(Args, Debug)]
+pub struct JoinArguments {
+    /// A server of the cluster: a host name or IP address, with :PORT unless it is 7400
+    pub address: String,
+    /// Join token from `init` or `token create`; `-` reads standard input
+    #[arg(long, env = "NODECTL_TOKEN", hide_env_values = true, value_name = "TOKEN")]
+    pub token: String,
+    /// Join as a server, even if the cluster has enough
+    #[arg(long, conflicts_with = "worker")]
+    pub server: bool,
+    /// Join as a worker, even if the cluster needs more servers
+    #[arg(long)]
+    pub worker: bool,
+    /// Join as a witness: a server that votes but runs no instances
+    #[arg(long, conflicts_with = "worker")]
+    pub witness: bool,
+    /// Remove a node of the same name that is down, and take its name; its volumes are detached
+    #[arg(long)]
+    pub replace: bool,
+    #[command(flatten)]
+    pub member: MemberArguments,
+}
+
+#[derive(Args, Debug)]
+pub struct RunArguments {
+    /// Data directory [default: /var/lib/nodectl]
+    #[arg(long, value_name = "DIR", value_hint = ValueHint::DirPath)]
+    pub data_dir: Option<PathBuf>,
+    /// Leave containers and the proxy running on SIGTERM (used by the systemd service)
+    #[arg(long, hide = true)]
+    pub leave_running: bool,
+}
 
 /// What was asked of a node of a cluster.
 #[derive(Debug, Clone)]
@@ -68,14 +179,12 @@ pub enum How {
     Run,
 }
 
-/// The port of the mesh.
-pub const PORT: u16 = 7400;
 /// Renewed after two thirds: what is left must do for a renewal that is tried again.
 const SHORTEST_LIFE: Duration = Duration::from_secs(10);
 const LIFE: Duration = Duration::from_secs(24 * 3600);
 
 pub fn init(args: InitArguments) -> anyhow::Result<MemberOptions> {
-    let wide = args.timing == crate::cli::args::Timing::Wan;
+    let wide = args.timing == Timing::Wan;
     let recovery_key_file = args.recovery_key_file.map(std::path::absolute).transpose()?;
     let options = member(args.member, How::Init { recovery_key_file, no_tokens: args.no_tokens })?;
     Ok(MemberOptions { wide, ..options })

@@ -1,70 +1,27 @@
-//! `nodectl login` and the saved credentials: certificate, key and server addresses.
+//! `nodectl login`: exchanges a token for a client certificate.
 
 use super::enrol::{address, read_token};
-use crate::cli::args::LoginArguments;
 use crate::cli::failure::Failure;
-use crate::cli::output::Out;
+use crate::cli::output::{Out, OutputArguments};
 use crate::cli::views;
 use crate::mesh::dial_pinned;
-use crate::pki::{Credentials, Keyring, Kind, Request};
+use crate::pki::{Kind, Request};
 use crate::proto::v1;
 use anyhow::Context;
-use serde::{Deserialize, Serialize};
-use std::path::{Path, PathBuf};
+use clap::Args;
 
-/// What `login` left.
-pub struct Login {
-    pub credentials: Credentials,
-    pub addresses: Vec<String>,
-    dir: PathBuf,
-}
-
-#[derive(Serialize, Deserialize, Default)]
-struct Context_ {
-    addresses: Vec<String>,
-}
-
-/// Where logins are kept: a folder of the user's own.
-///
-/// # Errors
-/// There is no home folder.
-fn folder() -> anyhow::Result<PathBuf> {
-    let absolute =
-        |name: &str| std::env::var_os(name).map(PathBuf::from).filter(|path| Path::is_absolute(path));
-    if let Some(config) = absolute("XDG_CONFIG_HOME") {
-        return Ok(config.join("nodectl"));
-    }
-    match absolute("HOME") {
-        Some(home) => Ok(home.join(".config/nodectl")),
-        None => Err(Failure::new("cannot store the login: HOME is not set").into()),
-    }
-}
-
-/// The login of this user; `None` without one.
-///
-/// # Errors
-/// It is damaged.
-pub fn read() -> anyhow::Result<Option<Login>> {
-    let Ok(folder) = folder() else { return Ok(None) };
-    let dir = folder.join("login");
-    if !dir.join("node.pem").exists() {
-        return Ok(None);
-    }
-    let credentials =
-        Keyring::open(&dir)?.credentials().context("the saved login is invalid: log in again")?;
-    let text = std::fs::read_to_string(dir.join("context.toml")).unwrap_or_default();
-    let context: Context_ = toml::from_str(&text).unwrap_or_default();
-    Ok(Some(Login { credentials, addresses: context.addresses, dir }))
-}
-
-impl Login {
-    /// Takes the place of the credentials that are about to expire.
-    ///
-    /// # Errors
-    /// The disk's.
-    pub fn renewed(&self, credentials: &Credentials) -> anyhow::Result<()> {
-        Ok(Keyring::open(&self.dir)?.put_credentials(credentials)?)
-    }
+#[derive(Args, Debug)]
+pub struct LoginArguments {
+    /// A server of the cluster: a host name or IP address, with :PORT unless it is 7400
+    pub address: String,
+    /// Operator token from `init` or `token create --kind operator`; `-` reads standard input
+    #[arg(long, env = "NODECTL_TOKEN", hide_env_values = true, value_name = "TOKEN")]
+    pub token: String,
+    /// Your name as recorded in events [default: $USER]
+    #[arg(long, value_name = "NAME")]
+    pub name: Option<String>,
+    #[command(flatten)]
+    pub output: OutputArguments,
 }
 
 pub async fn login(args: LoginArguments) -> anyhow::Result<()> {
@@ -102,10 +59,7 @@ pub async fn login(args: LoginArguments) -> anyhow::Result<()> {
     addresses.extend(reply.servers.into_iter().flat_map(|server| server.addresses));
     let mut seen = std::collections::BTreeSet::new();
     addresses.retain(|address| seen.insert(address.clone()));
-    let dir = folder()?.join("login");
-    Keyring::open(&dir)?.put_credentials(&credentials)?;
-    let text = toml::to_string(&Context_ { addresses: addresses.clone() })?;
-    std::fs::write(dir.join("context.toml"), text)?;
+    crate::cli::client::login::save(&credentials, &addresses)?;
     let cluster = format!("{:032x}", credentials.identity().cluster);
     if out.is_json() {
         return out.json(&views::LoggedIn { cluster_id: cluster, addresses });

@@ -2,6 +2,7 @@
 
 pub(in crate::cli) mod addresses;
 pub(in crate::cli) mod backup;
+pub(in crate::cli) mod chaos;
 pub(in crate::cli) mod cluster;
 pub(in crate::cli) mod dev;
 pub(in crate::cli) mod devcluster;

@@ -1,18 +1,88 @@
 //! `nodectl node`: lists, cordons, drains, labels and removes nodes.
 
-use crate::cli::args::{
-    LeaveArguments, NodeArguments, NodeDrainArguments, NodeLabelArguments, ReadArguments,
-};
+use super::addresses::AddressArguments;
+use super::enrol::RunArguments;
 use crate::cli::client::{Client, request};
 use crate::cli::failure::{Failure, from_status};
-use crate::cli::output::{Cell, Out, Table, Tone, plain};
-use crate::cli::output::{states, units};
+use crate::cli::output::{Cell, Out, OutputArguments, ReadArguments, Table, Tone, plain, states, units};
 use crate::cli::views;
 use crate::proto::v1::{
     ClusterStatusRequest, LabelNodeRequest, ListNodesRequest, NodeView, RemoveNodeRequest, SetNodeModeRequest,
 };
+use clap::{Args, Subcommand};
 use std::process::ExitCode;
 use std::time::Duration;
+
+#[derive(Subcommand, Debug)]
+pub enum NodeVerb {
+    /// List nodes with their capacity and allocated resources
+    #[command(after_help = "Example:\n  nodectl node ls")]
+    Ls(ReadArguments),
+    /// Mark a node as unschedulable
+    #[command(after_help = "Example:\n  nodectl node cordon node-1")]
+    Cordon(NodeArguments),
+    /// Mark a node as schedulable
+    #[command(after_help = "Example:\n  nodectl node uncordon node-1")]
+    Uncordon(NodeArguments),
+    /// Cordon a node and move its instances to other nodes
+    #[command(after_help = "Example:\n  nodectl node drain node-1")]
+    Drain(NodeDrainArguments),
+    /// Label a node: KEY=VALUE sets, KEY- removes
+    #[command(after_help = "Example:\n  nodectl node label node-1 disk=ssd rack-")]
+    Label(NodeLabelArguments),
+    /// Remove a node that is permanently down
+    #[command(after_help = "Example:\n  nodectl node rm node-3")]
+    Rm(NodeArguments),
+    /// Show the local node's addresses, or change them while it is stopped
+    #[command(after_help = "Example, after a move to another network, on each node:\n  \
+        nodectl node address --advertise 10.2.0.1 --server 10.2.0.2")]
+    Address(AddressArguments),
+    /// Run the enrolled node in the foreground
+    #[command(after_help = "Example:\n  nodectl node run --data-dir /var/lib/nodectl")]
+    Run(RunArguments),
+}
+
+#[derive(Args, Debug)]
+pub struct NodeDrainArguments {
+    /// Node name or ID
+    pub node: String,
+    /// Stop instances that have not moved after this long [default: never]
+    #[arg(long, value_name = "DURATION")]
+    pub deadline: Option<String>,
+    /// Number of instances to move at a time [default: a fraction of them]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    pub parallel: Option<u32>,
+    #[command(flatten)]
+    pub output: OutputArguments,
+}
+
+#[derive(Args, Debug)]
+pub struct NodeLabelArguments {
+    /// Node name or ID
+    pub node: String,
+    /// KEY=VALUE, or KEY- to remove it
+    #[arg(required = true)]
+    pub labels: Vec<String>,
+    #[command(flatten)]
+    pub output: OutputArguments,
+}
+
+#[derive(Args, Debug)]
+pub struct LeaveArguments {
+    /// Node to remove [default: the local node]
+    #[arg(long, value_name = "NODE")]
+    pub node: Option<String>,
+    #[command(flatten)]
+    pub output: OutputArguments,
+}
+
+#[derive(Args, Debug)]
+pub struct NodeArguments {
+    /// Node name or ID
+    pub node: String,
+    #[command(flatten)]
+    pub output: OutputArguments,
+}
 
 pub async fn list(args: ReadArguments, client: Client) -> anyhow::Result<()> {
     let out = Out::new(args.output);

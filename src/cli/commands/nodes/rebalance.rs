@@ -1,10 +1,8 @@
 //! `nodectl rebalance`: evens out instances now, or sets the policy for doing so automatically.
 
-use crate::cli::args::OutputArguments;
 use crate::cli::client::{Client, request};
 use crate::cli::failure::{Failure, from_status};
-use crate::cli::output::Out;
-use crate::cli::output::units;
+use crate::cli::output::{Out, OutputArguments, units};
 use crate::proto::v1;
 use crate::proto::v1::rebalancer_client::RebalancerClient;
 use clap::Args;

@@ -1,12 +1,70 @@
 //! `nodectl token`: creates, lists, revokes and rotates tokens.
 
-use crate::cli::args::{OutputOnly, TokenArguments, TokenCreateArguments};
 use crate::cli::client::{Client, request};
 use crate::cli::failure::{Failure, from_status};
-use crate::cli::output::units;
-use crate::cli::output::{Cell, Out, Table, Tone};
+use crate::cli::output::{Cell, Out, OutputArguments, OutputOnly, Table, Tone, units};
 use crate::cli::views;
-use crate::proto::v1::{self, TokenKind};
+use crate::proto::v1;
+use clap::{Args, Subcommand};
+
+#[derive(Subcommand, Debug)]
+pub enum TokenVerb {
+    /// Create a token; it is shown only once
+    #[command(after_help = "Example:\n  nodectl token create --kind worker --expires 1h --uses 3")]
+    Create(TokenCreateArguments),
+    /// List tokens and their use
+    Ls(OutputOnly),
+    /// Revoke a token and the logins created with it
+    Revoke(TokenArguments),
+    /// Replace a token with an equivalent one and revoke it
+    Rotate(TokenArguments),
+}
+
+#[derive(clap::ValueEnum, Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TokenKind {
+    Server,
+    Worker,
+    Operator,
+    /// Allows only GET /metrics
+    Metrics,
+    /// Pushes to the cluster and pulls from it over HTTPS
+    Push,
+}
+
+impl From<TokenKind> for v1::TokenKind {
+    fn from(kind: TokenKind) -> Self {
+        match kind {
+            TokenKind::Server => Self::Server,
+            TokenKind::Worker => Self::Worker,
+            TokenKind::Operator => Self::Operator,
+            TokenKind::Metrics => Self::Metrics,
+            TokenKind::Push => Self::Push,
+        }
+    }
+}
+
+#[derive(Args, Debug)]
+pub struct TokenCreateArguments {
+    /// Token kind
+    #[arg(long, value_enum, default_value_t = TokenKind::Server)]
+    pub kind: TokenKind,
+    /// Lifetime: 90s, 5m, 24h, 7d or never [default: 24h; one year for metrics]
+    #[arg(long, value_name = "DURATION")]
+    pub expires: Option<String>,
+    /// Maximum number of uses [default: unlimited]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    pub uses: Option<u32>,
+    #[command(flatten)]
+    pub output: OutputArguments,
+}
+
+#[derive(Args, Debug)]
+pub struct TokenArguments {
+    /// Token ID from `token ls`, or the full token
+    pub token: String,
+    #[command(flatten)]
+    pub output: OutputArguments,
+}
 
 pub async fn create(args: TokenCreateArguments, client: Client) -> anyhow::Result<()> {
     let out = Out::new(args.output);
@@ -23,7 +81,7 @@ pub async fn create(args: TokenCreateArguments, client: Client) -> anyhow::Resul
         },
     };
     let message =
-        v1::CreateTokenRequest { kind: TokenKind::from(args.kind).into(), lifetime_s, uses: args.uses };
+        v1::CreateTokenRequest { kind: v1::TokenKind::from(args.kind).into(), lifetime_s, uses: args.uses };
     let reply = client.tokens().await?.create(request(message)).await.map_err(from_status)?.into_inner();
     show(&out, reply)
 }
@@ -34,7 +92,7 @@ fn show(out: &Out, reply: v1::CreateTokenReply) -> anyhow::Result<()> {
     if out.is_json() {
         return out.json(&views::CreatedToken {
             id: record.id.clone(),
-            kind: kind(record.kind),
+            kind: views::token_kind(record.kind),
             token: reply.token,
             addresses: reply.addresses,
             expires_at: record.expires_at_ms.map(units::rfc3339),
@@ -42,8 +100,8 @@ fn show(out: &Out, reply: v1::CreateTokenReply) -> anyhow::Result<()> {
         });
     }
     match record.kind() {
-        TokenKind::Metrics | TokenKind::Push => out.line(&reply.token)?,
-        TokenKind::Operator => out.line(format!("nodectl login {address} --token {}", reply.token))?,
+        v1::TokenKind::Metrics | v1::TokenKind::Push => out.line(&reply.token)?,
+        v1::TokenKind::Operator => out.line(format!("nodectl login {address} --token {}", reply.token))?,
         _ => out.line(format!("nodectl join {address} --token {}", reply.token))?,
     }
     let until = record
@@ -51,12 +109,12 @@ fn show(out: &Out, reply: v1::CreateTokenReply) -> anyhow::Result<()> {
         .map_or("never expires".to_owned(), |at| format!("expires {}", units::rfc3339(at)));
     let uses = record.uses_left.map_or("unlimited uses".to_owned(), |uses| format!("{uses} uses"));
     out.note(format!("token {}: {until}, {uses}; shown only once", record.id));
-    if record.kind() == TokenKind::Push {
+    if record.kind() == v1::TokenKind::Push {
         out.note(format!(
             "use it as the password of `docker login {address}`, with any username: see docs/registry.md"
         ));
     }
-    if record.kind() == TokenKind::Metrics {
+    if record.kind() == v1::TokenKind::Metrics {
         out.note(format!(
             "use it as the bearer token for GET https://{address}/metrics: see docs/metrics.md"
         ));
@@ -82,7 +140,7 @@ pub async fn list(args: OutputOnly, client: Client) -> anyhow::Result<()> {
         let names: Vec<&str> = view.operators.iter().map(|operator| operator.name.as_str()).collect();
         table.row(vec![
             Cell::toned(token.id, Tone::Bold),
-            kind(token.kind).into(),
+            views::token_kind(token.kind).into(),
             expiry(token.expires_at_ms),
             token.uses_left.map_or("any".to_owned(), |uses| uses.to_string()).into(),
             token.used.to_string().into(),
@@ -128,15 +186,4 @@ pub async fn rotate(args: TokenArguments, client: Client) -> anyhow::Result<()> 
     let made = tokens.create(request(message)).await.map_err(from_status)?.into_inner();
     tokens.revoke(request(v1::RevokeTokenRequest { id })).await.map_err(from_status)?;
     show(&out, made)
-}
-
-pub fn kind(kind: i32) -> &'static str {
-    match TokenKind::try_from(kind) {
-        Ok(TokenKind::Server) => "server",
-        Ok(TokenKind::Worker) => "worker",
-        Ok(TokenKind::Operator) => "operator",
-        Ok(TokenKind::Metrics) => "metrics",
-        Ok(TokenKind::Push) => "push",
-        _ => "unknown",
-    }
 }

@@ -1,9 +1,8 @@
 //! `nodectl upgrade`: stages a binary on every node, then restarts the nodes one at a time.
 
-use crate::cli::args::OutputArguments;
 use crate::cli::client::{Client, request, request_within};
 use crate::cli::failure::{Failure, from_status};
-use crate::cli::output::Out;
+use crate::cli::output::{Out, OutputArguments};
 use crate::proto::v1::upgrades_client::UpgradesClient;
 use crate::proto::v1::{self, UpgradeRequest, UpgradeStatus};
 use bytes::Bytes;

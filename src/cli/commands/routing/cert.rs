@@ -1,10 +1,8 @@
 //! `nodectl cert`: uploads, lists, renews and removes HTTPS certificates.
 
-use crate::cli::args::{OutputArguments, OutputOnly};
 use crate::cli::client::{Client, request};
 use crate::cli::failure::{Failure, from_status};
-use crate::cli::output::units;
-use crate::cli::output::{Cell, Out, Table, Tone, plain};
+use crate::cli::output::{Cell, Out, OutputArguments, OutputOnly, Table, Tone, plain, units};
 use crate::proto::v1;
 use anyhow::Context;
 use clap::{Args, Subcommand, ValueHint};

@@ -1,10 +1,9 @@
 //! `nodectl ingress`: the cluster domain, trusted proxies and the ACME configuration.
 
 use super::cert::read_pem;
-use crate::cli::args::{OutputArguments, OutputOnly};
 use crate::cli::client::{Client, request};
 use crate::cli::failure::{Failure, from_status};
-use crate::cli::output::{Out, Table};
+use crate::cli::output::{Out, OutputArguments, OutputOnly, Table};
 use crate::proto::v1;
 use clap::{Args, Subcommand, ValueHint};
 use std::collections::BTreeMap;

@@ -1,6 +1,5 @@
 //! Commands for routes, certificates and incoming traffic.
 
-pub(in crate::cli) mod access_log;
 pub(in crate::cli) mod cert;
 pub(in crate::cli) mod ingress;
 pub(in crate::cli) mod route;

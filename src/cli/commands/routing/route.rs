@@ -1,9 +1,8 @@
 //! `nodectl route`: lists the routing rules, and explains which one a request would take.
 
-use crate::cli::args::OutputArguments;
 use crate::cli::client::{Client, request};
 use crate::cli::failure::from_status;
-use crate::cli::output::{Cell, Out, Table, Tone, plain};
+use crate::cli::output::{Cell, Out, OutputArguments, Table, Tone, plain};
 use crate::proto::v1::routing_client::RoutingClient;
 use crate::proto::v1::{ExplainRouteRequest, ListRoutesRequest, RouteStep, RouteView};
 use clap::{Args, Subcommand};

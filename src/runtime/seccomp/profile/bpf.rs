@@ -12,7 +12,7 @@
 //! jump leads forward by a known distance. Conditional jumps reach 255 instructions: longer ways
 //! go over a plain jump, whose reach has no bound.
 
-use super::{AUDIT_X86_64, Known};
+use super::{AUDIT_X86_64, AuditArch};
 use std::collections::BTreeMap;
 
 /// (code, jump if true, jump if false, constant): struct sock_filter of linux/filter.h.
@@ -84,14 +84,14 @@ const X32_BIT: u32 = 0x4000_0000;
 
 /// The whole program, for the architectures that have a section. A call of any other kills, as
 /// with libseccomp: nobody has said what its number means.
-pub(super) fn program(sections: &[(Known, BTreeMap<u32, Choice>)], default: Verdict) -> Vec<Instruction> {
+pub(super) fn program(sections: &[(AuditArch, BTreeMap<u32, Choice>)], default: Verdict) -> Vec<Instruction> {
     let mut out = vec![(LOAD, 0, 0, ARCHITECTURE)];
-    let of = |known: Known| sections.iter().find(|(k, _)| *k == known).map(|(_, choices)| choices);
-    for known in [Known::X86_64, Known::X86, Known::Aarch64] {
+    let of = |known: AuditArch| sections.iter().find(|(k, _)| *k == known).map(|(_, choices)| choices);
+    for known in [AuditArch::X86_64, AuditArch::X86, AuditArch::Aarch64] {
         let Some(choices) = of(known) else { continue };
         let mut body = vec![(LOAD, 0, 0, NUMBER)];
         if known.audit() == AUDIT_X86_64 {
-            let x32 = match of(Known::X32) {
+            let x32 = match of(AuditArch::X32) {
                 Some(choices) => tree(choices, default, X32_BIT),
                 None => vec![kill()],
             };

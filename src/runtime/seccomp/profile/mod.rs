@@ -61,7 +61,7 @@ pub enum Error {
 
 /// An architecture as the kernel tells them apart, with the column of its numbers.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-enum Known {
+enum AuditArch {
     X86_64,
     X86,
     X32,
@@ -73,17 +73,17 @@ const AUDIT_X86_64: u32 = 0xc000_003e;
 const AUDIT_I386: u32 = 0x4000_0003;
 const AUDIT_AARCH64: u32 = 0xc000_00b7;
 
-impl Known {
+impl AuditArch {
     #[cfg(target_arch = "x86_64")]
-    const NATIVE: Known = Known::X86_64;
+    const NATIVE: AuditArch = AuditArch::X86_64;
     #[cfg(not(target_arch = "x86_64"))]
-    const NATIVE: Known = Known::Aarch64;
+    const NATIVE: AuditArch = AuditArch::Aarch64;
 
     fn audit(self) -> u32 {
         match self {
-            Known::X86_64 | Known::X32 => AUDIT_X86_64,
-            Known::X86 => AUDIT_I386,
-            Known::Aarch64 => AUDIT_AARCH64,
+            AuditArch::X86_64 | AuditArch::X32 => AUDIT_X86_64,
+            AuditArch::X86 => AUDIT_I386,
+            AuditArch::Aarch64 => AUDIT_AARCH64,
         }
     }
 
@@ -169,14 +169,14 @@ impl Verdict {
 
 /// Those of the profile that this kernel can run, and its own: a program is always under the
 /// profile. What it can't run can't make a call either.
-fn architectures(profile: &LinuxSeccomp) -> Result<Vec<Known>, Error> {
-    let mut all = vec![Known::NATIVE];
+fn architectures(profile: &LinuxSeccomp) -> Result<Vec<AuditArch>, Error> {
+    let mut all = vec![AuditArch::NATIVE];
     for arch in profile.architectures().iter().flatten() {
-        let known = match (Known::NATIVE, arch) {
-            (Known::X86_64, Arch::ScmpArchX86) => Known::X86,
-            (Known::X86_64, Arch::ScmpArchX32) => Known::X32,
+        let known = match (AuditArch::NATIVE, arch) {
+            (AuditArch::X86_64, Arch::ScmpArchX86) => AuditArch::X86,
+            (AuditArch::X86_64, Arch::ScmpArchX32) => AuditArch::X32,
             // 32-bit programs on a 64-bit Arm kernel.
-            (Known::Aarch64, Arch::ScmpArchArm) => return Err(Error::Architecture(arch.to_string())),
+            (AuditArch::Aarch64, Arch::ScmpArchArm) => return Err(Error::Architecture(arch.to_string())),
             _ => continue,
         };
         if !all.contains(&known) {
@@ -187,10 +187,14 @@ fn architectures(profile: &LinuxSeccomp) -> Result<Vec<Known>, Error> {
 }
 
 /// What happens to each call that the profile names, by its number.
-fn choices(known: Known, entries: &[LinuxSyscall], default: Verdict) -> Result<BTreeMap<u32, Choice>, Error> {
+fn choices(
+    known: AuditArch,
+    entries: &[LinuxSyscall],
+    default: Verdict,
+) -> Result<BTreeMap<u32, Choice>, Error> {
     let numbers = known.numbers();
     let mut all: BTreeMap<u32, Choice> = match known {
-        Known::X86 => multiplexed::stopped(entries, default)?,
+        AuditArch::X86 => multiplexed::stopped(entries, default)?,
         _ => BTreeMap::new(),
     };
     for entry in entries {

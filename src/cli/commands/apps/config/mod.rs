@@ -3,12 +3,10 @@
 pub(in crate::cli) mod dotenv;
 mod values;
 
-use crate::cli::args::OutputArguments;
 use crate::cli::client::{Client, request};
 use crate::cli::commands::deployments::redeploy::{self, RollArguments, RolledView};
 use crate::cli::failure::{Failure, from_status};
-use crate::cli::output::units;
-use crate::cli::output::{Cell, Out, Table, Tone};
+use crate::cli::output::{Cell, Out, OutputArguments, Table, Tone, units};
 use crate::cli::target::{choose_app, parse_app, parse_set};
 use crate::proto::v1::{
     ChangeConfigReply, ChangeConfigRequest, ConfigChanged, ConfigKey, ListConfigSetsRequest,
@@ -46,7 +44,7 @@ pub enum ConfigVerb {
     Show(ShowArguments),
     /// List recent changes, newest first
     #[command(after_help = "Example:\n  nodectl config history --set common")]
-    History(WhoseOnly),
+    History(OwnerArguments),
     /// List config sets and the apps that use them
     #[command(after_help = "Example:\n  nodectl config ls -o json")]
     Ls(ListArguments),
@@ -55,9 +53,9 @@ pub enum ConfigVerb {
     Rm(RemoveArguments),
 }
 
-/// Whose config: an app's, or a set's.
+/// The app or shared set that a command acts on.
 #[derive(Args, Debug, Clone)]
-pub struct Whose {
+pub struct ConfigOwner {
     /// App name [default: the app in ./nodectl.toml]
     #[arg(short, long, value_parser = parse_app)]
     app: Option<String>,
@@ -87,7 +85,7 @@ pub struct UnsetArguments {
 #[derive(Args, Debug)]
 pub struct ChangeArguments {
     #[command(flatten)]
-    whose: Whose,
+    whose: ConfigOwner,
     #[command(flatten)]
     roll: RollArguments,
     /// Save an app's change for its next deploy without rolling it out
@@ -100,7 +98,7 @@ pub struct ChangeArguments {
 #[derive(Args, Debug)]
 pub struct ShowArguments {
     #[command(flatten)]
-    whose: Whose,
+    whose: ConfigOwner,
     /// Show the source of each variable
     #[arg(long)]
     origin: bool,
@@ -109,9 +107,9 @@ pub struct ShowArguments {
 }
 
 #[derive(Args, Debug)]
-pub struct WhoseOnly {
+pub struct OwnerArguments {
     #[command(flatten)]
-    whose: Whose,
+    whose: ConfigOwner,
     #[command(flatten)]
     output: OutputArguments,
 }
@@ -137,7 +135,7 @@ fn parse_pair(text: &str) -> Result<(String, String), String> {
     }
 }
 
-impl Whose {
+impl ConfigOwner {
     /// Whose it is, and how it is named in a command.
     fn choose(&self, out: &Out) -> anyhow::Result<(ConfigKey, String)> {
         if let Some(set) = &self.set {
@@ -332,7 +330,7 @@ struct ChangedView {
     after: Option<String>,
 }
 
-async fn history(args: WhoseOnly, client: Client) -> anyhow::Result<()> {
+async fn history(args: OwnerArguments, client: Client) -> anyhow::Result<()> {
     let out = Out::new(args.output);
     let (key, _) = args.whose.choose(&out)?;
     let message = ShowConfigRequest { key: Some(key) };

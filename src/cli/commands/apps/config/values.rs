@@ -1,6 +1,6 @@
 //! `config import` and `config get`: variables from files, and for scripts.
 
-use super::{ChangeArguments, VariableView, WhoseOnly, change, dotenv};
+use super::{ChangeArguments, OwnerArguments, VariableView, change, dotenv};
 use crate::cli::client::{Client, request};
 use crate::cli::failure::{Failure, from_status};
 use crate::cli::output::{Out, Tone, say};
@@ -22,7 +22,7 @@ pub struct GetArguments {
     /// The variable
     key: String,
     #[command(flatten)]
-    common: WhoseOnly,
+    common: OwnerArguments,
 }
 
 pub async fn import(args: ImportArguments, client: Client) -> anyhow::Result<ExitCode> {

@@ -12,9 +12,9 @@ mod storage;
 mod tests;
 mod yaml;
 
-use crate::cli::args::OutputArguments;
 use crate::cli::commands::apps::config::dotenv::{self, Variables};
 use crate::cli::failure::Failure;
+use crate::cli::output::OutputArguments;
 use crate::cli::output::{Out, Tone, plain};
 use anyhow::Context;
 use clap::{Args, Subcommand};

@@ -7,13 +7,11 @@ pub(in crate::cli) use project::{Project, is_buildable};
 pub(in crate::cli) use repository::Checkout;
 
 use crate::build::source;
-use crate::cli::args::OutputArguments;
 use crate::cli::client::Client;
 use crate::cli::client::upload::spawn_upload;
 use crate::cli::commands::apps::task::{self, LimitArguments, TaskVerb};
 use crate::cli::failure::{Failure, from_status, is_broken_pipe};
-use crate::cli::output::units;
-use crate::cli::output::{Out, Tone, say};
+use crate::cli::output::{Out, OutputArguments, Tone, say, units};
 use crate::cli::target::{MANIFEST, label_from};
 use crate::proto::v1::{self, exec_input::Input, task_start::Work};
 use clap::{Args, Subcommand, ValueHint};

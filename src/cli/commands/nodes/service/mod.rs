@@ -2,16 +2,41 @@
 
 pub mod enable;
 
-use crate::cli::args::ServiceInstallArguments;
 use crate::cli::failure::Failure;
-use crate::cli::output::Out;
+use crate::cli::output::{Out, OutputArguments};
 use crate::cli::views;
+use clap::{Args, Subcommand, ValueHint};
 use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 const UNIT_PATH: &str = "/etc/systemd/system/nodectl.service";
+
+#[derive(Subcommand, Debug)]
+pub enum ServiceVerb {
+    /// Install a systemd unit for the node enrolled by `init --no-run` or `join --no-run`, or for a
+    /// standalone node if there is none
+    #[command(after_help = "Examples:\n  nodectl service install --print     only show the unit\n  \
+     nodectl init --no-run && nodectl service install\n  \
+     nodectl service install --http 0.0.0.0:80    a standalone node")]
+    Install(ServiceInstallArguments),
+}
+
+#[derive(Args, Debug)]
+pub struct ServiceInstallArguments {
+    /// Print the unit without installing it
+    #[arg(long)]
+    pub print: bool,
+    /// Data directory
+    #[arg(long, value_name = "DIR", default_value = "/var/lib/nodectl", value_hint = ValueHint::DirPath)]
+    pub data_dir: PathBuf,
+    /// HTTP listen address of a standalone node [default: 127.0.0.1:8080]
+    #[arg(long, value_name = "ADDR")]
+    pub http: Option<SocketAddr>,
+    #[command(flatten)]
+    pub output: OutputArguments,
+}
 
 pub fn install(args: ServiceInstallArguments) -> anyhow::Result<()> {
     let out = Out::new(args.output);

@@ -52,13 +52,13 @@ fn run(filters: &Filters, arch: u32, number: u32, args: [u64; 6]) -> u32 {
 }
 
 fn native(filters: &Filters, name: &str, args: [u64; 6]) -> u32 {
-    let number = Known::NATIVE.numbers()[name];
-    run(filters, Known::NATIVE.audit(), number, args)
+    let number = AuditArch::NATIVE.numbers()[name];
+    run(filters, AuditArch::NATIVE.audit(), number, args)
 }
 
 #[test]
 fn the_table_agrees_with_libc() {
-    let numbers = Known::NATIVE.numbers();
+    let numbers = AuditArch::NATIVE.numbers();
     for (name, number) in [
         ("read", libc::SYS_read),
         ("clone3", libc::SYS_clone3),
@@ -229,7 +229,7 @@ fn what_is_stopped_is_stopped_through_the_calls_that_make_others() {
         ))
     };
     let made = |filters: &Filters, by: &str, what: u64| {
-        let number = Known::X86.numbers()[by];
+        let number = AuditArch::X86.numbers()[by];
         run(filters, AUDIT_I386, number, [what, 0, 0, 0, 0, 0])
     };
     let stops =

@@ -4,7 +4,7 @@
 use super::{ALLOW, Filters, native};
 use crate::runtime::create::spec::{CAPABILITIES, CAPABILITY_NUMBERS};
 use crate::runtime::seccomp::default_programs;
-use crate::runtime::seccomp::profile::Known;
+use crate::runtime::seccomp::profile::AuditArch;
 use std::collections::BTreeSet;
 
 const PAGE: &str = include_str!("../../../../../docs/security.md");
@@ -28,7 +28,7 @@ fn the_page_lists_every_denied_call_once() {
     let programs = default_programs(&CAPABILITY_NUMBERS).expect("compiled");
     let filters: Vec<Filters> = programs.into_iter().map(|program| vec![program].into()).collect();
     let is_denied = |name: &str| filters.iter().any(|filter| native(filter, name, [0; 6]) != ALLOW);
-    let names = Known::NATIVE.numbers().into_keys();
+    let names = AuditArch::NATIVE.numbers().into_keys();
     let denied: BTreeSet<String> = names.filter(|name| is_denied(name)).map(str::to_owned).collect();
     let listed: Vec<String> = rows("Denied system calls").iter().flat_map(|row| quoted(row[0])).collect();
     assert_eq!(listed.iter().cloned().collect::<BTreeSet<_>>(), denied);

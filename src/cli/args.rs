@@ -1,0 +1,296 @@
+//! The command tree and its help. Each command's flags are defined with it, in `commands/`.
+
+use super::commands::apps::app::AppVerb;
+use super::commands::apps::events::EventsArguments;
+use super::commands::apps::exec::ExecArguments;
+use super::commands::apps::logs::LogsArguments;
+use super::commands::apps::scale::ScaleArguments;
+use super::commands::apps::status::StatusArguments;
+use super::commands::apps::volume::VolumeVerb;
+use super::commands::apps::why::WhyArguments;
+use super::commands::completions::CompletionsArguments;
+use super::commands::deployments::deploy::DeployArguments;
+use super::commands::images::image::ImageVerb;
+use super::commands::nodes::chaos::ChaosVerb;
+use super::commands::nodes::cluster::{ClusterVerb, MetricsArguments, SimulateArguments};
+use super::commands::nodes::devcluster::DevArguments;
+use super::commands::nodes::enrol::{InitArguments, JoinArguments};
+use super::commands::nodes::login::LoginArguments;
+use super::commands::nodes::node::{LeaveArguments, NodeVerb};
+use super::commands::nodes::service::ServiceVerb;
+use super::commands::nodes::token::TokenVerb;
+use super::output::OutputOnly;
+use super::target::TargetOnly;
+use clap::{Args, Parser, Subcommand};
+
+const FIRST_MINUTE: &str = "\
+Getting started:
+  nodectl dev ./public             start a local node and serve a directory; leave it running
+  nodectl status                   in a second terminal: list apps and their URLs
+  nodectl image load app.tar       import an image (docker save or OCI layout)
+  nodectl deploy --image app       run it behind the proxy
+  nodectl logs -f -a app           follow its logs
+
+Targets: shop (an app), shop/web (a process), shop/web.3 (an instance). The default is the app
+in ./nodectl.toml. Run `nodectl help COMMAND` for options and examples.";
+
+/// Run web applications on your own machines: scheduler, containers and proxy in one binary.
+#[derive(Parser, Debug)]
+#[command(name = "nodectl", version, max_term_width = 100, after_help = FIRST_MINUTE, after_long_help = FIRST_MINUTE)]
+pub struct Arguments {
+    /// API address: unix:///PATH or https://IP:PORT [default: your login or the local node]
+    #[arg(long, global = true, env = "NODECTL_ADDR", hide_env_values = true, value_name = "ADDR")]
+    pub addr: Option<String>,
+    #[command(subcommand)]
+    pub verb: Option<Verb>,
+}
+
+#[derive(Subcommand, Debug)]
+pub enum Verb {
+    /// Run a local development node in the foreground and serve a directory
+    #[command(after_help = "Examples:\n  nodectl dev ./public --http 127.0.0.1:8080\n  \
+        nodectl dev --nodes 5 --zones 3     five nodes on this machine; then: nodectl help chaos")]
+    Dev(DevArguments),
+    /// Inject faults into a `nodectl dev --nodes` cluster
+    #[command(
+        subcommand,
+        after_help = "Examples:\n  nodectl chaos kill leader\n  nodectl chaos partition zone-a\n  \
+        nodectl chaos partition node-1 from node-2 --one-way\n  nodectl chaos heal\n\n\
+        Targets: a node (node-1), a zone (zone-a), or leader."
+    )]
+    Chaos(ChaosVerb),
+    /// Create a cluster and run its first node in the foreground
+    #[command(after_help = "Example:\n  nodectl init --zone a")]
+    Init(InitArguments),
+    /// Join this machine to a cluster and run its node in the foreground
+    #[command(after_help = "Example:\n  nodectl join 10.0.0.1 --token nodectl1-server-… --zone b")]
+    Join(JoinArguments),
+    /// Drain a node and remove it from the cluster
+    #[command(after_help = "Example:\n  nodectl leave")]
+    Leave(LeaveArguments),
+    /// Log in to a cluster from this machine
+    #[command(after_help = "Example:\n  nodectl login 10.0.0.1 --token nodectl1-operator-…")]
+    Login(LoginArguments),
+    /// Write an encrypted backup of the cluster's state and keys
+    #[command(after_help = "Examples:\n  nodectl backup shop-2026-11.nodectl-backup\n  \
+        nodectl backup - | ssh vault 'cat > today.nodectl-backup'\n  nodectl backup --new-key")]
+    Backup(super::commands::nodes::backup::BackupArguments),
+    /// Restore a cluster from a backup and run this machine as its only node
+    #[command(
+        after_help = "Example:\n  nodectl restore today.nodectl-backup --zone a --recovery-key-file key.txt"
+    )]
+    Restore(super::commands::nodes::backup::RestoreArguments),
+    /// Recover from quorum loss using one stopped server (dry run without --yes)
+    #[command(after_help = "Examples:\n  nodectl recover          preview recovery from this server\n  \
+     nodectl recover --yes    make it the only server")]
+    Recover(super::commands::nodes::backup::RecoverArguments),
+    /// Check whether this machine can run a node
+    #[command(
+        after_help = "Examples:\n  nodectl doctor\n  nodectl doctor 10.0.0.1    also check that this server is reachable"
+    )]
+    Doctor(super::commands::nodes::doctor::DoctorArguments),
+    /// Upgrade the nodes to a new nodectl binary, one at a time and without stopping apps
+    #[command(
+        after_help = "Examples:\n  nodectl upgrade ./nodectl\n  nodectl upgrade ./nodectl --node node-4"
+    )]
+    Upgrade(super::commands::nodes::upgrade::UpgradeArguments),
+    /// Manage join, login and metrics tokens
+    #[command(subcommand)]
+    Token(TokenVerb),
+    /// Deploy an app from a directory, a manifest or an image
+    #[command(
+        long_about = "Deploy an app and follow its rollout to the end.\n\nIf DIR has a nodectl.toml, \
+         that manifest is deployed; if it has an index.html, it is served as a static site. Otherwise \
+         it is built with its Dockerfile or a buildpack. Without DIR, \
+         -f or --image, the current directory is used. Ctrl-C leaves the rollout running.",
+        after_help = "Examples:\n  nodectl deploy                          use ./nodectl.toml\n  \
+         nodectl deploy ./public --name shop     a static site\n  \
+         nodectl deploy --image shop:1.4 --port 8080"
+    )]
+    Deploy(DeployArguments),
+    /// Preview the changes and placements of a deploy
+    #[command(after_help = "Examples:\n  nodectl plan\n  nodectl plan -f shop.toml\n  \
+         nodectl plan --image shop:1.5\n  nodectl plan v3 v5          compare two releases\n  \
+         nodectl plan v3             compare the current release with v3")]
+    Plan(super::commands::deployments::plan::PlanArguments),
+    /// List an app's releases
+    #[command(after_help = "Example:\n  nodectl releases shop")]
+    Releases(super::commands::deployments::releases::ReleasesArguments),
+    /// Roll back to an earlier release
+    #[command(
+        long_about = "Roll back to an earlier release and follow the rollout to the end. The release's \
+         original image, manifest and config are used; nothing is rebuilt.",
+        after_help = "Examples:\n  nodectl rollback            to the previous release\n  nodectl rollback v3 -a shop"
+    )]
+    Rollback(super::commands::deployments::releases::RollbackArguments),
+    /// Cancel a rollout and return to the previous release
+    #[command(after_help = "Example:\n  nodectl abort shop")]
+    Abort(TargetOnly),
+    /// Promote a canary or blue-green release to receive all traffic
+    #[command(
+        long_about = "Promote a canary or blue-green release to receive all traffic as soon as its \
+         instances are ready, skipping the rest of the canary analysis.",
+        after_help = "Example:\n  nodectl promote shop"
+    )]
+    Promote(TargetOnly),
+    /// Pause a rollout and its deadline
+    #[command(after_help = "Example:\n  nodectl pause shop")]
+    Pause(TargetOnly),
+    /// Resume a paused rollout
+    #[command(after_help = "Example:\n  nodectl resume shop")]
+    Resume(TargetOnly),
+    /// Show or set the traffic split between releases
+    #[command(
+        long_about = "Split an app's traffic between its releases by weight. A release's share \
+         increases once it has enough ready instances. The split lasts until the next deploy or \
+         rollback, or until one release has all traffic. During a canary deployment, this sets the \
+         canary's weight.",
+        after_help = "Examples:\n  nodectl traffic                    show the current split\n  \
+         nodectl traffic v12=90 v13=10\n  nodectl traffic v13=100 -a shop"
+    )]
+    Traffic(super::commands::deployments::traffic::TrafficArguments),
+    /// Show the status of apps and instances
+    #[command(
+        visible_alias = "ps",
+        after_help = "Examples:\n  nodectl status            the app in ./nodectl.toml, or all apps\n  \
+         nodectl status shop/web --watch"
+    )]
+    Status(StatusArguments),
+    /// Show the logs of instances
+    #[command(after_help = "Examples:\n  nodectl logs -f shop\n  \
+         nodectl logs shop/web.1 --since 5m --timestamps\n  \
+         nodectl logs --tail 50 --previous     include crashed attempts")]
+    Logs(LogsArguments),
+    /// Run a command inside an instance
+    #[command(
+        long_about = "Run a command inside an instance, with the same isolation as the instance. \
+         nodectl exits with the command's status.\n\nIf the target is an app or a process, the first \
+         ready instance is used.",
+        after_help = "Examples:\n  nodectl exec -it shop/web.1 sh\n  nodectl exec shop -- ls -l /\n  \
+        echo hello | nodectl exec -i shop/web -- cat"
+    )]
+    Exec(ExecArguments),
+    /// Run a one-off command in a new container with an app's image, config and secrets
+    #[command(
+        after_help = "Examples:\n  nodectl run -a shop -- python manage.py migrate\n  nodectl run -it -a shop sh"
+    )]
+    Run(super::commands::apps::task::RunArguments),
+    /// List, read and cancel one-off commands and builds
+    #[command(subcommand, after_help = "Example:\n  nodectl task ls")]
+    Task(super::commands::apps::task::TaskVerb),
+    /// Build an image with a Dockerfile or a buildpack
+    #[command(
+        after_help = "Examples:\n  nodectl build . -t shop:1.4\n  nodectl build --target test --build-arg DEBUG=1"
+    )]
+    Build(super::commands::images::build::BuildArguments),
+    /// Set the number of instances of a process
+    #[command(
+        long_about = "Set the number of instances of a process. The count persists across deploys until \
+         `deploy --reset-scale`.",
+        after_help = "Example:\n  nodectl scale web=5 worker=2 -a shop"
+    )]
+    Scale(ScaleArguments),
+    /// Replace instances with new ones of the same release
+    #[command(after_help = "Example:\n  nodectl restart shop/web")]
+    Restart(TargetOnly),
+    /// Stop all instances of an app without removing it
+    #[command(after_help = "Example:\n  nodectl stop shop")]
+    Stop(TargetOnly),
+    /// Start a stopped app
+    #[command(after_help = "Example:\n  nodectl start shop")]
+    Start(TargetOnly),
+    /// List and remove apps
+    #[command(subcommand)]
+    App(AppVerb),
+    /// Manage environment variables and shared config sets
+    #[command(subcommand)]
+    Config(super::commands::apps::config::ConfigVerb),
+    /// Manage secrets such as passwords and keys
+    #[command(subcommand)]
+    Secret(super::commands::apps::secret::SecretVerb),
+    /// Manage HTTPS certificates
+    #[command(subcommand)]
+    Cert(super::commands::routing::cert::CertVerb),
+    /// Configure the cluster domain, trusted proxies and ACME
+    #[command(subcommand)]
+    Ingress(super::commands::routing::ingress::IngressVerb),
+    /// Manage the SSH keys that may deploy with git push
+    #[command(subcommand)]
+    Key(super::commands::images::git::KeyVerb),
+    /// Set up deploys with git push
+    #[command(subcommand)]
+    Git(super::commands::images::git::GitVerb),
+    /// List, inspect and delete volumes
+    #[command(subcommand)]
+    Volume(VolumeVerb),
+    /// List routing rules, or explain where a URL goes
+    #[command(subcommand)]
+    Route(super::commands::routing::route::RouteVerb),
+    /// List events, oldest first
+    #[command(
+        after_help = "Examples:\n  nodectl events -f\n  nodectl events --after 1200 -o json     resume after index 1200"
+    )]
+    Events(EventsArguments),
+    /// List, drain, label and remove nodes
+    #[command(subcommand)]
+    Node(NodeVerb),
+    /// Inspect the cluster
+    #[command(subcommand)]
+    Cluster(ClusterVerb),
+    /// Simulate losing or adding nodes
+    #[command(
+        after_help = "Examples:\n  nodectl simulate --lose node-3\n  nodectl simulate --lose zone-b\n  \
+        nodectl simulate --lose node-3 --add 2x8GB"
+    )]
+    Simulate(SimulateArguments),
+    /// Even out stateless instances over zones and nodes
+    #[command(
+        after_help = "Examples:\n  nodectl rebalance --dry-run\n  nodectl rebalance\n  nodectl rebalance --auto off"
+    )]
+    Rebalance(super::commands::nodes::rebalance::RebalanceArguments),
+    /// Print a node's Prometheus metrics
+    #[command(after_help = "Examples:\n  nodectl metrics\n  nodectl metrics node-2")]
+    Metrics(MetricsArguments),
+    /// Manage container images
+    #[command(subcommand)]
+    Image(ImageVerb),
+    /// Log in to image registries, and set mirrors and private CAs
+    #[command(subcommand)]
+    Registry(super::commands::images::registry::RegistryVerb),
+    /// Explain the state of an app, instance or node
+    #[command(
+        after_help = "Examples:\n  nodectl why shop\n  nodectl why shop/web.3\n  nodectl why node-1     a node, by its name"
+    )]
+    Why(WhyArguments),
+    /// Convert a Docker Compose file to manifests
+    #[command(subcommand)]
+    Import(super::commands::deployments::compose::ImportVerb),
+    /// Install the node as a systemd service
+    #[command(subcommand)]
+    Service(ServiceVerb),
+    /// Run OCI bundles with a runc-compatible command line
+    #[command(
+        disable_help_flag = true,
+        long_about = "Run OCI bundles with runc's commands and flags, for tools such as podman that \
+         manage their own images, networks and logs. `nodectl oci --help` lists the \
+         commands.\n\nInvoking this binary as nodectl-oci is the same as `nodectl oci`.",
+        after_help = "Examples:\n  ln -s $(command -v nodectl) /usr/local/bin/nodectl-oci\n  \
+        podman --runtime /usr/local/bin/nodectl-oci run --rm -it debian\n  \
+        nodectl oci run --bundle ./bundle one"
+    )]
+    Oci(OciArguments),
+    /// Generate shell completions
+    #[command(after_help = "Examples:\n  nodectl completions bash > /etc/bash_completion.d/nodectl\n  \
+        source <(nodectl completions zsh)")]
+    Completions(CompletionsArguments),
+    /// Show the client and node versions
+    #[command(after_help = "Example:\n  nodectl version -o json")]
+    Version(OutputOnly),
+}
+
+/// What follows is the OCI command line's own to read.
+#[derive(Args, Debug)]
+pub struct OciArguments {
+    #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "ARGS")]
+    pub args: Vec<std::ffi::OsString>,
+}

@@ -1,0 +1,97 @@
+//! Changes a stopped node's addresses and known servers, for example after a move to another
+//! network.
+
+use super::data_dir::DataDir;
+use super::settings::{Settings, listen_address};
+use crate::model::edge::HttpsListen;
+use anyhow::{Context, bail};
+use std::net::SocketAddr;
+use std::path::Path;
+
+/// What is to be different; the rest stays.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct NewAddresses {
+    pub listen: Option<SocketAddr>,
+    /// Port 0: the one on which it listens.
+    pub advertise: Option<SocketAddr>,
+    pub http: Option<SocketAddr>,
+    pub https: Option<HttpsListen>,
+    pub hop: Option<SocketAddr>,
+    /// Where a server is now; which one it is shows when it answers. One that answers knows the rest.
+    pub server: Option<SocketAddr>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Addresses {
+    pub name: String,
+    pub listen: SocketAddr,
+    pub advertise: SocketAddr,
+    pub http: SocketAddr,
+    pub https: HttpsListen,
+    pub hop: SocketAddr,
+    /// Where it looks for servers, the likeliest first.
+    pub servers: Vec<String>,
+}
+
+/// Changes the addresses of the node in `data_dir`, and says what they are. Without a change it may run.
+///
+/// # Errors
+/// No node of a cluster is there, it runs, or the disk's.
+pub fn addresses(data_dir: &Path, new: &NewAddresses) -> anyhow::Result<Addresses> {
+    if !Settings::is_there(data_dir) {
+        bail!("{} is not a cluster node's data directory: specify one with --data-dir", data_dir.display());
+    }
+    if *new == NewAddresses::default() {
+        return Ok(told(&Settings::read(data_dir)?));
+    }
+    let folder = DataDir::open(data_dir).context("stop the node before changing its addresses")?;
+    let mut settings = Settings::read(&folder.path)?;
+    change(&mut settings, new)?;
+    settings.write(&folder.path)?;
+    Ok(told(&settings))
+}
+
+fn change(settings: &mut Settings, new: &NewAddresses) -> anyhow::Result<()> {
+    settings.listen = new.listen.unwrap_or(settings.listen);
+    if let Some(mut advertise) = new.advertise {
+        if advertise.port() == 0 {
+            advertise.set_port(settings.listen.port());
+        }
+        settings.advertise = advertise;
+    }
+    settings.http = new.http.unwrap_or(settings.http);
+    settings.https = new.https.unwrap_or(settings.https);
+    settings.hop = listen_address(new.hop.unwrap_or(settings.hop), settings.advertise);
+    settings.listen = listen_address(settings.listen, settings.advertise);
+    let Some(server) = new.server else { return Ok(()) };
+    if server == settings.advertise {
+        bail!("{server} is this node's own address: specify another server");
+    }
+    if settings.servers.is_empty() {
+        bail!("this node is the only known server, so there is no other server address to change");
+    }
+    // Whoever answers there proves who it is; for the others it is a wrong number.
+    for known in settings.servers.values_mut() {
+        known.retain(|address| *address != server.to_string());
+        known.insert(0, server.to_string());
+    }
+    Ok(())
+}
+
+fn told(settings: &Settings) -> Addresses {
+    let mut servers: Vec<String> = Vec::new();
+    for address in settings.servers.values().flatten() {
+        if !servers.contains(address) {
+            servers.push(address.clone());
+        }
+    }
+    Addresses {
+        name: settings.name.clone(),
+        listen: settings.listen,
+        advertise: settings.advertise,
+        http: settings.http,
+        https: settings.https,
+        hop: settings.hop,
+        servers,
+    }
+}

@@ -1,0 +1,602 @@
+//! A node's cluster connectivity: keys and their renewal, the mesh listener, peer addresses and
+//! heartbeats.
+
+use super::backups;
+use super::enrol::keyring_dir;
+use super::settings::Settings;
+use crate::api::{ApiListener, Gatekeeper, Heartbeats, is_member, is_to_a_stranger};
+use crate::background::{Policy, Tasks};
+use crate::mesh::{self, Caller, ConnectionRegistry, Dialer, Entry};
+use crate::model::cluster::features;
+use crate::model::cluster::members::Timing;
+use crate::model::command::{Action, NodeFacts};
+use crate::model::ids::{NodeId, NodeName, Zone};
+use crate::model::time::Timestamp;
+use crate::pki::{Authority, Keyring, Role, Rotating};
+use crate::proto::convert::trial::sums_to_wire;
+use crate::proto::v1;
+use crate::{clock, raft};
+use anyhow::Context;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+use tokio::net::TcpListener;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+/// Intervals and timeouts for the cluster's network.
+#[derive(Clone, Copy, Debug)]
+pub struct Timeouts {
+    pub mesh: mesh::Timing,
+    pub heartbeat: Duration,
+    pub raft_heartbeat: Duration,
+    pub raft_election: Duration,
+}
+
+impl Timeouts {
+    pub fn of(timing: Timing) -> Self {
+        match timing {
+            Timing::Lan => Timeouts {
+                mesh: mesh::Timing::LAN,
+                heartbeat: Duration::from_millis(500),
+                raft_heartbeat: Duration::from_millis(125),
+                raft_election: Duration::from_millis(250),
+            },
+            Timing::Wan => Timeouts {
+                mesh: mesh::Timing::WAN,
+                heartbeat: Duration::from_secs(2),
+                raft_heartbeat: Duration::from_millis(1000),
+                raft_election: Duration::from_secs(3),
+            },
+        }
+    }
+}
+
+/// What a node of a cluster has beside its own rooms.
+#[derive(Clone)]
+pub struct Cluster {
+    pub settings: Arc<Mutex<Settings>>,
+    pub pace: Timeouts,
+    pub dialer: Dialer,
+    pub heartbeats: Heartbeats,
+    /// What goes with this node's own.
+    pub counts: Arc<watch::Sender<crate::model::routes::counted::Sums>>,
+    pub credentials: Rotating,
+    pub keyring: Keyring,
+    /// On a server.
+    pub authority: Option<Arc<Authority>>,
+    lifelines: ConnectionRegistry,
+    /// This node was removed, and has heard so.
+    out: Arc<watch::Sender<bool>>,
+    folder: PathBuf,
+    pub node: NodeId,
+}
+
+/// Who was removed is cut off by then, whatever it may still be needed for.
+const CUT_OFF_WITHIN: Duration = Duration::from_secs(4);
+/// Of a person's certificate; renewed when it is used.
+const OPERATOR_LIFE: Duration = Duration::from_secs(30 * 86_400);
+/// A loop that follows something looks this often, whether or not anything told it to.
+pub(crate) const LOOK_EVERY: Duration = Duration::from_millis(200);
+pub(crate) const RETRY_EVERY: Duration = Duration::from_millis(500);
+
+impl Cluster {
+    /// Reads what enrolment wrote.
+    ///
+    /// # Errors
+    /// Something of it is missing or damaged.
+    pub fn open(folder: &Path, node: NodeId) -> anyhow::Result<Self> {
+        let settings = Settings::read(folder)?;
+        if settings.removed {
+            anyhow::bail!(
+                "this node was removed from its cluster: to join again, choose another \
+                 directory with --data-dir, or move {} away",
+                folder.display()
+            );
+        }
+        let keyring = Keyring::open(&keyring_dir(folder))?;
+        let mut credentials = keyring.credentials()?;
+        if credentials.identity().id != node.0 {
+            anyhow::bail!(
+                "the keys in {} do not match the node's identity file: restore the whole directory",
+                folder.display()
+            );
+        }
+        let authority = settings.raft_id.map(|_| keyring.authority()).transpose()?;
+        if let Some(authority) = &authority
+            && credentials.not_after() <= clock::now()
+        {
+            let identity = credentials.identity();
+            credentials = authority.credentials(identity, clock::now(), settings.certificate_life())?;
+            keyring.put_credentials(&credentials)?;
+        }
+        let pace = Timeouts::of(settings.timing());
+        let credentials = Rotating::new(credentials);
+        let dialer = Dialer::new(credentials.clone(), pace.mesh);
+        for (server, addresses) in settings.hints() {
+            dialer.know(server, addresses);
+        }
+        Ok(Self {
+            settings: Arc::new(Mutex::new(settings)),
+            pace,
+            dialer,
+            heartbeats: Heartbeats::default(),
+            counts: Arc::default(),
+            credentials,
+            keyring,
+            authority,
+            lifelines: ConnectionRegistry::default(),
+            out: Arc::new(watch::Sender::new(false)),
+            folder: folder.to_owned(),
+            node,
+        })
+    }
+
+    pub fn settings(&self) -> Settings {
+        self.settings.lock().expect("no panic while it is locked").clone()
+    }
+
+    fn change(&self, change: impl FnOnce(&mut Settings) -> bool) -> anyhow::Result<()> {
+        let mut settings = self.settings.lock().expect("no panic while it is locked");
+        if change(&mut settings) {
+            settings.write(&self.folder)?;
+        }
+        Ok(())
+    }
+
+    pub fn cluster_id(&self) -> u128 {
+        self.credentials.current().identity().cluster
+    }
+
+    /// Takes over where the servers are said to be.
+    ///
+    /// # Errors
+    /// The disk's.
+    pub fn learn_servers(&self, servers: BTreeMap<String, Vec<String>>) -> anyhow::Result<()> {
+        for (id, addresses) in &servers {
+            if let Ok(id) = id.parse() {
+                self.dialer.know(id, addresses.clone());
+            }
+        }
+        self.change(|settings| {
+            let changed = !servers.is_empty() && settings.servers != servers;
+            if changed {
+                settings.servers = servers;
+            }
+            changed
+        })
+    }
+
+    /// This node is out: it must not start again as what it was.
+    ///
+    /// # Errors
+    /// The disk's.
+    pub fn mark_removed(&self) -> anyhow::Result<()> {
+        self.change(|settings| !std::mem::replace(&mut settings.removed, true))
+    }
+
+    pub fn is_server(&self) -> bool {
+        self.settings().raft_id.is_some()
+    }
+
+    /// Connections to a worker: servers may come in, whoever wants a server is passed on.
+    pub fn accept_at_worker(&self, listener: TcpListener, shutdown: CancellationToken) -> ApiListener {
+        let may_connect = |caller: &Caller| match caller.identity().map(|who| who.role) {
+            Some(Role::Server) => Entry::AsItself,
+            Some(Role::Operator) => Entry::AsStranger,
+            _ => Entry::Never,
+        };
+        let cluster = self.clone();
+        let servers = move || cluster.settings().hints().flat_map(|(_, addresses)| addresses).collect();
+        let servers: mesh::Servers = Arc::new(servers);
+        let lifelines = self.lifelines.clone();
+        ApiListener::Mesh(mesh::accept(
+            listener,
+            &self.credentials,
+            lifelines,
+            may_connect,
+            Some(servers),
+            shutdown,
+        ))
+    }
+
+    /// How this server's store is to be opened. A server whose store is gone asks the others for
+    /// another incarnation first.
+    ///
+    /// # Errors
+    /// The store is gone, and nobody can be asked.
+    pub async fn store_config(&self, dir: PathBuf) -> anyhow::Result<raft::Config> {
+        let settings = self.settings();
+        super::recovery::finish_swap(&dir)?;
+        let is_new = !dir.join("mark").exists();
+        let mut raft_id = settings.raft_id.context("this node is not a server")?;
+        if is_new && !settings.founder && settings.store_made {
+            raft_id = self.new_incarnation().await?;
+            self.change(|settings| {
+                settings.raft_id = Some(raft_id);
+                settings.store_made = false;
+                true
+            })?;
+        }
+        let member = raft::Member { address: settings.advertise.to_string(), node_id: self.node.to_string() };
+        Ok(raft::Config {
+            raft_id,
+            bootstrap: settings.founder,
+            member,
+            dialer: Some(self.dialer.clone()),
+            heartbeat_interval: self.pace.raft_heartbeat,
+            election_timeout: self.pace.raft_election,
+            ..raft::Config::new(dir)
+        })
+    }
+
+    /// The store is there: should it be gone at a later start, it was lost.
+    ///
+    /// # Errors
+    /// The disk's.
+    pub fn store_is_made(&self) -> anyhow::Result<()> {
+        self.change(|settings| {
+            let changed = settings.founder || !settings.store_made;
+            settings.founder = false;
+            settings.store_made = true;
+            changed
+        })
+    }
+
+    async fn new_incarnation(&self) -> anyhow::Result<u64> {
+        let mut last = anyhow::anyhow!("no other server is known");
+        for (server, _) in self.settings().hints() {
+            let mut client = v1::agents_client::AgentsClient::new(self.dialer.channel(server));
+            let asked = client.register(v1::RegisterRequest { facts: None, new_incarnation: true });
+            match tokio::time::timeout(Duration::from_secs(10), asked).await {
+                Ok(Ok(reply)) => {
+                    return reply.into_inner().raft_id.context("the cluster did not assign a new ID");
+                }
+                Ok(Err(status)) => last = anyhow::anyhow!("{}", status.message()),
+                Err(_) => last = anyhow::anyhow!("timed out"),
+            }
+        }
+        Err(last.context(
+            "this server's store is missing and it could not rejoin the cluster: start it \
+             when the other servers are reachable",
+        ))
+    }
+
+    /// Listens for members; whoever is not in the state (any more) is refused.
+    ///
+    /// # Errors
+    /// The port is in use, or this folder is a copy of that of a node that runs: two with one identity would
+    /// both vote as it.
+    pub async fn listen(&self) -> anyhow::Result<TcpListener> {
+        self.check_no_duplicate(&self.folder).await?;
+        let address = self.settings().listen;
+        TcpListener::bind(address).await.with_context(|| {
+            format!(
+                "could not listen on {address} for the other nodes: choose another with \
+             --listen, or stop the process using it"
+            )
+        })
+    }
+
+    /// Connections of members, for a server.
+    pub fn accept(
+        &self,
+        listener: TcpListener,
+        raft: &raft::Handle,
+        shutdown: CancellationToken,
+    ) -> ApiListener {
+        let store = raft.clone();
+        let addresses = move || -> Vec<std::net::IpAddr> {
+            let state = store.view().state;
+            let advertised = state.nodes.values().flat_map(|node| &node.addresses);
+            advertised
+                .filter_map(|address| Some(address.parse::<std::net::SocketAddr>().ok()?.ip()))
+                .collect()
+        };
+        let web = self
+            .authority
+            .clone()
+            .map(|authority| crate::pki::WebIssuer { authority, addresses: Arc::new(addresses) });
+        let raft = raft.clone();
+        let is_member = move |caller: &Caller| may_connect(&raft, caller);
+        ApiListener::Mesh(mesh::accept_with_web(
+            listener,
+            &self.credentials,
+            self.lifelines.clone(),
+            is_member,
+            None,
+            web,
+            shutdown,
+        ))
+    }
+
+    /// What this node says of itself.
+    ///
+    /// # Errors
+    /// Its name or zone is none.
+    pub fn facts(&self) -> anyhow::Result<NodeFacts> {
+        let settings = self.settings();
+        Ok(NodeFacts {
+            id: self.node,
+            name: NodeName::new(&settings.name)?,
+            zone: Zone::new(&settings.zone)?,
+            pool: settings.pool.clone(),
+            labels: settings.labels.clone(),
+            capacity: super::machine::capacity(&self.folder),
+            platform: super::machine::platform(),
+            version: crate::upgrade::reported_version(),
+            addresses: vec![settings.advertise.to_string()],
+            hops: vec![settings.hop_advertised().to_string()],
+            witness: settings.witness,
+            raft_id: settings.raft_id(),
+        })
+    }
+
+    /// The loops of a server.
+    pub fn spawn_server(&self, tasks: &mut Tasks, raft: &raft::Handle) {
+        let (cluster, store, stop) = (self.clone(), raft.clone(), tasks.shutdown.clone());
+        tasks.spawn(
+            "registration",
+            Policy::Finite,
+            until(stop, async move { cluster.register(&store).await }),
+        );
+        let (cluster, store) = (self.clone(), raft.clone());
+        tasks.spawn("members", Policy::Essential, async move { cluster.follow_members(&store).await });
+        let (cluster, store, stop) = (self.clone(), raft.clone(), tasks.shutdown.clone());
+        tasks.spawn("heartbeats", Policy::Essential, until(stop, async move { cluster.beat(&store).await }));
+        let (cluster, store, stop) = (self.clone(), raft.clone(), tasks.shutdown.clone());
+        tasks.spawn(
+            "liveness",
+            Policy::Essential,
+            until(stop, async move { cluster.watch_nodes(&store).await }),
+        );
+        let (cluster, store, stop) = (self.clone(), raft.clone(), tasks.shutdown.clone());
+        tasks.spawn(
+            "voters",
+            Policy::Essential,
+            until(stop, async move { cluster.keep_voters(&store).await }),
+        );
+        let (cluster, stop) = (self.clone(), tasks.shutdown.clone());
+        tasks.spawn("certificate", Policy::Essential, until(stop, async move { cluster.renew_own().await }));
+        let (cluster, store, stop) = (self.clone(), raft.clone(), tasks.shutdown.clone());
+        let backups = async move {
+            let (folder, node) = (cluster.folder.join(backups::FOLDER), cluster.settings().name);
+            backups::keep(folder, store, cluster.gatekeeper()?, node).await
+        };
+        tasks.spawn("backups", Policy::Essential, until(stop, backups));
+        let (cluster, store, stop) = (self.clone(), raft.clone(), tasks.shutdown.clone());
+        let membership =
+            async move { cluster.watch_membership(|| Some(store.view().state.incarnation)).await };
+        tasks.spawn("membership", Policy::Essential, until(stop, membership));
+        let rebalancing = futures_util::FutureExt::map(crate::controller::rebalance::run(raft.clone()), Ok);
+        tasks.spawn("rebalancing", Policy::Essential, until(tasks.shutdown.clone(), rebalancing));
+    }
+
+    /// What a server needs to let others in.
+    ///
+    /// # Errors
+    /// This is no server, or its keyring is damaged.
+    pub fn gatekeeper(&self) -> anyhow::Result<Gatekeeper> {
+        Ok(Gatekeeper {
+            authority: self.authority.clone().context("a server has the authority's key")?,
+            cluster_key: self.keyring.cluster_key()?,
+            node_life: self.settings().certificate_life(),
+            operator_life: OPERATOR_LIFE,
+        })
+    }
+
+    /// Until the cluster has heard who this node is now; there may be no leader for a while.
+    async fn register(&self, store: &raft::Handle) -> anyhow::Result<()> {
+        let facts = self.facts()?;
+        loop {
+            let known = store.view().state.nodes.get(&self.node).cloned();
+            let ours = known.as_ref().map(|node| node.raft_id);
+            // Not before its joining is known here: it would look like another's.
+            if store.raft_id() == 1 && store.view().state.cluster_id == 0 {
+                let timing = self.settings().timing();
+                let action = Action::InitCluster { cluster_id: self.cluster_id(), timing };
+                store.propose("node", action).await?;
+                store.propose("node", Action::RaiseFeatureLevel { level: features::NEWEST }).await?;
+                continue;
+            }
+            if let Some(key) = self.keyring.recipient().filter(|_| has_no_key(store)) {
+                store.propose("node", Action::SetRecoveryKey { key }).await?;
+                continue;
+            }
+            if ours.is_some() || store.view().state.nodes.is_empty() {
+                let facts = NodeFacts { raft_id: ours.flatten().or(facts.raft_id), ..facts.clone() };
+                match store.propose("node", Action::RegisterNode(facts)).await {
+                    Ok(_) => return Ok(()),
+                    Err(error) => tracing::debug!(%error, "not registered yet"),
+                }
+                // Where every address has changed, the leader may not find this node before it is told.
+                if self.register_at_hints().await {
+                    return Ok(());
+                }
+            }
+            tokio::time::sleep(RETRY_EVERY / 5).await;
+        }
+    }
+
+    /// Tells servers that were known before, wherever their hints lead; whether one passed it on.
+    async fn register_at_hints(&self) -> bool {
+        let Ok(facts) = self.facts() else { return false };
+        for (server, _) in self.settings().hints() {
+            let mut client = v1::agents_client::AgentsClient::new(self.dialer.channel(server));
+            let message = v1::RegisterRequest { facts: Some((&facts).into()), new_incarnation: false };
+            let told = tokio::time::timeout(RETRY_EVERY * 4, client.register(message)).await;
+            if matches!(told, Ok(Ok(_))) {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Knows where everybody is, and cuts off who is gone.
+    async fn follow_members(&self, store: &raft::Handle) -> anyhow::Result<()> {
+        let mut views = store.subscribe();
+        // A hint in the settings counts until its node says something else than it said before: an
+        // operator may have written it, where every address has changed.
+        let hinted = self.dialer.known();
+        let nodes = store.view().state.nodes;
+        let of_hinted = nodes.values().filter(|node| hinted.contains_key(&node.id));
+        let mut told: std::collections::BTreeMap<NodeId, Vec<String>> =
+            of_hinted.map(|node| (node.id, node.addresses.clone())).collect();
+        while let Ok((view, touched)) = views.changed().await {
+            if !touched.members && touched.nodes.is_empty() {
+                continue;
+            }
+            let state = &view.state;
+            for node in state.nodes.values().filter(|node| node.id != self.node) {
+                if told.get(&node.id) != Some(&node.addresses) {
+                    told.insert(node.id, node.addresses.clone());
+                    self.dialer.know(node.id, node.addresses.clone());
+                }
+            }
+            if !state.nodes.is_empty() {
+                // One who cut itself off hears that it worked.
+                tokio::time::sleep(LOOK_EVERY).await;
+                // As it is by now: who has come meanwhile is no stranger.
+                let state = &store.view().state;
+                // Not who is merely unknown: a state that lags knows less than the hints do.
+                let is_gone = |id: &NodeId| {
+                    let was_there = state.removed_nodes.contains(id) || touched.nodes.contains(id);
+                    was_there && !state.nodes.contains_key(id)
+                };
+                let gone: Vec<NodeId> = self.dialer.known().into_keys().filter(is_gone).collect();
+                self.until_voteless(store, &gone).await;
+                gone.into_iter().for_each(|node| self.dialer.forget(node));
+                let state = &store.view().state;
+                self.lifelines.keep(|who| admits(state, who));
+                self.heartbeats.forget(|node| state.nodes.contains_key(&node));
+            }
+            let knows_us = |node: &&Arc<_>| is_incarnation(node, store.raft_id());
+            if let Some(own) = state.nodes.get(&self.node).filter(knows_us) {
+                let servers = state.servers().map(|node| &**node);
+                self.change(|settings| {
+                    let renamed = settings.name != own.name.as_str();
+                    settings.name = own.name.to_string();
+                    settings.learn(self.node, servers) || renamed
+                })?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Until Raft does without those who were removed, or for as long as they may still be heard: to take a vote
+    /// away takes a majority that has it, and without them there may be none.
+    async fn until_voteless(&self, store: &raft::Handle, gone: &[NodeId]) {
+        let until = Instant::now() + CUT_OFF_WITHIN;
+        let gone: Vec<String> = gone.iter().map(ToString::to_string).collect();
+        while Instant::now() < until && store.members().values().any(|member| gone.contains(&member.node_id))
+        {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    }
+
+    /// Completes when a server has told this node that it is no longer of the cluster.
+    pub async fn told_out(&self) {
+        // The sender is this node's own.
+        let _ = self.out.subscribe().wait_for(|out| *out).await;
+    }
+
+    /// What a server's refusal means: whoever shows a certificate, and is a stranger, was removed.
+    pub fn hear_refusal(&self, status: &tonic::Status) {
+        if is_to_a_stranger(status) {
+            self.set_ousted();
+        }
+    }
+
+    pub(crate) fn set_ousted(&self) {
+        self.out.send_replace(true);
+    }
+
+    /// What this node says of itself again and again.
+    pub fn heartbeat(&self, wall_ms: u64) -> v1::HeartbeatRequest {
+        v1::HeartbeatRequest { wall_ms, counts: sums_to_wire(&self.counts.borrow()) }
+    }
+
+    /// Tells the leader that this node lives.
+    async fn beat(&self, store: &raft::Handle) -> anyhow::Result<()> {
+        let mut every = tokio::time::interval(self.pace.heartbeat);
+        every.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut turn = 0usize;
+        loop {
+            every.tick().await;
+            let wall_ms = clock::now().unix_ms;
+            let leader = store.metrics().leader.and_then(|leader| store.node_of(leader));
+            if leader == Some(self.node) {
+                self.heartbeats.record(self.node, wall_ms);
+                continue;
+            }
+            // Who knows of none may have been removed while it was away: any server says so.
+            let others: Vec<NodeId> =
+                self.dialer.known().into_keys().filter(|node| *node != self.node).collect();
+            turn += 1;
+            let asked = leader.or_else(|| others.get(turn % others.len().max(1)).copied());
+            let Some(server) = asked else { continue };
+            let mut client = v1::agents_client::AgentsClient::new(self.dialer.channel(server));
+            let beat = client.heartbeat(self.heartbeat(wall_ms));
+            match tokio::time::timeout(self.pace.heartbeat, beat).await {
+                Ok(Ok(reply)) => {
+                    if let Some(now_ms) = reply.into_inner().now_ms {
+                        store.set_time(Timestamp::from_unix_ms(now_ms));
+                    }
+                }
+                Ok(Err(status)) => self.hear_refusal(&status),
+                Err(_) => {}
+            }
+        }
+    }
+}
+
+pub(crate) async fn until(
+    stop: CancellationToken,
+    work: impl Future<Output = anyhow::Result<()>>,
+) -> anyhow::Result<()> {
+    tokio::select! {
+        () = stop.cancelled() => Ok(()),
+        done = work => done,
+    }
+}
+
+/// Whether a caller may connect at all; what it may ask for is the access table's.
+fn may_connect(raft: &raft::Handle, caller: &Caller) -> Entry {
+    let peer = match caller {
+        Caller::Local | Caller::Stranger => return Entry::AsItself,
+        Caller::Member(peer) if peer.identity.role == Role::Proxy => return Entry::Never,
+        Caller::Member(peer) => peer,
+    };
+    let state = raft.view().state;
+    // An operator may log in again; a node that was removed while it was away stops when it hears so.
+    let was_of_it = peer.identity.role == Role::Operator
+        || peer.identity.cluster == state.cluster_id
+            && state.removed_nodes.contains(&NodeId(peer.identity.id));
+    match admits(&state, &peer.identity) {
+        true => Entry::AsItself,
+        false if was_of_it => Entry::AsStranger,
+        false => Entry::Never,
+    }
+}
+
+/// A server that the state does not know, and that was not removed, has joined later than what
+/// this copy of the state knows. It may be the leader, and the only one to tell it.
+fn admits(state: &crate::model::ClusterState, who: &crate::pki::Identity) -> bool {
+    let is_newer = who.role == Role::Server
+        && !state.nodes.contains_key(&NodeId(who.id))
+        && !state.removed_nodes.contains(&NodeId(who.id));
+    is_newer || is_member(state, who)
+}
+
+/// Whether the state has come as far as the start of that incarnation: it knows at least whom
+/// the node was told of then.
+fn is_incarnation(node: &crate::model::cluster::node::Node, raft_id: u64) -> bool {
+    node.raft_id.is_some_and(|id| id.0 == raft_id)
+}
+
+/// A cluster that was just made: its state does not know yet whom backups are sealed to.
+fn has_no_key(store: &raft::Handle) -> bool {
+    let state = store.view().state;
+    store.raft_id() == 1 && state.cluster_id != 0 && state.recovery_key.is_none()
+}

@@ -1,0 +1,191 @@
+//! `node.toml` in the data directory: enrollment options and last known server addresses. Operators
+//! may edit it while the node is stopped.
+
+use crate::model::app::placement::Attribute;
+use crate::model::cluster::members::Timing;
+use crate::model::cluster::node::Node;
+use crate::model::edge::HttpsListen;
+use crate::model::ids::{NodeId, NodeName, RaftId, Zone};
+use crate::runtime::network::Addressing;
+use anyhow::bail;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::fs::{self, File, OpenOptions};
+use std::io::Write;
+use std::net::SocketAddr;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+const FILE: &str = "node.toml";
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Settings {
+    pub name: String,
+    pub zone: String,
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub pool: String,
+    #[serde(default, skip_serializing_if = "is_false")]
+    pub witness: bool,
+    /// Where members and operators reach this node.
+    pub listen: SocketAddr,
+    /// What it tells them: a hint, which may change.
+    pub advertise: SocketAddr,
+    /// Where the proxy serves people.
+    pub http: SocketAddr,
+    #[serde(default, skip_serializing_if = "HttpsListen::is_default")]
+    pub https: HttpsListen,
+    /// Where other nodes' proxies reach its proxy; told as the advertised address with this port.
+    pub hop: SocketAddr,
+    /// The containers' IPv4 network in CIDR notation; absent: a free private one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub container_subnet: Option<String>,
+    /// `lan` or `wan`, as the cluster.
+    pub timing: String,
+    /// Of a server: the incarnation of its store.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub raft_id: Option<u64>,
+    /// It made the cluster: a store that is not there yet is to be the first.
+    #[serde(default, skip_serializing_if = "is_false")]
+    pub founder: bool,
+    /// Its store was there: if it is not, it was lost.
+    #[serde(default, skip_serializing_if = "is_false")]
+    pub store_made: bool,
+    /// The cluster has removed it.
+    #[serde(default, skip_serializing_if = "is_false")]
+    pub removed: bool,
+    /// Seconds: of the certificates that this server issues to nodes.
+    pub certificate_life_s: u64,
+    #[serde(default)]
+    pub labels: BTreeMap<String, String>,
+    /// The other servers, by node id, as they were last seen.
+    #[serde(default)]
+    pub servers: BTreeMap<String, Vec<String>>,
+}
+
+/// `listen`, or the IPv6 wildcard if it is a wildcard and the node advertises an IPv6 address.
+pub(crate) fn listen_address(listen: SocketAddr, advertise: SocketAddr) -> SocketAddr {
+    if listen.ip().is_unspecified() && advertise.is_ipv6() {
+        (std::net::Ipv6Addr::UNSPECIFIED, listen.port()).into()
+    } else {
+        listen
+    }
+}
+
+fn is_false(value: &bool) -> bool {
+    !value
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    #[error("could not {doing} {path}")]
+    Io { doing: &'static str, path: PathBuf, source: std::io::Error },
+    #[error("{path} cannot be used: {problem}")]
+    Damaged { path: PathBuf, problem: String },
+}
+
+impl Settings {
+    /// # Errors
+    /// It is not there, or somebody changed it into nonsense.
+    pub fn read(folder: &Path) -> Result<Self, Error> {
+        let path = folder.join(FILE);
+        let text = fs::read_to_string(&path).map_err(|source| Error::Io {
+            doing: "read",
+            path: path.clone(),
+            source,
+        })?;
+        let settings: Self = toml::from_str(&text)
+            .map_err(|error| Error::Damaged { path: path.clone(), problem: error.to_string() })?;
+        settings.check().map_err(|problem| Error::Damaged { path, problem })?;
+        Ok(settings)
+    }
+
+    pub fn is_there(folder: &Path) -> bool {
+        folder.join(FILE).exists()
+    }
+
+    /// What a new node is refused for. One that is there already starts with the labels that it has.
+    pub(crate) fn check_new(&self) -> anyhow::Result<()> {
+        self.check().map_err(anyhow::Error::msg)?;
+        for key in self.labels.keys() {
+            match Attribute::parse(key) {
+                Ok(Attribute::Label(_)) => {}
+                Ok(_) => bail!("label {key:?} is a built-in node attribute: choose another key"),
+                Err(problem) => bail!("label {key:?} {problem}"),
+            }
+        }
+        Ok(())
+    }
+
+    fn check(&self) -> Result<(), String> {
+        NodeName::new(&self.name).map_err(|error| error.to_string())?;
+        Zone::new(&self.zone).map_err(|error| error.to_string())?;
+        if !matches!(self.timing.as_str(), "lan" | "wan") {
+            return Err(format!("invalid timing {:?}: use lan or wan", self.timing));
+        }
+        Ok(())
+    }
+
+    /// Whole or not at all.
+    ///
+    /// # Errors
+    /// The disk's.
+    pub fn write(&self, folder: &Path) -> Result<(), Error> {
+        let (path, temporary) = (folder.join(FILE), folder.join("node.toml.new"));
+        let text = toml::to_string(self)
+            .map_err(|error| Error::Damaged { path: path.clone(), problem: error.to_string() })?;
+        let write = || -> std::io::Result<()> {
+            let mut file =
+                OpenOptions::new().create(true).truncate(true).write(true).mode(0o600).open(&temporary)?;
+            file.write_all(text.as_bytes())?;
+            file.sync_all()?;
+            fs::rename(&temporary, &path)?;
+            File::open(folder)?.sync_all()
+        };
+        write().map_err(|source| Error::Io { doing: "write", path: path.clone(), source })
+    }
+
+    pub fn timing(&self) -> Timing {
+        if self.timing == "wan" { Timing::Wan } else { Timing::Lan }
+    }
+
+    pub fn raft_id(&self) -> Option<RaftId> {
+        self.raft_id.map(RaftId)
+    }
+
+    pub fn certificate_life(&self) -> Duration {
+        Duration::from_secs(self.certificate_life_s.max(10))
+    }
+
+    /// Where other proxies reach this node's.
+    pub fn hop_advertised(&self) -> SocketAddr {
+        SocketAddr::new(self.advertise.ip(), self.hop.port())
+    }
+
+    pub(crate) fn addressing(&self) -> Addressing {
+        let servers =
+            self.servers.values().flatten().filter_map(|address| address.parse::<SocketAddr>().ok());
+        Addressing {
+            subnet: self.container_subnet.clone(),
+            avoid: servers.chain([self.advertise]).map(|address| address.ip()).collect(),
+        }
+    }
+
+    pub fn hints(&self) -> impl Iterator<Item = (NodeId, Vec<String>)> {
+        self.servers.iter().filter_map(|(id, addresses)| Some((id.parse().ok()?, addresses.clone())))
+    }
+
+    /// Takes over where the servers are; whether anything is different.
+    pub fn learn<'a>(&mut self, ours: NodeId, servers: impl Iterator<Item = &'a Node>) -> bool {
+        let known: BTreeMap<String, Vec<String>> = servers
+            .filter(|node| node.id != ours && !node.addresses.is_empty())
+            .map(|node| (node.id.to_string(), node.addresses.clone()))
+            .collect();
+        let changed = !known.is_empty() && known != self.servers;
+        if changed {
+            self.servers = known;
+        }
+        changed
+    }
+}

@@ -1,0 +1,297 @@
+//! State source: Raft on a server, the projection stream on a worker. The agent and proxy see no
+//! difference.
+
+use super::publish;
+use super::worker::{Link, WorkerState};
+use crate::agent::{Agent, StatusSink};
+use crate::background::{Policy, Tasks};
+use crate::model::command::{Action, Report};
+use crate::model::ids::{Digest, InstanceId, NodeId, ViewVersion};
+use crate::model::instance::Instance;
+use crate::model::project::{self, Assignment, Assignments};
+use crate::model::routes::RoutingTable;
+use crate::proxy::Supervisor;
+use crate::raft;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{Ipv4Addr, SocketAddrV4};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+
+/// Raft on a server, the projection stream on a worker.
+#[derive(Clone)]
+pub enum StateSource {
+    Server(raft::Handle),
+    Worker(Arc<Link>),
+}
+
+impl StateSource {
+    /// The store, on a server.
+    pub fn store(&self) -> Option<&raft::Handle> {
+        match self {
+            StateSource::Server(raft) => Some(raft),
+            StateSource::Worker(_) => None,
+        }
+    }
+
+    /// The instances of this node, as it knows them.
+    pub fn instances(&self, node: NodeId) -> BTreeMap<InstanceId, Arc<Instance>> {
+        match self {
+            StateSource::Server(raft) => {
+                let state = raft.view().state;
+                state.instances_on(node).map(|instance| (instance.id, instance.clone())).collect()
+            }
+            StateSource::Worker(link) => {
+                let held = link.held();
+                let assigned = &held.borrow().assignments.instances;
+                assigned.iter().map(|one| (one.instance.id, one.instance.clone())).collect()
+            }
+        }
+    }
+
+    /// What is known of an instance of this node.
+    pub fn assignment(&self, node: NodeId, instance: InstanceId) -> Option<Assignment> {
+        match self {
+            StateSource::Server(raft) => {
+                let state = raft.view().state;
+                let instance = state.instance(instance).filter(|of| of.node == node)?.clone();
+                let release = state.release(&instance.app, instance.release)?.clone();
+                Some(Assignment::new(instance, release, &[], state.incarnation))
+            }
+            StateSource::Worker(link) => {
+                let held = link.held();
+                let assigned = &held.borrow().assignments.instances;
+                assigned.iter().find(|one| one.instance.id == instance).cloned()
+            }
+        }
+    }
+
+    /// What this node is to run, as it changes; and once it is as new as what the agent waits for.
+    pub fn assignments(
+        &self,
+        node: NodeId,
+        waits_for: ViewVersion,
+        tasks: &mut Tasks,
+    ) -> watch::Receiver<Assignments> {
+        match self {
+            StateSource::Server(raft) => {
+                let (assign, assignments) = watch::channel(project::assignments(&raft.view().state, node));
+                let work = publish::assignments(raft.subscribe(), node, assign, waits_for);
+                tasks.spawn("assignments", Policy::Essential, work);
+                assignments
+            }
+            StateSource::Worker(link) => {
+                let mut held = link.held();
+                let (assign, assignments) = watch::channel(held.borrow_and_update().assignments.clone());
+                let shutdown = tasks.shutdown.clone();
+                tasks.spawn("assignments", Policy::Essential, async move {
+                    while let Some(Ok(())) = shutdown.run_until_cancelled(held.changed()).await {
+                        let new = held.borrow_and_update().assignments.clone();
+                        assign.send_if_modified(|old| {
+                            let changed = *old != new;
+                            *old = new;
+                            changed
+                        });
+                    }
+                    Ok(())
+                });
+                assignments
+            }
+        }
+    }
+
+    /// Keeps the proxy's table. It is published only when the agent has looked at what became of the
+    /// instances: until then, an adopted proxy's own table is the truer one. What the agent sees is
+    /// added to what the cluster knows, so that no quorum is needed for that.
+    pub fn spawn_routes(
+        &self,
+        tasks: &mut Tasks,
+        node: NodeId,
+        agent: Agent,
+        supervisor: Arc<Supervisor>,
+        served: watch::Sender<Option<Served>>,
+        patience: Duration,
+    ) {
+        let ground = self.clone();
+        let known = supervisor.served();
+        let publish = move |table: RoutingTable| {
+            let places = served_by(&table);
+            supervisor.publish(table);
+            served.send_if_modified(|old| {
+                let changed = old.as_ref() != Some(&places);
+                *old = Some(places);
+                changed
+            });
+        };
+        match ground {
+            StateSource::Server(raft) => {
+                let (tell, told) = watch::channel(None);
+                tasks.spawn(
+                    "tables",
+                    Policy::Essential,
+                    publish::tables(raft.subscribe(), node, known.clone(), tell),
+                );
+                let work = async move {
+                    publish::routes(told, Option::clone, agent, patience, known, publish).await
+                };
+                tasks.spawn("routes", Policy::Essential, work);
+            }
+            StateSource::Worker(link) => {
+                let held = |held: &WorkerState| Some((held.table.clone(), held.assignments.clone()));
+                let shutdown = tasks.shutdown.clone();
+                let work = async move {
+                    let routes = publish::routes(link.held(), held, agent, patience, known, publish);
+                    shutdown.run_until_cancelled(routes).await.unwrap_or(Ok(()))
+                };
+                tasks.spawn("routes", Policy::Essential, work);
+            }
+        }
+    }
+
+    /// What this node may run of exclusive processes, as a quorum confirms it now.
+    ///
+    /// # Errors
+    /// No quorum could be asked.
+    pub async fn confirm(&self, node: NodeId) -> Result<BTreeSet<InstanceId>, String> {
+        match self {
+            StateSource::Server(raft) => {
+                let view = raft.read().await.map_err(|error| error.to_string())?;
+                Ok(project::confirmed(&view.state, node, raft.now()))
+            }
+            StateSource::Worker(link) => link.confirm().await,
+        }
+    }
+
+    /// Whether the cluster knows nothing of that instance any more.
+    pub fn is_gone(&self, instance: InstanceId) -> bool {
+        match self {
+            StateSource::Server(raft) => raft.view().state.instance(instance).is_none(),
+            StateSource::Worker(link) => {
+                !link.held().borrow().assignments.instances.iter().any(|known| known.instance.id == instance)
+            }
+        }
+    }
+
+    /// Every image that is needed, as far as this node knows.
+    pub fn images_needed(&self) -> BTreeSet<Digest> {
+        match self {
+            StateSource::Server(raft) => raft.view().state.needed_images(),
+            StateSource::Worker(link) => {
+                let held = link.held();
+                let held = held.borrow();
+                held.assignments.instances.iter().map(|known| known.release.image.clone()).collect()
+            }
+        }
+    }
+
+    /// The images that must not be freed here, as far as this node knows.
+    pub fn images_to_keep(&self, node: NodeId) -> BTreeSet<Digest> {
+        match self {
+            StateSource::Server(raft) => {
+                let state = raft.view().state;
+                &state.images_to_keep_on(node) | &crate::registry::catalog::recorded_content(&state)
+            }
+            StateSource::Worker(_) => self.images_needed(),
+        }
+    }
+
+    /// Whether something that is assigned here is on its way up.
+    pub fn is_settling(&self, node: NodeId) -> bool {
+        use crate::model::instance::{Desired, Phase};
+        let waits = |instance: &crate::model::instance::Instance| {
+            instance.desired == Desired::Run
+                && !instance.observed.ready
+                && matches!(instance.observed.phase, Phase::Pending | Phase::Preparing | Phase::Starting)
+        };
+        match self {
+            StateSource::Server(raft) => raft.view().state.instances_on(node).any(|instance| waits(instance)),
+            StateSource::Worker(link) => {
+                link.held().borrow().assignments.instances.iter().any(|known| waits(&known.instance))
+            }
+        }
+    }
+
+    /// Completes when the cluster has removed this node, which it was of.
+    pub async fn removed(&self, node: NodeId) {
+        match self {
+            StateSource::Server(raft) => {
+                let mut views = raft.subscribe();
+                let mut was = false;
+                while let Ok((view, _)) = views.changed().await {
+                    let is = view.state.nodes.contains_key(&node);
+                    if was && !is {
+                        return;
+                    }
+                    was |= is;
+                }
+            }
+            StateSource::Worker(link) => {
+                if link.removed().wait_for(|removed| *removed).await.is_ok() {
+                    return;
+                }
+            }
+        }
+        std::future::pending().await
+    }
+
+    /// Until Raft does without this server's vote, at most for so long.
+    pub async fn voteless(&self, within: Duration) {
+        let StateSource::Server(raft) = self else { return };
+        let left = async {
+            while raft.metrics().voters.contains(&raft.raft_id()) {
+                tokio::time::sleep(Duration::from_millis(50)).await;
+            }
+        };
+        if tokio::time::timeout(within, left).await.is_err() {
+            tracing::warn!("this server is still a voter: the other servers could not demote it");
+        }
+    }
+
+    /// Why the store has failed, if it has.
+    pub fn failure(&self) -> Option<String> {
+        self.store().and_then(|raft| raft.metrics().failure)
+    }
+
+    pub async fn shutdown(self) {
+        if let StateSource::Server(raft) = self {
+            raft.shutdown().await;
+        }
+    }
+}
+
+/// What the firewall has to know of a table.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Served {
+    /// Apps' addresses and ports at which something is served.
+    pub places: BTreeSet<SocketAddrV4>,
+    /// The other nodes.
+    pub members: BTreeSet<Ipv4Addr>,
+}
+
+fn served_by(table: &RoutingTable) -> Served {
+    let apps = table.internal.values();
+    let hops = table.peers.values().flat_map(|peer| &peer.hops);
+    Served {
+        places: apps.flat_map(|app| app.ports().map(|port| SocketAddrV4::new(app.address(), port))).collect(),
+        members: hops.filter_map(|hop| Some(*hop.parse::<SocketAddrV4>().ok()?.ip())).collect(),
+    }
+}
+
+/// Where this node's agent reports to.
+pub struct Reports {
+    pub ground: StateSource,
+    pub node: NodeId,
+    pub name: String,
+}
+
+impl StatusSink for Reports {
+    async fn report(&self, reports: Vec<Report>) -> Result<(), String> {
+        match &self.ground {
+            StateSource::Server(raft) => {
+                let action = Action::Observe { node: self.node, reports };
+                raft.propose(&self.name, action).await.map(drop).map_err(|error| error.to_string())
+            }
+            StateSource::Worker(link) => link.report(self.node, &reports).await,
+        }
+    }
+}

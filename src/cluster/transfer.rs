@@ -1,0 +1,123 @@
+//! Copies volumes and images out of and into this node's data folder, for `nodectl volume` and for
+//! backups that include them.
+
+use crate::api::HostError;
+use crate::backup::pipe::{self, Chunks};
+use crate::backup::{archive, sections};
+use crate::images::{self, Limits, Peer};
+use crate::model::ClusterState;
+use crate::model::app::volume::VolumeRecord;
+use crate::model::ids::{Digest, NodeId};
+use crate::runtime::volumes::Volumes;
+use anyhow::Context;
+use std::fs::File;
+use std::io::{self, Read, Seek};
+use std::path::Path;
+use std::sync::Arc;
+
+const READ_BYTES: usize = 256 << 10;
+
+pub(crate) fn export_volume(volumes: &Volumes, record: &VolumeRecord) -> Result<Chunks, HostError> {
+    let key = &record.key;
+    let content = volumes
+        .open_content(record)
+        .map_err(|error| HostError::Failed(format!("could not open volume {key}: {error}")))?;
+    let content = content
+        .ok_or_else(|| HostError::NotFound(format!("volume {key} has no data yet: it was never mounted")))?;
+    Ok(pipe::produce(move |out| archive::pack(&content, out)))
+}
+
+pub(crate) async fn stage_volume(
+    volumes: Volumes,
+    record: VolumeRecord,
+    tar: Chunks,
+) -> Result<(), HostError> {
+    let key = record.key.clone();
+    let stage = move || volumes.stage(&record, |folder| archive::unpack(pipe::Reader::new(tar), folder));
+    let staged = tokio::task::spawn_blocking(stage).await.unwrap_or_else(|panic| Err(panic.into()));
+    staged.map_err(|error| {
+        HostError::Unable(format!("could not copy volume {key}, so it is unchanged: {error}"))
+    })
+}
+
+/// The blobs of an image in `store`, which stays pinned until all are read or dropped.
+pub(crate) fn export_image(store: &images::Store, fetched: &images::Fetched) -> Vec<(Digest, Chunks)> {
+    let image = &fetched.image;
+    let content = |digest: Digest| {
+        let (store, pin) = (store.clone(), fetched.pin.clone());
+        pipe::produce(move |out| {
+            let _pin = pin;
+            let mut blob = store.read_blob_from(&digest, 0).map_err(io::Error::other)?;
+            loop {
+                match blob.next(READ_BYTES).map_err(io::Error::other)? {
+                    bytes if bytes.is_empty() => return Ok(()),
+                    bytes => out.write_all(&bytes)?,
+                }
+            }
+        })
+    };
+    let digests = [&image.manifest, &image.config_digest]
+        .into_iter()
+        .chain(image.layers.iter().map(|layer| &layer.blob));
+    digests.map(|digest| (digest.clone(), content(digest.clone()))).collect()
+}
+
+/// Reads the sections that follow a backup's state into the data folder of `node`.
+pub(crate) fn restore_sections(
+    mut from: sections::Reader<impl Read>,
+    state: &ClusterState,
+    data_dir: &Path,
+    node: NodeId,
+) -> anyhow::Result<()> {
+    let volumes = Volumes::new(data_dir, node);
+    let blobs = Arc::new(BlobFolder(tempfile::tempdir_in(data_dir)?));
+    while let Some(name) = from.next_section()? {
+        if let Ok(digest) = Digest::new(&name) {
+            io::copy(&mut from, &mut File::create(blobs.path(&digest))?)?;
+            continue;
+        }
+        let record = state
+            .volumes
+            .values()
+            .find(|record| sections::volume_name(record.key.app.tenant.as_str(), &record.key) == name);
+        let record = record.with_context(|| format!("the backup has the unknown section {name:?}"))?;
+        volumes
+            .stage(record, |folder| archive::unpack(&mut from, folder))
+            .with_context(|| format!("could not unpack volume {}", record.key))?;
+    }
+    let store = images::Store::open(&data_dir.join("images"))?;
+    for image in state.needed_images().iter().filter(|image| blobs.path(image).exists()) {
+        store.fetch(image, &[blobs.clone() as Arc<dyn Peer>], &Limits::default(), &|_| {})?;
+    }
+    Ok(())
+}
+
+/// Assigns to `node` every volume that a backup with volumes covers: those on the cluster's nodes.
+pub(crate) fn reassign_volumes(state: &mut ClusterState, node: NodeId) {
+    for (key, record) in state.volumes.clone() {
+        if state.nodes.contains_key(&record.node) {
+            state.volumes.insert(key, Arc::new(VolumeRecord { node, ..VolumeRecord::clone(&record) }));
+        }
+    }
+}
+
+/// Offers a backup's blobs as a peer would, so that they are verified and unpacked the same way.
+struct BlobFolder(tempfile::TempDir);
+
+impl BlobFolder {
+    fn path(&self, digest: &Digest) -> std::path::PathBuf {
+        self.0.path().join(digest.hex())
+    }
+}
+
+impl Peer for BlobFolder {
+    fn name(&self) -> String {
+        "the backup".into()
+    }
+
+    fn open(&self, digest: &Digest, offset: u64) -> io::Result<Box<dyn Read + Send>> {
+        let mut file = File::open(self.path(digest))?;
+        file.seek(io::SeekFrom::Start(offset))?;
+        Ok(Box::new(file))
+    }
+}

@@ -1,0 +1,7 @@
+//! Background loops that keep the node in step with the cluster state.
+
+pub(crate) mod counts;
+pub(crate) mod git;
+pub(crate) mod ingress;
+pub(crate) mod leases;
+pub(crate) mod replicas;
