@@ -5,6 +5,7 @@
 
 mod acme; // obtains and renews certificates
 pub mod agent; // makes this host match its assignments
+mod alert; // evaluates and delivers alerts
 pub mod api; // the gRPC server and the HTTP endpoints on its port
 mod background; // named background tasks with a failure policy
 pub mod backup; // state and keys in one encrypted file
@@ -13,6 +14,7 @@ pub mod cli; // the command-line client
 pub mod clock; // the source of time, randomness and new ids
 mod cluster; // a node's enrolment, certificates, recovery and state source
 pub mod controller; // leader-only loops: watch, plan, propose
+mod dashboard; // the web dashboard, a client of the API
 pub mod devcluster; // several nodes on one machine, with fault injection
 pub mod discovery; // DNS for containers
 pub mod git; // deploys by git push
@@ -31,6 +33,7 @@ pub mod scheduler; // pure: placement, rollouts and explanations
 pub mod task; // runs one-off commands and builds
 pub mod telemetry; // logging and metric primitives
 pub mod upgrade; // replaces a running node's binary
+pub mod usage; // recent CPU, memory and request metrics
 pub mod vault; // encrypts secrets at rest and for delivery to nodes
 
 #[doc(hidden)]

@@ -169,6 +169,8 @@ pub fn routes(deps: Deps, stopping: CancellationToken) -> Result<Routes, ServeEr
         stopping,
     };
     api.spawn_task_recovery();
+    api.spawn_jobs();
+    api.spawn_uptests();
     macro_rules! bounded {
         ($server:ty) => {
             <$server>::new(api.clone())
@@ -206,6 +208,10 @@ pub fn routes(deps: Deps, stopping: CancellationToken) -> Result<Routes, ServeEr
         .add_service(bounded!(v1::volume_data_server::VolumeDataServer<Api>))
         .add_service(bounded!(v1::routing_server::RoutingServer<Api>))
         .add_service(bounded!(v1::tasks_server::TasksServer<Api>))
+        .add_service(bounded!(v1::jobs_server::JobsServer<Api>))
+        .add_service(bounded!(v1::uptests_server::UptestsServer<Api>))
+        .add_service(bounded!(v1::usage_server::UsageServer<Api>))
+        .add_service(bounded!(v1::alerts_server::AlertsServer<Api>))
         .add_service(bounded_machine)
         .add_service(health)
         .add_service(reflection().build_v1().expect("the descriptors are our own, checked by the build"))
@@ -256,6 +262,10 @@ const PUBLIC_SERVICES: &[&str] = &[
     "nodectl.v1.Routing",
     "nodectl.v1.SshKeys",
     "nodectl.v1.Tasks",
+    "nodectl.v1.Jobs",
+    "nodectl.v1.Uptests",
+    "nodectl.v1.Usage",
+    "nodectl.v1.Alerts",
     "nodectl.v1.Upgrades",
     "grpc.health.v1.Health",
     "grpc.reflection.v1.ServerReflection",

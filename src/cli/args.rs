@@ -178,6 +178,24 @@ pub enum Verb {
     /// List, read and cancel one-off commands and builds
     #[command(subcommand, after_help = "Example:\n  nodectl task ls")]
     Task(super::commands::apps::task::TaskVerb),
+    /// List, run and inspect scheduled jobs
+    #[command(
+        subcommand,
+        after_help = "Examples:\n  nodectl job ls -a shop\n  nodectl job run nightly -a shop"
+    )]
+    Job(super::commands::apps::job::JobVerb),
+    /// Run an app's uptests against its instances now
+    #[command(after_help = "Example:\n  nodectl uptest shop")]
+    Uptest(super::commands::apps::uptest::UptestArguments),
+    /// Show live CPU, memory and request rates by app and node
+    #[command(after_help = "Example:\n  nodectl top")]
+    Top(super::commands::monitoring::top::TopArguments),
+    /// List and silence alerts, and configure their receivers
+    #[command(subcommand, after_help = "Example:\n  nodectl alert ls")]
+    Alert(super::commands::monitoring::alert::AlertVerb),
+    /// Open the web dashboard in a browser, logged in
+    #[command(after_help = "Examples:\n  nodectl dashboard\n  nodectl dashboard --no-open")]
+    Dashboard(super::commands::monitoring::dashboard::DashboardArguments),
     /// Build an image with a Dockerfile or a buildpack
     #[command(
         after_help = "Examples:\n  nodectl build . -t shop:1.4\n  nodectl build --target test --build-arg DEBUG=1"

@@ -15,9 +15,24 @@ const GROUPS: &[(&str, &[&str])] = &[
     ),
     (
         "Manage apps",
-        &["app", "scale", "restart", "stop", "start", "run", "task", "config", "secret", "volume"],
+        &["app", "scale", "restart", "stop", "start", "run", "task", "job", "config", "secret", "volume"],
     ),
-    ("Inspect and debug", &["status", "logs", "events", "why", "exec", "metrics", "doctor"]),
+    (
+        "Inspect and debug",
+        &[
+            "status",
+            "dashboard",
+            "top",
+            "logs",
+            "events",
+            "alert",
+            "why",
+            "exec",
+            "uptest",
+            "metrics",
+            "doctor",
+        ],
+    ),
     ("Networking", &["route", "cert", "ingress"]),
     ("Images", &["build", "image", "registry"]),
     (

@@ -199,6 +199,11 @@ pub enum Action {
     },
     /// Changes several cluster settings atomically.
     ChangeSettings(Vec<SettingChange>),
+    /// Changes settings and emits events, or does neither.
+    Record {
+        changes: Vec<SettingChange>,
+        notices: Vec<super::event::Notice>,
+    },
 
     SetImage {
         tenant: TenantName,

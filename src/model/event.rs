@@ -19,6 +19,17 @@ pub struct Event {
     pub message: String,
 }
 
+/// An event that a command asks for; `apply` gives it a position and a time.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Notice {
+    pub kind: EventKind,
+    /// The scheduler plans this app again.
+    pub app: Option<AppKey>,
+    pub target: String,
+    pub node: Option<NodeId>,
+    pub message: String,
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum EventKind {
     Deployed,
@@ -42,10 +53,13 @@ pub enum EventKind {
     AccessChanged,
     ConfigChanged,
     SecretChanged,
+    Job,
+    Uptest,
+    Alert,
 }
 
 impl EventKind {
-    pub const ALL: [EventKind; 19] = [
+    pub const ALL: [EventKind; 22] = [
         EventKind::Deployed,
         EventKind::DeploymentAdvanced,
         EventKind::DeploymentEnded,
@@ -65,6 +79,9 @@ impl EventKind {
         EventKind::AccessChanged,
         EventKind::ConfigChanged,
         EventKind::SecretChanged,
+        EventKind::Job,
+        EventKind::Uptest,
+        EventKind::Alert,
     ];
 
     /// The kind that `as_str` names so; `None` for a name that this version doesn't know.
@@ -93,6 +110,9 @@ impl EventKind {
             EventKind::AccessChanged => "access-changed",
             EventKind::ConfigChanged => "config-changed",
             EventKind::SecretChanged => "secret-changed",
+            EventKind::Job => "job",
+            EventKind::Uptest => "uptest",
+            EventKind::Alert => "alert",
         }
     }
 }

@@ -441,6 +441,7 @@ impl Node {
             fresh: shared.as_ref().map(|shared| shared.fresh.clone()).unwrap_or_default(),
             data_dir: data.clone(),
             http_port: people_port,
+            usage: Default::default(),
             ingress: ingress_status,
             git: crate::git::Receiver::new(data.join("git"), socket.clone()),
             program: program.path().to_path_buf(),
@@ -448,6 +449,8 @@ impl Node {
         let (cluster, listener) = mesh.unzip();
         crate::host::loops::git::spawn(&mut tasks, &host, vault.as_ref(), cluster.as_ref());
         crate::host::health::spawn(&mut tasks, &host, &runtime, cluster.as_ref());
+        crate::host::loops::usage::spawn(&mut tasks, &host, cluster.as_ref());
+        crate::host::loops::alerts::spawn(&mut tasks, &host, vault.as_ref());
         let mesh = cluster.as_ref().zip(listener);
         let ledger = Ledger::default();
         match &ground {

@@ -7,12 +7,15 @@
 //! path starts with a slash is the manifest's to say. One file for each file of the model:
 //! start with `app.rs`.
 
+mod alert;
 mod app;
+mod autoscale;
 mod command;
 mod config;
 mod container;
 mod event;
 mod instance;
+mod job;
 pub(crate) mod maintenance;
 pub(crate) mod members;
 mod node;
@@ -24,6 +27,7 @@ pub(crate) mod settings;
 #[cfg(test)]
 mod tests;
 pub mod trial;
+mod uptest;
 
 use crate::model::ids::{AppKey, Digest, NameError, NodeId, ProcessName};
 use crate::model::resources::Resources;

@@ -1,6 +1,9 @@
 //! The product as users run it: the real binary, real containers, real requests.
 
 mod acme;
+mod alerts;
+mod autoscale;
+mod bad_nodes;
 mod bombs;
 mod builds;
 #[path = "../support/busybox.rs"]
@@ -9,6 +12,7 @@ mod certificates;
 mod clocks;
 mod compatibility;
 mod containers;
+mod dashboard;
 mod deploys;
 mod disks;
 mod drains;
@@ -21,7 +25,9 @@ mod health;
 mod https;
 mod image;
 mod inside;
+mod jobs;
 mod joining;
+mod json_api;
 mod leaders;
 mod leaving;
 mod linear;
@@ -44,6 +50,7 @@ mod snapshots;
 mod stage;
 mod syncs;
 mod tasks;
+mod uptests;
 mod volumes;
 mod wire;
 mod witness;

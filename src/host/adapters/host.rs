@@ -38,6 +38,7 @@ pub struct LocalHost {
     pub fresh: RecentImages,
     pub data_dir: PathBuf,
     pub http_port: u16,
+    pub usage: crate::usage::History,
     pub git: Arc<crate::git::Receiver>,
     pub ingress: tokio::sync::watch::Receiver<crate::api::IngressStatus>,
     /// nodectl itself: what serves static sites.

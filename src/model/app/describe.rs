@@ -116,7 +116,14 @@ pub fn describe(spec: &AppSpec) -> Lines {
         of_process(process, &mut put);
         of_container(process, &mut put);
         of_placement(&process.placement, &mut put);
+        process.uptests.iter().for_each(|uptests| uptests.describe(&mut put));
+        process.autoscale.iter().for_each(|autoscale| autoscale.describe(&mut put));
     }
+    let mut put = |key: &str, value: String| {
+        lines.insert(key.to_owned(), value.into());
+    };
+    spec.jobs.iter().for_each(|job| job.describe(&mut put));
+    spec.alerts.iter().for_each(|alerts| alerts.describe(&mut put));
     of_policy(&spec.deploy, &mut lines);
     lines
 }

@@ -1,12 +1,16 @@
 //! Apps, their immutable releases and process specifications. Built from a manifest or `--image`,
 //! and placed by the scheduler.
 
+pub mod alert;
+pub mod autoscale;
 pub mod canary;
 pub mod config;
 mod container;
 pub mod describe;
+pub mod job;
 pub mod placement;
 pub mod secret;
+pub mod uptest;
 pub mod volume;
 
 pub use container::{ContainerOptions, ProbeTarget};
@@ -99,6 +103,8 @@ pub struct AppSpec {
     pub deploy: DeployPolicy,
     /// Byte streams at the app's address inside; at most one for each process.
     pub tcp: Vec<TcpSpec>,
+    pub jobs: Vec<job::JobSpec>,
+    pub alerts: Option<alert::AlertSpec>,
 }
 
 impl AppSpec {
@@ -140,6 +146,8 @@ pub struct ProcessSpec {
     /// placed for a reason of its own.
     pub once: bool,
     pub container: ContainerOptions,
+    pub uptests: Option<uptest::UptestSpec>,
+    pub autoscale: Option<autoscale::AutoscaleSpec>,
 }
 
 impl Default for ProcessSpec {
@@ -165,6 +173,8 @@ impl Default for ProcessSpec {
             secret_files: Vec::new(),
             once: false,
             container: ContainerOptions::default(),
+            uptests: None,
+            autoscale: None,
         }
     }
 }

@@ -159,6 +159,7 @@ impl ClusterState {
             Action::ChangeSettings(changes) => {
                 self.change_settings(changes).inspect(|_| self.touch_domain_users(fx, changes))
             }
+            Action::Record { changes, notices } => self.record(fx, changes, notices),
             Action::SetImage { tenant, name, image } => {
                 fx.event(
                     EventKind::ImageChanged,

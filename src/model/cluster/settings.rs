@@ -6,7 +6,9 @@
 //! proposes them.
 
 use crate::model::app::secret::{Sealed, SecretValue, VALUE_BYTES_MAX};
+use crate::model::apply::Effects;
 use crate::model::command::{Rejection, Reply};
+use crate::model::event::Notice;
 use crate::model::state::ClusterState;
 use crate::model::time::Timestamp;
 use serde::Serialize;
@@ -113,6 +115,21 @@ impl ClusterState {
         let prefix = prefix.to_owned();
         let from_prefix = self.settings.range(prefix.clone()..);
         from_prefix.map_while(move |(key, setting)| Some((key.strip_prefix(&prefix)?, setting.as_ref())))
+    }
+
+    /// Applies `changes` and, if they are accepted, emits `notices`.
+    pub(in crate::model) fn record(
+        &mut self,
+        fx: &mut Effects<'_>,
+        changes: &[SettingChange],
+        notices: &[Notice],
+    ) -> Result<Reply, Rejection> {
+        self.change_settings(changes)?;
+        for Notice { kind, app, target, node, message } in notices {
+            fx.event(*kind, app.as_ref(), target.clone(), message.clone()).node = *node;
+            fx.touched.apps.extend(app.clone());
+        }
+        Ok(Reply::Done)
     }
 
     /// Applies all of `changes`, or none.

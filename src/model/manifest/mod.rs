@@ -9,6 +9,8 @@
 //! Every key is known, or refused with its line and the nearest known one; keys of later
 //! versions are refused by name. `reader.rs` walks the tables; the other files know the keys.
 
+mod alert;
+mod autoscale;
 mod build;
 pub(crate) mod built;
 mod canary;
@@ -16,6 +18,7 @@ mod config;
 mod container;
 mod deploy;
 mod health;
+mod job;
 mod overrides;
 mod placement;
 mod process;
@@ -30,6 +33,7 @@ pub(crate) mod site;
 mod tcp;
 #[cfg(test)]
 mod tests;
+mod uptest;
 mod volumes;
 
 pub(crate) use build::SourceBuild;
@@ -84,16 +88,14 @@ pub struct Static {
 }
 
 const TOP_KEYS: Keys = Keys {
-    known: &["app", "image", "build", "config", "env", "process", "route", "tcp", "deploy"],
+    known: &["app", "image", "build", "config", "env", "process", "route", "tcp", "deploy", "job", "alerts"],
     later: &[
         "secret",
-        "job",
         "volumes",
         "volume",
         "group",
         "groups",
         "depends_on",
-        "alerts",
         "tenant",
         "service",
         "cron",
@@ -206,7 +208,18 @@ fn read(top: &Section<'_>, file: &str) -> Option<Manifest> {
         manifest_secrets: manifest_secrets.collect(),
         ..Config::default()
     });
-    let mut spec = AppSpec { processes, routes, env: env.values, secrets: env.secrets, config, deploy, tcp };
+    let mut spec = AppSpec {
+        processes,
+        routes,
+        env: env.values,
+        secrets: env.secrets,
+        config,
+        deploy,
+        tcp,
+        jobs: Vec::new(),
+        alerts: alert::read(top),
+    };
+    job::read(top, &mut spec, &mut notes);
     site::read_spa(top, &mut spec);
     let mentions = top.reader.mentions();
     Some(Manifest {

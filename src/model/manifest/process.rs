@@ -56,16 +56,16 @@ pub(super) const PROCESS_KEYS: Keys = Keys {
         "reschedule",
         "volumes",
         "secrets",
+        "uptests",
+        "autoscale",
     ],
     later: &[
         "config",
-        "uptests",
         "tmpfs",
         "disk",
         "devices",
         "gpu",
         "priority",
-        "autoscale",
         "protocol",
         "capabilities",
         "sidecars",
@@ -182,6 +182,8 @@ pub(super) fn read(name: &ProcessName, section: &Section<'_>) -> Process {
             field.fail("cannot be combined with \"per_zone\": a volume stays with its slot; use count");
         }
     }
+    super::uptest::read(section, &mut spec);
+    super::autoscale::read(section, &mut spec, &mut defaults);
     Process { spec, defaults, checks_port, line: section.line }
 }
 

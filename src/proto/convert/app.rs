@@ -136,6 +136,8 @@ impl From<&AppSpec> for v1::AppSpec {
             secrets: refs_to_wire(&spec.secrets),
             deploy: Some((&spec.deploy).into()),
             tcp: spec.tcp.iter().map(Into::into).collect(),
+            jobs: spec.jobs.iter().map(Into::into).collect(),
+            alerts: spec.alerts.as_ref().map(Into::into),
         }
     }
 }
@@ -156,7 +158,9 @@ impl TryFrom<v1::AppSpec> for AppSpec {
         let config = spec.config.map(Config::try_from).transpose().within("config")?;
         let deploy = required(spec.deploy, "deploy")?;
         let secrets = refs_from_wire(spec.secrets)?;
-        Ok(AppSpec { processes, routes, env: spec.env, secrets, config, deploy, tcp })
+        let jobs = list(spec.jobs, "jobs")?;
+        let alerts = spec.alerts.map(TryInto::try_into).transpose().within("alerts")?;
+        Ok(AppSpec { processes, routes, env: spec.env, secrets, config, deploy, tcp, jobs, alerts })
     }
 }
 
@@ -184,6 +188,8 @@ impl From<&ProcessSpec> for v1::ProcessSpec {
             once: process.once,
             container: (process.container != ContainerOptions::default())
                 .then(|| (&process.container).into()),
+            uptests: process.uptests.as_ref().map(Into::into),
+            autoscale: process.autoscale.as_ref().map(Into::into),
         }
     }
 }
@@ -214,6 +220,8 @@ impl TryFrom<v1::ProcessSpec> for ProcessSpec {
             secret_files: list(process.secret_files, "secret_files")?,
             once: process.once,
             container: process.container.map(ContainerOptions::from).unwrap_or_default(),
+            uptests: process.uptests.map(TryInto::try_into).transpose().within("uptests")?,
+            autoscale: process.autoscale.map(TryInto::try_into).transpose().within("autoscale")?,
         })
     }
 }

@@ -151,6 +151,10 @@ fn action_to_wire(action: &Action) -> Wire {
         }),
         Action::RemoveSecret { id } => Wire::RemoveSecret(v1::RemoveSecret { id: Some(id.into()) }),
         Action::Reseal { items } => Wire::Reseal(v1::Reseal { items: items_to_wire(items) }),
+        Action::Record { changes, notices } => Wire::Record(v1::RecordDecision {
+            changes: changes.iter().map(Into::into).collect(),
+            notices: notices.iter().map(Into::into).collect(),
+        }),
         Action::ChangeSettings(changes) => {
             Wire::ChangeSettings(v1::ChangeSettings { changes: changes.iter().map(Into::into).collect() })
         }
@@ -249,6 +253,10 @@ fn action_from_wire(action: Wire) -> Result<Action, Error> {
         },
         Wire::RemoveSecret(a) => Action::RemoveSecret { id: required(a.id, "remove_secret.id")? },
         Wire::Reseal(a) => Action::Reseal { items: items_from_wire(a.items).within("reseal")? },
+        Wire::Record(a) => Action::Record {
+            changes: list(a.changes, "record.changes")?,
+            notices: list(a.notices, "record.notices")?,
+        },
         Wire::ChangeSettings(a) => Action::ChangeSettings(list(a.changes, "change_settings.changes")?),
         Wire::RemoveConfigSet(a) => Action::RemoveConfigSet {
             tenant: name(TenantName::new(&a.tenant), "remove_config_set.tenant")?,

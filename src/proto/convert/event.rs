@@ -1,7 +1,7 @@
 //! Protobuf conversions for events.
 
 use super::{Error, Within, ms, node_id, timestamp};
-use crate::model::event::{Event, EventKind};
+use crate::model::event::{Event, EventKind, Notice};
 use crate::model::ids::{AppKey, InstanceId};
 use crate::proto::v1;
 
@@ -28,8 +28,7 @@ impl TryFrom<v1::Event> for Event {
             index: event.index,
             sub: event.sub,
             at: timestamp(event.at_ms),
-            kind: EventKind::from_name(&event.kind)
-                .ok_or_else(|| Error::unknown("kind", format!("has the unknown value {:?}", event.kind)))?,
+            kind: kind(&event.kind)?,
             app: event.app.map(AppKey::try_from).transpose().within("app")?,
             instance: event.instance.map(InstanceId),
             target: event.target,
@@ -37,4 +36,34 @@ impl TryFrom<v1::Event> for Event {
             message: event.message,
         })
     }
+}
+
+impl From<&Notice> for v1::Notice {
+    fn from(notice: &Notice) -> Self {
+        v1::Notice {
+            kind: notice.kind.as_str().to_owned(),
+            app: notice.app.as_ref().map(Into::into),
+            target: notice.target.clone(),
+            node_id: notice.node.map(|id| id.to_string()),
+            message: notice.message.clone(),
+        }
+    }
+}
+
+impl TryFrom<v1::Notice> for Notice {
+    type Error = Error;
+    fn try_from(notice: v1::Notice) -> Result<Self, Error> {
+        Ok(Notice {
+            kind: kind(&notice.kind)?,
+            app: notice.app.map(AppKey::try_from).transpose().within("app")?,
+            target: notice.target,
+            node: notice.node_id.map(|id| node_id(&id, "node_id")).transpose()?,
+            message: notice.message,
+        })
+    }
+}
+
+fn kind(name: &str) -> Result<EventKind, Error> {
+    EventKind::from_name(name)
+        .ok_or_else(|| Error::unknown("kind", format!("has the unknown value {name:?}")))
 }

@@ -351,6 +351,8 @@ fn process() -> impl Strategy<Value = ProcessSpec> {
                     secret_files,
                     once,
                     container,
+                    uptests: None,
+                    autoscale: None,
                 }
             },
         )
@@ -431,6 +433,8 @@ fn spec() -> impl Strategy<Value = AppSpec> {
             config,
             deploy,
             tcp,
+            jobs: Vec::new(),
+            alerts: None,
         })
 }
 

@@ -107,6 +107,8 @@ impl Spec {
             config: None,
             deploy,
             tcp: vec![],
+            jobs: Vec::new(),
+            alerts: None,
         }
     }
 }

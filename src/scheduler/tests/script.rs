@@ -410,6 +410,8 @@ impl Script {
                 config: None,
                 deploy,
                 tcp: vec![],
+                jobs: Vec::new(),
+                alerts: None,
             },
             force,
         );

@@ -19,6 +19,9 @@ impl Api {
         let subject = subject(&view.state, tenant, text)?;
         let explanation = why(&view.state, &subject, self.store.now().max(view.state.now));
         let mut lines: Vec<String> = explanation.findings.iter().map(ToString::to_string).collect();
+        lines.extend(crate::api::public::jobs::explain(&view.state, &subject, self.store.now()));
+        lines.extend(crate::api::public::usage::explain(&view.state, &subject, self.store.now()));
+        lines.extend(crate::api::public::alerts::explain(&view.state, &subject, self.store.now()));
         let mut conditions = view.state.conditions(self.store.now());
         conditions.retain(|condition| {
             crate::api::public::cluster::conditions::concerns(&view.state, condition, &subject)

@@ -1,0 +1,1 @@
+//! Evaluates and delivers alerts on the leader.
