@@ -11,6 +11,7 @@
 //! Start with [`run`]; what it decides is in `step.rs`, which is public for the simulator: it
 //! drives the same steps under virtual time.
 
+pub(crate) mod autoscale;
 pub mod canary_analysis;
 pub mod counts;
 pub mod detector;

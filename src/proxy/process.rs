@@ -82,8 +82,8 @@ fn run() -> Result<(), Error> {
     rustix::net::listen(&sockets.control, 16)
         .map_err(|e| Error::Io("listen on the control socket", e.into()))?;
 
-    let (trouble, troubles) = tokio::sync::mpsc::channel(256);
-    let handles = start_workers(&sockets, workers, &limits, &trouble)?;
+    let (to_node, hints) = tokio::sync::mpsc::channel(256);
+    let handles = start_workers(&sockets, workers, &limits, &to_node)?;
     let names = tokio::sync::watch::Sender::new(None);
     start_names(&sockets, names.subscribe())?;
     let state = Control {
@@ -109,7 +109,7 @@ fn run() -> Result<(), Error> {
         .build()
         .map_err(|e| Error::Io("start the runtime", e))?;
     runtime
-        .block_on(server::run(state, first, troubles, move || {
+        .block_on(server::run(state, first, hints, move || {
             // The node waits for this; if it is gone it no longer does.
             let _ = descriptors::send_frame(&node, wire::Body::Pong(wire::Number { value: 0 }), &[]);
             drop(node);
@@ -135,7 +135,7 @@ fn start_workers(
     sockets: &Sockets,
     workers: usize,
     limits: &Limits,
-    trouble: &tokio::sync::mpsc::Sender<wire::Trouble>,
+    hints: &tokio::sync::mpsc::Sender<wire::Body>,
 ) -> Result<Vec<worker::Handle>, Error> {
     let mut handles = Vec::with_capacity(workers);
     let lot = Arc::<PendingQueue>::default();
@@ -153,11 +153,11 @@ fn start_workers(
         let mut limits = limits.clone();
         limits.max_connections = (limits.max_connections / workers).max(1);
         let (handle, asks) = worker::handle();
-        let (lot, trouble) = (Arc::clone(&lot), trouble.clone());
+        let (lot, hints) = (Arc::clone(&lot), hints.clone());
         let (up, is_up) = mpsc::sync_channel(1);
         std::thread::Builder::new()
             .name(format!("worker-{number}"))
-            .spawn(move || worker::main(own, limits, lot, trouble, asks, move |result| drop(up.send(result))))
+            .spawn(move || worker::main(own, limits, lot, hints, asks, move |result| drop(up.send(result))))
             .map_err(|e| Error::Io("start a worker", e))?;
         match is_up.recv() {
             Ok(Ok(())) => handles.push(handle),

@@ -15,6 +15,7 @@ use super::http::guard::Watched;
 use super::stats::{ServiceCounters, count};
 use super::table::Service;
 use super::upstream::backend::{Backend, StreamLease, Way};
+use super::upstream::pending::ON_DEMAND_TIMEOUT;
 use super::worker::{ConnectionRegistration, Worker};
 use socket2::{SockRef, TcpKeepalive};
 use std::rc::Rc;
@@ -108,7 +109,7 @@ async fn reach(
     number: u16,
     port: u16,
 ) -> Option<(UpstreamConnection, Rc<ServiceCounters>)> {
-    let deadline = Instant::now() + PATIENCE;
+    let began = Instant::now();
     let mut held = None;
     let mut pause = FIRST_PAUSE;
     loop {
@@ -123,6 +124,7 @@ async fn reach(
         if !service.may_come() {
             return None;
         }
+        worker.wake(&service);
         if held.is_none() {
             held = Some(worker.inside.hold()?);
         }
@@ -130,7 +132,7 @@ async fn reach(
             () = changed => {}
             () = tokio::time::sleep(pause) => pause = (pause * 2).min(LAST_PAUSE),
         }
-        if Instant::now() >= deadline {
+        if began.elapsed() >= if service.on_demand { ON_DEMAND_TIMEOUT } else { PATIENCE } {
             return None;
         }
     }

@@ -48,6 +48,8 @@ pub struct Service {
     pub expected: bool,
     /// One of before has not gone yet, and may have to first.
     pub leaving: bool,
+    /// It scales to zero, and a waiting request starts it.
+    pub on_demand: bool,
     /// By which people stay with their release, if there is more than one to have.
     pub cookie: Option<Box<str>>,
 }
@@ -181,6 +183,7 @@ impl Service {
             has_restricted_route: Cell::new(false),
             expected,
             leaving,
+            on_demand: listed.on_demand,
             cookie,
         }
     }

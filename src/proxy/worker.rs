@@ -1,14 +1,14 @@
 //! One worker: a thread with its own runtime, listeners, connections, table and pools. It
 //! shares nothing with the others; the control thread tells it what changes.
 
-use super::control::wire;
+use super::control::{convert, wire};
 use super::edge::Edge;
 use super::edge::accept::{AcceptLoops, dispatch};
 use super::edge::listeners::{ListenerSet, Protocol};
 use super::hop::{self, Hops, Tls};
 use super::http::guard::{Phase, Watched};
 use super::stats::{InstanceStats, ServiceCounters, Stats};
-use super::table::{ServiceState, Table};
+use super::table::{Service, ServiceState, Table};
 use super::upstream::backend::{Backend, Key, Way};
 use super::upstream::pending::{PendingQueue, Queue};
 use super::{AccessEntry, AccessQuery, Limits, inside, tick};
@@ -110,7 +110,8 @@ pub struct Worker {
     ended: Notify,
     draining: Cell<bool>,
     drain_begins: Notify,
-    trouble: mpsc::Sender<wire::Trouble>,
+    /// Messages to the node, which are dropped if it does not keep up.
+    hints: mpsc::Sender<wire::Body>,
     random: Cell<u64>,
     budget: Cell<u32>,
     pub unrouted: Cell<u64>,
@@ -149,7 +150,7 @@ pub fn main(
     listeners: Listeners,
     limits: Limits,
     lot: Arc<PendingQueue>,
-    trouble: mpsc::Sender<wire::Trouble>,
+    hints: mpsc::Sender<wire::Body>,
     asks: mpsc::UnboundedReceiver<ToWorker>,
     up: impl FnOnce(io::Result<()>),
 ) {
@@ -159,7 +160,7 @@ pub fn main(
     };
     let local = LocalSet::new();
     local.block_on(&runtime, async move {
-        let worker = Rc::new(Worker::new(limits, lot, trouble));
+        let worker = Rc::new(Worker::new(limits, lot, hints));
         tick::advance();
         let listen = |listener: TcpListener| {
             listener.set_nonblocking(true)?;
@@ -269,7 +270,7 @@ async fn sweep(worker: Rc<Worker>) {
 }
 
 impl Worker {
-    fn new(limits: Limits, lot: Arc<PendingQueue>, trouble: mpsc::Sender<wire::Trouble>) -> Self {
+    fn new(limits: Limits, lot: Arc<PendingQueue>, hints: mpsc::Sender<wire::Body>) -> Self {
         Self {
             limits,
             table: RefCell::default(),
@@ -284,7 +285,7 @@ impl Worker {
             ended: Notify::new(),
             draining: Cell::new(false),
             drain_begins: Notify::new(),
-            trouble,
+            hints,
             random: Cell::new(rand::random::<u64>() | 1),
             budget: Cell::new(BUDGET_MAX),
             unrouted: Cell::new(0),
@@ -341,7 +342,14 @@ impl Worker {
     /// A hint to the node: lost when it does not keep up.
     pub fn tell_trouble(&self, backend: &Backend, reason: String) {
         let trouble = wire::Trouble { instance: backend.key.0.0, attempt: backend.key.1, reason };
-        let _ = self.trouble.try_send(trouble);
+        let _ = self.hints.try_send(wire::Body::Trouble(trouble));
+    }
+
+    /// Asks the node to start a service that may be asleep. Callers repeat this while they wait.
+    pub fn wake(&self, service: &Service) {
+        if service.on_demand && service.backends.iter().next().is_none() {
+            let _ = self.hints.try_send(wire::Body::RequestsWaiting(convert::key_to_wire(&service.key)));
+        }
     }
 
     fn take_table(&self, table: &RoutingTable) {
@@ -404,7 +412,10 @@ impl Worker {
         if self.waiting.get() > 0
             && let Some(table) = self.table()
         {
-            table.services().filter(|service| !service.queue.is_empty()).for_each(Queue::look);
+            for service in table.services().filter(|service| !service.queue.is_empty()) {
+                self.wake(service);
+                Queue::look(service);
+            }
         }
     }
 

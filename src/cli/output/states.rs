@@ -143,6 +143,8 @@ pub fn app_state(status: &v1::AppStatus) -> (String, Tone) {
         let failed = deployment.is_some_and(|d| d.status == v1::DeploymentStatus::Failed as i32);
         let (text, tone) = if failed { ("failed", Tone::Bad) } else { ("no release", Tone::Dim) };
         (text.to_owned(), tone)
+    } else if wanted == 0 && status.processes.iter().any(|process| process.count_from == "autoscale") {
+        ("asleep".to_owned(), Tone::Dim)
     } else if wanted == 0 {
         ("scaled to 0".to_owned(), Tone::Dim)
     } else if ready == 0 {

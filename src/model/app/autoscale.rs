@@ -1,9 +1,280 @@
-//! The autoscaling policy of a process, as its manifest defines it.
+//! Autoscaling: a process's policy, its replicated count, and the number of instances that a load
+//! needs. `controller::autoscale` adds the rules that depend on time.
 
+use super::{App, ProcessSpec};
+use crate::model::ClusterState;
+use crate::model::ids::{ProcessKey, ProcessName};
+use crate::model::resources::{Bytes, Cpu};
+use crate::model::syntax::quantity::Span;
+use crate::model::time::Timestamp;
+use std::fmt;
+use std::time::Duration;
+
+/// A load may exceed its target by this much, so that noise around the target changes nothing.
+const TOLERANCE_PERCENT: u64 = 10;
+
+/// The policy in a manifest. Targets are per instance.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AutoscaleSpec {
+    pub min: u32,
+    pub max: u32,
+    /// Of the reserved CPU.
+    pub cpu_percent: Option<u32>,
+    /// Of the memory limit.
+    pub memory_percent: Option<u32>,
+    /// Open requests and TCP connections.
+    pub concurrency: Option<u32>,
+    /// Thousandths of a request per second.
+    pub rate_milli: Option<u64>,
+    /// How long every metric must need fewer instances.
+    pub down_after: Duration,
+    /// With `min` 0: how long without requests before the last instance stops.
+    pub idle_after: Duration,
+}
+
+impl Default for AutoscaleSpec {
+    fn default() -> Self {
+        Self {
+            min: 1,
+            max: 1,
+            cpu_percent: None,
+            memory_percent: None,
+            concurrency: None,
+            rate_milli: None,
+            down_after: Duration::from_secs(300),
+            idle_after: Duration::from_secs(300),
+        }
+    }
+}
+
+/// The count that the autoscaler last chose for a process. [`App::count`] applies the limits.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Autoscaled {
+    pub count: u32,
+    pub at: Timestamp,
+    pub reason: String,
+}
+
+/// A change of an autoscaled count. It is skipped unless the count is still `from`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ScalingDecision {
+    pub process: ProcessKey,
+    pub from: u32,
+    pub to: u32,
+    pub reason: String,
+}
+
+/// The recent load of a process, summed over its ready instances.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Load {
+    pub ready: u32,
+    /// Ready instances whose CPU and memory are known.
+    pub with_resources: u32,
+    /// Ready instances whose requests are known.
+    pub with_requests: u32,
+    pub cpu_milli: u64,
+    pub memory_bytes: u64,
+    pub in_flight_milli: u64,
+    pub rate_milli: u64,
+    /// An instance has an open request or connection, or had one a moment ago.
+    pub is_active: bool,
+}
+
+/// The outcome of comparing a [`Load`] with a policy.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct AutoscaleSpec {}
+pub(crate) struct Demand {
+    /// The most that any metric needs, without `min` and `max`.
+    pub instances: u32,
+    /// A metric exceeds the targets of the current count by more than the tolerance.
+    pub is_overloaded: bool,
+    /// Every metric is known for every ready instance; otherwise `instances` is a lower bound.
+    pub is_complete: bool,
+    /// The metric that needs the most, with its target.
+    pub reason: String,
+}
+
+/// An autoscaled process, with the spec of the release that serves.
+#[derive(Clone, Copy)]
+pub(crate) struct AutoscaledProcess<'a> {
+    pub app: &'a App,
+    pub name: &'a ProcessName,
+    pub spec: &'a ProcessSpec,
+    pub policy: &'a AutoscaleSpec,
+}
+
+/// One metric of a process: the total over its instances, and the target of each.
+struct Metric {
+    name: &'static str,
+    total: u64,
+    target: u64,
+    measured: u32,
+    format: fn(u64) -> String,
+}
 
 impl AutoscaleSpec {
+    /// The count within the limits. Only a process with a port can be woken, so only it may reach zero.
+    pub(super) fn limit(&self, count: u32, process: &ProcessSpec) -> u32 {
+        count.min(self.max).max(self.min).max(u32::from(process.port.is_none()))
+    }
+
+    /// The targets, by manifest key.
+    fn targets(&self) -> impl Iterator<Item = (&'static str, String)> {
+        let targets = [
+            self.cpu_percent.map(|percent| ("cpu", format!("{percent}%"))),
+            self.memory_percent.map(|percent| ("memory", format!("{percent}%"))),
+            self.concurrency.map(|requests| ("concurrency", requests.to_string())),
+            self.rate_milli.map(|milli| ("rate", format!("{}/s", thousandths(milli)))),
+        ];
+        targets.into_iter().flatten()
+    }
+
     /// Lists its manifest keys and values, for `nodectl plan`.
-    pub(super) fn describe(&self, _put: &mut impl FnMut(&str, String)) {}
+    pub(super) fn describe(&self, put: &mut impl FnMut(&str, String)) {
+        put("autoscale.min", self.min.to_string());
+        put("autoscale.max", self.max.to_string());
+        self.targets().for_each(|(key, value)| put(&format!("autoscale.{key}"), value));
+        put("autoscale.down_after", Span(self.down_after).to_string());
+        if self.min == 0 {
+            put("autoscale.idle_after", Span(self.idle_after).to_string());
+        }
+    }
+}
+
+/// `1 to 10 instances, cpu 70%`.
+impl fmt::Display for AutoscaleSpec {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} to {} instances", self.min, self.max)?;
+        self.targets().try_for_each(|(key, value)| write!(f, ", {key} {value}"))
+    }
+}
+
+impl ClusterState {
+    /// The app's autoscaled processes. A new policy applies once its deployment is done.
+    pub(crate) fn autoscaled_processes<'a>(
+        &'a self,
+        app: &'a App,
+    ) -> impl Iterator<Item = AutoscaledProcess<'a>> {
+        let release = app.serving.or(app.target).and_then(|number| self.release(&app.key, number));
+        let processes = release.into_iter().flat_map(|release| &release.spec.processes);
+        processes.filter(|(_, spec)| !spec.once).filter_map(move |(name, spec)| {
+            Some(AutoscaledProcess { app, name, spec, policy: spec.autoscale.as_ref()? })
+        })
+    }
+
+    pub(crate) fn autoscaled_process(&self, key: &ProcessKey) -> Option<AutoscaledProcess<'_>> {
+        self.autoscaled_processes(self.app(&key.app)?).find(|process| *process.name == key.process)
+    }
+
+    /// The decision that starts a process for a waiting request; `None` unless it is asleep.
+    pub(crate) fn plan_wake(&self, key: &ProcessKey) -> Option<ScalingDecision> {
+        self.autoscaled_process(key).filter(AutoscaledProcess::is_asleep)?;
+        Some(ScalingDecision { process: key.clone(), from: 0, to: 1, reason: "a request is waiting".into() })
+    }
+}
+
+impl AutoscaledProcess<'_> {
+    pub fn key(&self) -> ProcessKey {
+        ProcessKey { app: self.app.key.clone(), process: self.name.clone() }
+    }
+
+    pub fn count(&self) -> u32 {
+        self.app.count(self.name, self.spec)
+    }
+
+    pub fn limit(&self, count: u32) -> u32 {
+        self.policy.limit(count, self.spec)
+    }
+
+    /// `stop` and `scale` suspend the autoscaler.
+    pub fn is_enabled(&self) -> bool {
+        !self.app.stopped && self.app.target.is_some() && !self.app.scale.contains_key(self.name)
+    }
+
+    /// Whether a request would start it if it had no instances.
+    pub fn is_on_demand(&self) -> bool {
+        self.is_enabled() && self.limit(0) == 0
+    }
+
+    pub fn is_asleep(&self) -> bool {
+        self.is_enabled() && self.count() == 0
+    }
+
+    /// The reason why the count may not fall to `count` now, if there is one.
+    pub fn obstacle_to(&self, count: u32) -> Option<&'static str> {
+        if self.app.deployment.is_some() {
+            Some("a deployment is running")
+        } else if count == 0 && self.app.split.is_some() {
+            Some("traffic is split between releases")
+        } else if count == 0 && self.app.target != self.app.serving {
+            Some("a failed release is kept for inspection")
+        } else {
+            None
+        }
+    }
+
+    pub fn demand(&self, load: &Load) -> Demand {
+        let count = u64::from(self.count());
+        let mut demand = Demand { is_complete: load.ready > 0, ..Demand::default() };
+        let mut highest = None;
+        for Metric { name, total, target, measured, format } in self.metrics(load) {
+            let target = target.max(1);
+            let capacity = target.saturating_mul(count);
+            demand.is_complete &= measured == load.ready;
+            demand.is_overloaded |=
+                total.saturating_mul(100) > capacity.saturating_mul(100 + TOLERANCE_PERCENT);
+            let utilization = Some(total.saturating_mul(1000) / target);
+            if measured > 0 && utilization > highest {
+                highest = utilization;
+                demand.instances = u32::try_from(total.div_ceil(target)).unwrap_or(u32::MAX);
+                demand.reason =
+                    format!("{name} is {} in total, for a target of {} each", format(total), format(target));
+            }
+        }
+        demand
+    }
+
+    fn metrics(&self, load: &Load) -> impl Iterator<Item = Metric> {
+        let (policy, spec) = (self.policy, self.spec);
+        let share = |whole: u64, percent: u32| whole.saturating_mul(percent.into()) / 100;
+        // Unlike CPU and requests, memory is not divided among the extra instances of a rollout.
+        let measured = u64::from(load.with_resources);
+        let memory_bytes = load.memory_bytes / measured.max(1) * measured.min(self.count().into());
+        let metrics = [
+            policy.cpu_percent.map(|percent| Metric {
+                name: "CPU",
+                total: load.cpu_milli,
+                target: share(spec.cpu_milli, percent),
+                measured: load.with_resources,
+                format: |milli| Cpu(milli).to_string(),
+            }),
+            policy.memory_percent.map(|percent| Metric {
+                name: "memory",
+                total: memory_bytes,
+                target: share(spec.memory_bytes, percent),
+                measured: load.with_resources,
+                format: |bytes| Bytes(bytes).to_string(),
+            }),
+            policy.concurrency.map(|requests| Metric {
+                name: "concurrency",
+                total: load.in_flight_milli,
+                target: u64::from(requests) * 1000,
+                measured: load.with_requests,
+                format: thousandths,
+            }),
+            policy.rate_milli.map(|target| Metric {
+                name: "the request rate",
+                total: load.rate_milli,
+                target,
+                measured: load.with_requests,
+                format: |milli| format!("{}/s", thousandths(milli)),
+            }),
+        ];
+        metrics.into_iter().flatten()
+    }
+}
+
+/// 2500 as `2.5`.
+fn thousandths(milli: u64) -> String {
+    let text = format!("{}.{:03}", milli / 1000, milli % 1000);
+    text.trim_end_matches('0').trim_end_matches('.').to_owned()
 }

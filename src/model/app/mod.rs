@@ -49,6 +49,8 @@ pub struct App {
     pub discard: bool,
     /// A live `scale` wins over the manifest's count.
     pub scale: BTreeMap<ProcessName, u32>,
+    /// The counts of autoscaled processes. `scale` wins over these too.
+    pub autoscaled: BTreeMap<ProcessName, autoscale::Autoscaled>,
     /// Raised by `restart`: instances of a lower generation are replaced, one by one.
     pub generation: u64,
     /// What its address inside is made of (`routes::internal`): its own for as long as it is there.
@@ -66,7 +68,13 @@ impl App {
         if spec.once {
             return 0;
         }
-        let count = self.scale.get(process).copied().unwrap_or(spec.count);
+        let count = match (self.scale.get(process), &spec.autoscale) {
+            (Some(count), _) => *count,
+            (None, Some(policy)) => {
+                policy.limit(self.autoscaled.get(process).map_or(1, |last| last.count), spec)
+            }
+            (None, None) => spec.count,
+        };
         // It may have been scaled before it was exclusive.
         if spec.placement.exclusive { count.min(1) } else { count }
     }

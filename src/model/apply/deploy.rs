@@ -58,6 +58,7 @@ impl ClusterState {
                 removing: false,
                 discard: false,
                 scale: Default::default(),
+                autoscaled: Default::default(),
                 generation: 0,
                 number: 0,
                 tcp_ports: Default::default(),

@@ -183,7 +183,7 @@ pub(super) fn read(name: &ProcessName, section: &Section<'_>) -> Process {
         }
     }
     super::uptest::read(section, &mut spec);
-    super::autoscale::read(section, &mut spec, &mut defaults);
+    super::autoscale::read(name, section, &mut spec, &mut defaults);
     Process { spec, defaults, checks_port, line: section.line }
 }
 

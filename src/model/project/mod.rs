@@ -217,7 +217,9 @@ pub(super) fn app_part(state: &ClusterState, key: &AppKey) -> Option<AppPart> {
         let mut standing = standing(state, key, name);
         // Between a copy that has stopped and the next of its slot there is none to be seen.
         let is_empty = standing.service.backends.is_empty() && !standing.is_stuck;
-        standing.service.expected |= is_empty && is_wanted(app, name, process);
+        let on_demand = state.autoscaled_processes(app).any(|of| of.name == name && of.is_on_demand());
+        standing.service.expected |= is_empty && (on_demand || is_wanted(app, name, process));
+        standing.service.on_demand = on_demand;
         standing.service.shares = shares.clone();
         standing.service.sticky = is_sticky;
         services.insert(name.clone(), standing);

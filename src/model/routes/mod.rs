@@ -71,6 +71,9 @@ pub struct Service {
     pub shares: BTreeMap<ReleaseNumber, u32>,
     /// People stay with the release that they got.
     pub sticky: bool,
+    /// It scales to zero: a waiting request starts it, and may wait longer than usual.
+    #[serde(default)]
+    pub on_demand: bool,
 }
 
 /// A ready instance. (instance, attempt) names it; an address alone never does, since

@@ -135,7 +135,7 @@ fn service(wire: v1::WireService) -> Result<(ProcessKey, Service), Error> {
     let backends: Result<Vec<_>, Error> = wire.backends.into_iter().map(backend).collect();
     let shares = wire.shares.into_iter().map(|(release, share)| (ReleaseNumber(release), share)).collect();
     let (expected, leaving, sticky) = (wire.expected, wire.leaving, wire.sticky);
-    let service = Service { backends: backends?, expected, leaving, shares, sticky };
+    let service = Service { backends: backends?, expected, leaving, shares, sticky, on_demand: false };
     Ok((required(wire.key, "key")?, service))
 }
 

@@ -470,6 +470,7 @@ fn app() -> impl Strategy<Value = App> {
                     stopped,
                     removing,
                     scale,
+                    autoscaled: Default::default(),
                     generation,
                     discard,
                     number,

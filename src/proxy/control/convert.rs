@@ -147,6 +147,7 @@ fn service_to_wire((key, service): (&ProcessKey, &Service)) -> wire::Service {
         leaving: service.leaving,
         shares: service.shares.iter().map(|(release, share)| (release.0, *share)).collect(),
         sticky: service.sticky,
+        on_demand: service.on_demand,
         ..wire::Service::default()
     };
     for backend in &service.backends {
@@ -191,7 +192,8 @@ fn service_from_wire(service: wire::Service) -> Result<(ProcessKey, Service), Ma
     backends.sort();
     let shares = service.shares.into_iter().map(|(release, share)| (ReleaseNumber(release), share)).collect();
     let (expected, leaving, sticky) = (service.expected, service.leaving, service.sticky);
-    Ok((key_from_wire(&service.key)?, Service { backends, expected, leaving, shares, sticky }))
+    let on_demand = service.on_demand;
+    Ok((key_from_wire(&service.key)?, Service { backends, expected, leaving, shares, sticky, on_demand }))
 }
 
 pub fn release_to_wire((release, stats): (&ReleaseNumber, &ReleaseStats)) -> wire::ReleaseStats {

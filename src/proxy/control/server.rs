@@ -74,7 +74,7 @@ impl Drop for Link {
 pub async fn run(
     mut control: Control,
     first: InitialState,
-    mut troubles: mpsc::Receiver<wire::Trouble>,
+    mut hints: mpsc::Receiver<wire::Body>,
     ready: impl FnOnce(),
 ) -> io::Result<()> {
     control.sockets.control.set_nonblocking(true)?;
@@ -155,10 +155,10 @@ pub async fn run(
             Some((node, suspected)) = verdicts.recv() => {
                 control.tell_all(|| ToWorker::Suspect { node, suspected });
             }
-            Some(trouble) = troubles.recv() => {
+            Some(hint) = hints.recv() => {
                 if let Some(link) = &link {
                     // A hint: the node loses nothing when it does not keep up.
-                    let _ = link.out.try_send(wire::Body::Trouble(trouble));
+                    let _ = link.out.try_send(hint);
                 }
             }
             _ = hangup.recv() => {}

@@ -40,6 +40,8 @@ const TABLE_WITHIN: Duration = Duration::from_secs(10);
 pub enum Event {
     /// A backend refused a connection or broke it: a hint for a probe, not a verdict.
     BackendTrouble { instance: InstanceId, attempt: u32, reason: String },
+    /// Requests wait for a process that may be asleep. Repeated while they do.
+    RequestsWaiting(ProcessKey),
     /// The proxy process ended without being asked to; it is being started again.
     Died { pid: u32 },
     /// A new proxy process serves.
@@ -527,6 +529,11 @@ impl Task {
                 attempt: trouble.attempt,
                 reason: trouble.reason,
             }),
+            Some(wire::Body::RequestsWaiting(process)) => {
+                if let Ok(key) = convert::key_from_wire(&process) {
+                    self.tell(Event::RequestsWaiting(key));
+                }
+            }
             Some(wire::Body::TableServed(version)) => {
                 self.served.send_replace(Some(convert::version_from_wire(&version)));
             }

@@ -110,6 +110,8 @@ pub struct Service {
     pub sticky: bool,
     #[prost(bool, tag = "7")]
     pub leaving: bool,
+    #[prost(bool, tag = "8")]
+    pub on_demand: bool,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -451,7 +453,10 @@ pub struct Boot {
 
 #[derive(Clone, PartialEq, Message)]
 pub struct Frame {
-    #[prost(oneof = "Body", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 16, 17, 18, 19, 20, 21, 22, 28")]
+    #[prost(
+        oneof = "Body",
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 16, 17, 18, 19, 20, 21, 22, 28, 29"
+    )]
     pub body: Option<Body>,
 }
 
@@ -503,6 +508,9 @@ pub enum Body {
     TableServed(Version),
     #[prost(message, tag = "28")]
     AccessPage(crate::proxy::AccessPage),
+    /// Requests wait for an on-demand service that has no backends. Repeated while they do.
+    #[prost(message, tag = "29")]
+    RequestsWaiting(Process),
 }
 
 /// The frame's bytes, ready to be written.

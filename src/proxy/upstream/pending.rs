@@ -1,5 +1,5 @@
 //! Queues requests while no instance is ready but one is expected: on first start, while replacing
-//! an exclusive process, or after a node failure.
+//! an exclusive process, after a node failure, or while a process that scaled to zero wakes up.
 //!
 //! ```text
 //!  nothing took it ─► a place in the lot (of all workers) ─► the queue (of one service, one worker)
@@ -28,6 +28,10 @@ use tokio::sync::oneshot;
 
 /// Of one app, so that one that never starts leaves room for others.
 const MOST_OF_AN_APP: usize = 100;
+/// The same for a process that scales to zero, where a queue is normal and a burst must not fail.
+const ON_DEMAND_REQUESTS_MAX: usize = 1024;
+/// How long a request waits for such a process: the default health grace, and time to fetch an image.
+pub const ON_DEMAND_TIMEOUT: Duration = Duration::from_secs(45);
 const MOST: usize = 4096;
 const MOST_BYTES: usize = 64 << 20;
 /// How long one waits for those of before to finish, at most: they have 10 s, or as long as they asked for. With
@@ -57,10 +61,10 @@ struct QueueSlot {
 }
 
 impl PendingQueue {
-    fn take(self: &Arc<Self>, app: &AppKey, bytes: usize) -> Option<QueueSlot> {
+    fn take(self: &Arc<Self>, app: &AppKey, bytes: usize, app_max: usize) -> Option<QueueSlot> {
         let mut taken = self.0.lock().expect("no panic while it is locked");
         let of_app = taken.by_app.get(app).copied().unwrap_or(0);
-        if of_app >= MOST_OF_AN_APP || taken.requests >= MOST || taken.bytes + bytes > MOST_BYTES {
+        if of_app >= app_max || taken.requests >= MOST || taken.bytes + bytes > MOST_BYTES {
             return None;
         }
         taken.by_app.insert(app.clone(), of_app + 1);
@@ -229,10 +233,13 @@ pub async fn wait(
     began: Instant,
     mut failed: Failed,
 ) -> Result<UpstreamResponse, Failed> {
-    let most = worker.limits().instance_timeout;
+    let (most, app_max) = match service.on_demand {
+        true => (ON_DEMAND_TIMEOUT, ON_DEMAND_REQUESTS_MAX),
+        false => (worker.limits().instance_timeout, MOST_OF_AN_APP),
+    };
     let mut service = Rc::clone(service);
     loop {
-        let Some(place) = worker.lot.take(&service.key.app, bytes_of(ask)) else {
+        let Some(place) = worker.lot.take(&service.key.app, bytes_of(ask), app_max) else {
             if !service.queue.moves() {
                 return Err(failed);
             }
@@ -241,6 +248,10 @@ pub async fn wait(
                 .await;
         };
         let waits = WaitingGuard::new(worker, &service.counters);
+        // The worker's sweep repeats the call for as long as the queue is not empty.
+        if service.queue.is_empty() {
+            worker.wake(&service);
+        }
         let turn = service.queue.join();
         let turn = tokio::select! {
             // An error: nobody is coming any more.
@@ -299,17 +310,18 @@ mod tests {
     #[test]
     fn the_lot_is_bounded_for_an_app_in_requests_and_in_bytes() {
         let lot = Arc::<PendingQueue>::default();
-        let mut places: Vec<_> = (0..MOST_OF_AN_APP).map(|_| lot.take(&app("a"), 1).unwrap()).collect();
-        assert!(lot.take(&app("a"), 1).is_none());
-        let big = lot.take(&app("b"), MOST_BYTES - MOST_OF_AN_APP).unwrap();
-        assert!(lot.take(&app("b"), 1).is_none() && lot.take(&app("b"), 0).is_some());
+        let take = |app: &AppKey, bytes| lot.take(app, bytes, MOST_OF_AN_APP);
+        let mut places: Vec<_> = (0..MOST_OF_AN_APP).map(|_| take(&app("a"), 1).unwrap()).collect();
+        assert!(take(&app("a"), 1).is_none());
+        let big = take(&app("b"), MOST_BYTES - MOST_OF_AN_APP).unwrap();
+        assert!(take(&app("b"), 1).is_none() && take(&app("b"), 0).is_some());
         drop(big);
         places.pop();
-        assert!(lot.take(&app("a"), 1).is_some());
+        assert!(take(&app("a"), 1).is_some());
         for other in 0..40 {
-            places.extend((0..MOST_OF_AN_APP).filter_map(|_| lot.take(&app(&format!("app{other}")), 1)));
+            places.extend((0..MOST_OF_AN_APP).filter_map(|_| take(&app(&format!("app{other}")), 1)));
         }
-        assert!(places.len() == MOST && lot.take(&app("c"), 1).is_none());
+        assert!(places.len() == MOST && take(&app("c"), 1).is_none());
         places.clear();
         let taken = lot.0.lock().unwrap();
         assert_eq!((taken.requests, taken.bytes, taken.by_app.len()), (0, 0, 0));
@@ -332,6 +344,7 @@ mod tests {
             newest: Rc::default(),
             has_restricted_route: false.into(),
             leaving: false,
+            on_demand: false,
             cookie: None,
         })
     }

@@ -120,13 +120,18 @@ fn internal(app: &App, spec: &AppSpec) -> Option<v1::InternalStatus> {
 }
 
 fn processes(state: &ClusterState, app: &App, release: &Release) -> Vec<v1::ProcessStatus> {
-    let status = |(name, _): (&_, &_)| {
+    let status = |(name, spec): (&ProcessName, &ProcessSpec)| {
         let ready = state.instances_of(&app.key).filter(|i| i.process == *name && state.serves(i)).count();
+        let count_from = match (app.scale.contains_key(name), &spec.autoscale) {
+            (true, _) => "scale",
+            (false, Some(_)) => "autoscale",
+            (false, None) => "manifest",
+        };
         v1::ProcessStatus {
             process: name.to_string(),
             wanted: if app.stopped { 0 } else { explain::wanted(state, app, name) },
             ready: u32::try_from(ready).unwrap_or(u32::MAX),
-            count_from: if app.scale.contains_key(name) { "scale" } else { "manifest" }.into(),
+            count_from: count_from.into(),
         }
     };
     // What runs once has no count to be told.

@@ -20,7 +20,7 @@ impl Api {
         let explanation = why(&view.state, &subject, self.store.now().max(view.state.now));
         let mut lines: Vec<String> = explanation.findings.iter().map(ToString::to_string).collect();
         lines.extend(crate::api::public::jobs::explain(&view.state, &subject, self.store.now()));
-        lines.extend(crate::api::public::usage::explain(&view.state, &subject, self.store.now()));
+        lines.extend(self.explain_autoscaling(&view.state, &subject));
         lines.extend(crate::api::public::alerts::explain(&view.state, &subject, self.store.now()));
         let mut conditions = view.state.conditions(self.store.now());
         conditions.retain(|condition| {

@@ -193,7 +193,11 @@ fn show_app(out: &Out, status: &v1::AppStatus, nodes: &NodeNames) -> anyhow::Res
         line("requests", parts.join(" "))?;
     }
     for process in &status.processes {
-        let from = if process.count_from == "scale" { " (by scale)" } else { "" };
+        let from = match process.count_from.as_str() {
+            "scale" => " (by scale)",
+            "autoscale" => " (autoscaled)",
+            _ => "",
+        };
         line("process", format!("{} {}/{} ready{from}", process.process, process.ready, process.wanted))?;
     }
     for url in &status.urls {

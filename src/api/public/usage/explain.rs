@@ -1,0 +1,73 @@
+//! The autoscaler's lines in `nodectl why`: its policy, its last change and its current reading.
+
+use crate::api::Api;
+use crate::model::ClusterState;
+use crate::model::app::autoscale::AutoscaledProcess;
+use crate::model::syntax::quantity::Span;
+use crate::scheduler::explain::Subject;
+use crate::usage::History;
+use std::time::Duration;
+
+impl Api {
+    pub(in crate::api) fn explain_autoscaling(&self, state: &ClusterState, subject: &Subject) -> Vec<String> {
+        let processes: Vec<AutoscaledProcess<'_>> = match subject {
+            Subject::App(key) => {
+                state.app(key).into_iter().flat_map(|app| state.autoscaled_processes(app)).collect()
+            }
+            Subject::Process(key) => state.autoscaled_process(key).into_iter().collect(),
+            Subject::Instance { .. } | Subject::Node(_) => Vec::new(),
+        };
+        let mut lines = Vec::new();
+        for process in processes.iter().filter(|process| !process.app.stopped) {
+            let key = process.key();
+            lines.push(format!("{key} is autoscaled: {}", process.policy));
+            if let Some(last) = process.app.autoscaled.get(process.name).filter(|_| process.is_enabled()) {
+                let age = Span(Duration::from_secs(self.store.now().since(last.at).as_secs()));
+                lines.push(format!("{key} was set to {} {age} ago: {}", process.count(), last.reason));
+            }
+            lines.extend(
+                reading(state, &History::default(), process).iter().map(|text| format!("{key} {text}")),
+            );
+        }
+        lines
+    }
+}
+
+fn reading(state: &ClusterState, history: &History, process: &AutoscaledProcess<'_>) -> Vec<String> {
+    let (key, count, policy) = (process.key(), process.count(), process.policy);
+    if !process.is_enabled() {
+        let resume = format!("nodectl scale {}=auto -a {}", key.process, key.app);
+        return vec![format!("is held at {count} by `nodectl scale`; `{resume}` resumes autoscaling")];
+    }
+    if process.is_asleep() {
+        return vec!["is asleep: the next request starts it".into()];
+    }
+    let load = history.load(state, &key);
+    let demand = process.demand(&load);
+    let mut lines = Vec::new();
+    if !demand.reason.is_empty() {
+        let limit = if demand.instances > policy.max { ", which is more than max" } else { "" };
+        lines.push(format!("needs {} now{limit}: {}", demand.instances.max(1), demand.reason));
+    }
+    let missing = (!demand.is_complete).then_some("an instance is not ready or its metrics are missing");
+    if let Some(obstacle) = process.obstacle_to(1).or(missing) {
+        lines.push(format!("does not scale down while {obstacle}"));
+        return lines;
+    }
+    if process.limit(demand.instances.max(1)) < count {
+        lines.push(format!("scales down once it has needed fewer for {}", Span(policy.down_after)));
+    }
+    if process.is_on_demand() {
+        let silent = history.silent_nodes(state).first().and_then(|id| state.nodes.get(id));
+        lines.push(match (process.obstacle_to(0), silent) {
+            (Some(obstacle), _) => format!("stays awake while {obstacle}"),
+            (None, Some(node)) => {
+                format!("stays awake while {} reports no metrics and might not wake it", node.name)
+            }
+            (None, None) => {
+                format!("sleeps after {} without requests or open connections", Span(policy.idle_after))
+            }
+        });
+    }
+    lines
+}

@@ -1,0 +1,145 @@
+//! The last seconds of one node's instances. Reports carry cumulative counters and the node's own
+//! clock, so a late or lost report does not distort a rate.
+
+use crate::model::ClusterState;
+use crate::model::ids::{InstanceId, NodeId};
+use crate::proto::v1;
+use std::collections::VecDeque;
+use std::time::Duration;
+
+/// Enough for one step of a series.
+const REPORTS_KEPT: usize = 16;
+/// A node's metrics are missing after this long without a report.
+const STALE_AFTER: Duration = Duration::from_secs(4);
+/// A request counts as activity for this long, so that no step of the autoscaler misses it.
+const ACTIVE_FOR_MS: u64 = 2_500;
+/// Half an interval, so that jitter does not decide whether a report is inside a window.
+const JITTER_MS: u64 = 500;
+
+/// A node's last reports, newest first.
+#[derive(Debug, Default)]
+pub(super) struct NodeSamples(VecDeque<Report>);
+
+#[derive(Debug)]
+struct Report {
+    /// By this server's clock.
+    received: Duration,
+    /// By the node's clock.
+    clock_ms: u64,
+    has_proxy: bool,
+    /// Sorted by id, each with whether it was ready.
+    instances: Vec<(v1::InstanceSample, bool)>,
+}
+
+/// The part of an instance's life that counts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Selection {
+    Always,
+    WhileReady,
+}
+
+/// Averages over a window; `None` where nothing was measured.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct InstanceUsage {
+    pub resources: Option<ResourceUsage>,
+    pub requests: Option<RequestUsage>,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct ResourceUsage {
+    pub cpu_milli: f64,
+    /// The latest value.
+    pub memory_bytes: u64,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct RequestUsage {
+    pub per_second: f64,
+    pub in_flight: f64,
+    pub is_active: bool,
+}
+
+impl NodeSamples {
+    pub fn push(&mut self, state: &ClusterState, node: NodeId, report: v1::UsageReport, received: Duration) {
+        // The node was restarted.
+        if self.0.front().is_some_and(|last| last.clock_ms >= report.clock_ms) {
+            self.0.clear();
+        }
+        let with_readiness = |sample: v1::InstanceSample| {
+            let instance = state.instance(InstanceId(sample.instance)).filter(|i| i.node == node)?;
+            Some((sample, instance.is_ready()))
+        };
+        let mut instances: Vec<_> = report.instances.into_iter().filter_map(with_readiness).collect();
+        instances.sort_by_key(|(sample, _)| (sample.instance, std::cmp::Reverse(sample.attempt)));
+        instances.dedup_by_key(|(sample, _)| sample.instance);
+        instances.shrink_to_fit();
+        self.0.truncate(REPORTS_KEPT - 1);
+        self.0.push_front(Report {
+            received,
+            clock_ms: report.clock_ms,
+            has_proxy: report.has_proxy,
+            instances,
+        });
+    }
+
+    pub fn has_proxy(&self, now: Duration) -> bool {
+        self.newest(now).is_some_and(|report| report.has_proxy)
+    }
+
+    /// Averages over the whole window, even if the instance is younger. Otherwise the load that a new
+    /// instance took over from an old one would be counted for both.
+    pub fn usage(
+        &self,
+        id: InstanceId,
+        window: Duration,
+        selection: Selection,
+        now: Duration,
+    ) -> InstanceUsage {
+        let mut usage = InstanceUsage::default();
+        let Some(newest) = self.newest(now) else { return usage };
+        let age_ms = |report: &Report| newest.clock_ms - report.clock_ms;
+        let window_ms = window.as_millis() as u64 + JITTER_MS;
+        let intervals = self.0.iter().skip(1).take_while(|report| age_ms(report) <= window_ms).count().max(1);
+        let Some(oldest) = self.0.get(intervals) else { return usage };
+        let span_ms = age_ms(oldest) as f64;
+
+        for (index, (later, earlier)) in self.0.iter().zip(self.0.iter().skip(1)).take(intervals).enumerate()
+        {
+            let pair = later.find(id, selection).zip(earlier.find(id, selection));
+            let Some((new, old)) = pair.filter(|(new, old)| new.attempt == old.attempt) else { break };
+            if index == 0 {
+                // The runtime reports zero for a counter that it cannot read.
+                let has_resources = new.cpu_us > 0 && new.memory_bytes > 0;
+                usage.resources =
+                    has_resources.then_some(ResourceUsage { cpu_milli: 0.0, memory_bytes: new.memory_bytes });
+                usage.requests = new.requests.and(old.requests).map(|_| RequestUsage::default());
+            }
+            if let Some(resources) = usage.resources.as_mut().filter(|_| old.cpu_us > 0) {
+                resources.cpu_milli += new.cpu_us.saturating_sub(old.cpu_us) as f64 / span_ms;
+            }
+            if let (Some(requests), Some(total), Some(before)) =
+                (&mut usage.requests, new.requests, old.requests)
+            {
+                // A new proxy counts from zero.
+                let added = total.checked_sub(before).unwrap_or(total);
+                let share = (later.clock_ms - earlier.clock_ms) as f64 / span_ms;
+                requests.per_second += added as f64 * 1000.0 / span_ms;
+                requests.in_flight += f64::from(new.in_flight) * share;
+                requests.is_active |= age_ms(later) <= ACTIVE_FOR_MS && (added > 0 || new.in_flight > 0);
+            }
+        }
+        usage
+    }
+
+    fn newest(&self, now: Duration) -> Option<&Report> {
+        self.0.front().filter(|report| now.saturating_sub(report.received) <= STALE_AFTER)
+    }
+}
+
+impl Report {
+    fn find(&self, id: InstanceId, selection: Selection) -> Option<&v1::InstanceSample> {
+        let index = self.instances.binary_search_by_key(&id.0, |(sample, _)| sample.instance).ok()?;
+        let (sample, was_ready) = &self.instances[index];
+        (*was_ready || selection == Selection::Always).then_some(sample)
+    }
+}

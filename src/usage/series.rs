@@ -1,0 +1,194 @@
+//! One app's requests in the last seconds, and an hour of points. The points take 8 kB an app.
+
+use super::instances::ResourceUsage;
+use super::{RETENTION, RequestTotals, STEP};
+use crate::model::ids::{ProcessName, ReleaseNumber};
+use crate::model::routes::counted::{LATENCY_BOUNDS_US, LATENCY_BUCKETS};
+use crate::model::time::Timestamp;
+use crate::proto::v1;
+use std::collections::VecDeque;
+use std::time::Duration;
+
+const STEP_MS: u64 = STEP.as_millis() as u64;
+const POINTS_KEPT: usize = (RETENTION.as_secs() / STEP.as_secs()) as usize;
+
+/// The number of the step that contains a time.
+pub(super) fn step_of(at: Timestamp) -> u32 {
+    u32::try_from(at.unix_ms / STEP_MS).unwrap_or(u32::MAX)
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Series {
+    /// Oldest first.
+    recent: VecDeque<Traffic>,
+    /// The requests of the step that has not ended yet.
+    open_step: Counts,
+    /// Oldest first.
+    points: VecDeque<Point>,
+}
+
+/// The requests of one tick, through all nodes.
+#[derive(Debug)]
+pub(super) struct Traffic {
+    pub tick: u64,
+    pub process: ProcessName,
+    /// `None`: the responses that clients got, including the proxy's own. Otherwise attempts at a release.
+    pub release: Option<ReleaseNumber>,
+    pub counts: Counts,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Counts {
+    requests: u32,
+    errors: u32,
+    latency: [u32; LATENCY_BUCKETS],
+}
+
+/// One step. The floats are NaN where nothing was measured, which is smaller than `Option`.
+#[derive(Clone, Copy, Debug)]
+struct Point {
+    step: u32,
+    seconds: f32,
+    requests: u32,
+    errors: u32,
+    p50_ms: f32,
+    p95_ms: f32,
+    cpu_milli: f32,
+    memory_bytes: f32,
+}
+
+impl Series {
+    pub fn add(&mut self, tick: u64, process: ProcessName, release: Option<ReleaseNumber>, counts: &Counts) {
+        if release.is_none() {
+            self.open_step.add(counts);
+        }
+        let mut of_tick = self.recent.iter_mut().rev().take_while(|traffic| traffic.tick == tick);
+        match of_tick.find(|traffic| traffic.process == process && traffic.release == release) {
+            Some(traffic) => traffic.counts.add(counts),
+            None => self.recent.push_back(Traffic { tick, process, release, counts: *counts }),
+        }
+    }
+
+    pub fn recent(&self) -> impl Iterator<Item = &Traffic> {
+        self.recent.iter()
+    }
+
+    pub fn forget_ticks_before(&mut self, tick: u64) {
+        while self.recent.front().is_some_and(|traffic| traffic.tick < tick) {
+            self.recent.pop_front();
+        }
+        if self.recent.is_empty() {
+            self.recent.shrink_to_fit();
+        }
+    }
+
+    pub fn close_step(&mut self, step: u32, length: Duration, resources: Option<ResourceUsage>) {
+        let counts = std::mem::take(&mut self.open_step);
+        let compact = |value: Option<f64>| value.map_or(f32::NAN, |value| value as f32);
+        // The clock may have been set back.
+        self.points.truncate(self.points.partition_point(|point| point.step < step));
+        if self.points.len() == POINTS_KEPT {
+            self.points.pop_front();
+        }
+        self.points.push_back(Point {
+            step,
+            seconds: length.as_secs_f32(),
+            requests: counts.requests,
+            errors: counts.errors,
+            p50_ms: compact(counts.latency_ms(0.5)),
+            p95_ms: compact(counts.latency_ms(0.95)),
+            cpu_milli: compact(resources.map(|resources| resources.cpu_milli)),
+            memory_bytes: compact(resources.map(|resources| resources.memory_bytes as f64)),
+        });
+    }
+
+    pub fn discard_step(&mut self) {
+        self.open_step = Counts::default();
+    }
+
+    pub fn requests_since(&self, step: u32) -> RequestTotals {
+        let Counts { requests, errors, .. } = self.open_step;
+        let mut totals = RequestTotals { requests: requests.into(), errors: errors.into() };
+        for point in self.points.iter().rev().take_while(|point| point.step >= step) {
+            totals.requests += u64::from(point.requests);
+            totals.errors += u64::from(point.errors);
+        }
+        totals
+    }
+
+    pub fn points_since(&self, step: u32, merged: u32) -> Vec<v1::UsagePoint> {
+        let points: Vec<Point> = self.points.iter().filter(|point| point.step >= step).copied().collect();
+        let groups = points.chunk_by(|a, b| a.step / merged == b.step / merged);
+        let to_wire = |group: &[Point]| v1::UsagePoint {
+            at_ms: u64::from(group[0].step / merged * merged) * STEP_MS,
+            figures: Some(average(group)),
+        };
+        groups.map(to_wire).collect()
+    }
+}
+
+fn average(points: &[Point]) -> v1::UsageFigures {
+    let weighted = |value: fn(&Point) -> f32, weight: fn(&Point) -> f32| {
+        let known = || points.iter().filter(|point| !value(point).is_nan());
+        let total: f64 = known().map(|point| f64::from(weight(point))).sum();
+        let sum: f64 = known().map(|point| f64::from(value(point)) * f64::from(weight(point))).sum();
+        (total > 0.0).then(|| sum / total)
+    };
+    let over_time = |value| weighted(value, |point| point.seconds);
+    let over_requests = |value| weighted(value, |point| point.requests as f32);
+    v1::UsageFigures {
+        cpu_milli: over_time(|point| point.cpu_milli),
+        memory_bytes: over_time(|point| point.memory_bytes).map(|bytes| bytes as u64),
+        requests_per_second: over_time(|point| point.requests as f32 / point.seconds),
+        errors_per_second: over_time(|point| point.errors as f32 / point.seconds),
+        latency_p50_ms: over_requests(|point| point.p50_ms),
+        latency_p95_ms: over_requests(|point| point.p95_ms),
+        in_flight: None,
+    }
+}
+
+impl Counts {
+    pub fn add(&mut self, more: &Counts) {
+        self.requests = self.requests.saturating_add(more.requests);
+        self.errors = self.errors.saturating_add(more.errors);
+        self.latency.iter_mut().zip(more.latency).for_each(|(sum, more)| *sum = sum.saturating_add(more));
+    }
+
+    /// The rates and latencies of requests that arrived over `length`.
+    pub fn figures(&self, length: Duration) -> v1::UsageFigures {
+        let rate = |count: u32| (!length.is_zero()).then(|| f64::from(count) / length.as_secs_f64());
+        v1::UsageFigures {
+            requests_per_second: rate(self.requests),
+            errors_per_second: rate(self.errors),
+            latency_p50_ms: self.latency_ms(0.5),
+            latency_p95_ms: self.latency_ms(0.95),
+            ..Default::default()
+        }
+    }
+
+    /// Interpolates within a bucket. The last bucket has no upper bound and gives its lower one.
+    fn latency_ms(&self, quantile: f64) -> Option<f64> {
+        let total: f64 = self.latency.iter().map(|count| f64::from(*count)).sum();
+        let (mut rank, mut lower_us) = (total * quantile, 0.0);
+        for (bucket, count) in self.latency.iter().map(|count| f64::from(*count)).enumerate() {
+            let upper_us = LATENCY_BOUNDS_US.get(bucket).map_or(lower_us, |bound| *bound as f64);
+            if count > 0.0 && rank <= count {
+                return Some((lower_us + (upper_us - lower_us) * rank / count) / 1000.0);
+            }
+            rank -= count;
+            lower_us = upper_us;
+        }
+        None
+    }
+}
+
+impl From<&v1::Counted> for Counts {
+    fn from(counted: &v1::Counted) -> Self {
+        let narrow = |count: u64| u32::try_from(count).unwrap_or(u32::MAX);
+        Self {
+            requests: narrow(counted.requests),
+            errors: narrow(counted.errors),
+            latency: std::array::from_fn(|bucket| counted.latency.get(bucket).copied().map_or(0, narrow)),
+        }
+    }
+}
