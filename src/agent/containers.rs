@@ -1,6 +1,9 @@
 //! Implements the agent's container operations with the runtime and the image store.
 
 mod tasks;
+mod uptests;
+
+pub(crate) use uptests::OnFailure;
 
 use super::leases::{Confirmed, Leases};
 use super::redact::hide;
@@ -8,6 +11,7 @@ use super::{Adopted, Answer, Containers, Ended};
 use crate::clock;
 use crate::images;
 use crate::model::app::secret::{SECRETS_DIR, SecretRef, SecretValue};
+use crate::model::app::uptest::UptestResult;
 use crate::model::app::volume::{Source, VolumeKey, VolumeRecord};
 use crate::model::app::{Check, ContainerOptions, Health, ProcessSpec, StopPolicy, UserNamespace};
 use crate::model::ids::{Digest, InstanceId, SecretName};
@@ -560,6 +564,10 @@ impl Containers for Host {
 
     fn last_words(&self, instance: InstanceId, attempt: u32) -> Vec<String> {
         self.get(instance, attempt).map(|watched| self.last_words_of(&watched.container)).unwrap_or_default()
+    }
+
+    async fn uptest(&self, assignment: &Assignment) -> Option<Vec<UptestResult>> {
+        self.run_uptests(assignment, OnFailure::Stop).await
     }
 
     async fn probe(

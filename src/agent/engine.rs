@@ -4,7 +4,7 @@
 //! ```text
 //!  assign ─┐
 //!  adopt  ─┤                      ┌─► Start, Stop, Kill, CloseGate
-//!  see    ─┼─► Engine ─ effects ─►┼─► Probe, EndProbe, Listen
+//!  see    ─┼─► Engine ─ effects ─►┼─► Probe, EndProbe, Listen, RunUptests
 //!  hear   ─┤    (step.rs decides) ├─► Report, Forget
 //!  step   ─┘                      └─► Remember
 //! ```
@@ -55,6 +55,11 @@ pub enum Effect {
     Probe(Probe),
     EndProbe {
         instance: InstanceId,
+    },
+    /// Run its uptests; the end is `Uptested`, unless the attempt ends first.
+    RunUptests {
+        assignment: Assignment,
+        attempt: u32,
     },
     /// Read the last lines of its log, and let the engine `hear` them.
     Listen {
@@ -295,6 +300,10 @@ impl Engine {
                 let drain = self.drain.max(policy.grace);
                 let drain = if is_planted(Bug::StopsWithoutDrain) { Duration::ZERO } else { drain };
                 effects.push(Effect::Stop { instance, attempt, drain, policy });
+            }
+            Action::RunUptests { instance, attempt } => {
+                let assignment = self.assignment(instance).cloned();
+                effects.extend(assignment.map(|assignment| Effect::RunUptests { assignment, attempt }));
             }
             Action::Kill { instance, attempt } => effects.push(Effect::Kill { instance, attempt }),
             Action::Report { instance } => effects.extend(self.report(instance)),

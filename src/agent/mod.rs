@@ -24,6 +24,7 @@ pub mod volumes;
 pub use answer::Answer;
 pub use run::{Agent, Config, acted, spawn};
 
+use crate::model::app::uptest::UptestResult;
 use crate::model::app::{Health, StopPolicy};
 use crate::model::command::Report;
 use crate::model::ids::InstanceId;
@@ -70,6 +71,8 @@ pub trait Containers: Send + Sync + 'static {
     fn kill(&self, instance: InstanceId, attempt: u32) -> impl Future<Output = ()> + Send;
     /// The last lines that the attempt has logged, oldest first.
     fn last_words(&self, instance: InstanceId, attempt: u32) -> Vec<String>;
+    /// Runs the instance's uptests up to the first failure. `None`: the instance or the node stopped.
+    fn uptest(&self, assignment: &Assignment) -> impl Future<Output = Option<Vec<UptestResult>>> + Send;
     /// Asks once. Bounded by the check's timeout.
     fn probe(
         &self,

@@ -212,6 +212,14 @@ impl<C: Containers, G: Gate> Loop<C, G> {
                 let gate = self.gate.clone();
                 tokio::spawn(async move { gate.close(instance, attempt, Duration::ZERO).await });
             }
+            Effect::RunUptests { assignment, attempt } => {
+                let (containers, seen) = (self.containers.clone(), self.seen.clone());
+                tokio::spawn(async move {
+                    let Some(results) = containers.uptest(&assignment).await else { return };
+                    let failure = results.into_iter().find(|result| result.failure.is_some());
+                    let _ = seen.send((assignment.instance.id, attempt, Seen::Uptested { failure }));
+                });
+            }
             Effect::Probe(probe) => self.start_probe(probe),
             Effect::EndProbe { instance } => drop(self.probes.remove(&instance)),
             Effect::Listen { instance, attempt } => {

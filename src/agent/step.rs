@@ -17,6 +17,8 @@ pub enum Action {
     Stop { instance: InstanceId, attempt: u32 },
     /// It failed its health checks for too long: end it now, its restart follows.
     Kill { instance: InstanceId, attempt: u32 },
+    /// It passed its first health check: run its uptests before it gets traffic.
+    RunUptests { instance: InstanceId, attempt: u32 },
     /// Tell the cluster what is known of it.
     Report { instance: InstanceId },
     /// The cluster has forgotten it, and nothing of it is left.
@@ -123,6 +125,9 @@ fn run(assignment: &Assignment, track: &mut Track, may_start: bool, now: Timesta
             let was_ready = track.ready;
             if let Some(at) = track.settle(assignment.process(), now) {
                 step.wake_by(at);
+            }
+            if track.take_uptests() {
+                step.actions.push(Action::RunUptests { instance: id, attempt: track.attempt });
             }
             if track.ready && !was_ready {
                 step.report(id);

@@ -2,6 +2,7 @@
 
 mod health;
 mod once;
+mod uptests;
 
 use super::engine::{Effect, Engine, Memory, Moment};
 use super::step::{Action, step};

@@ -1,6 +1,7 @@
 //! The agent's per-instance state and its transitions. Pure.
 
 use super::Answer;
+use crate::model::app::uptest::UptestResult;
 use crate::model::app::{Check, ProcessSpec};
 use crate::model::ids::InstanceId;
 use crate::model::instance::{Exit, Observed, Phase};
@@ -43,6 +44,21 @@ pub enum State {
     Gone,
 }
 
+/// The uptests between an instance's first good probe and its readiness.
+///
+/// A pass holds for later attempts, so that a broken test cannot keep a crashed or rebooted instance
+/// down. `Phase::Running` is reported only after a pass, which is how it survives a node restart.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Uptests {
+    /// The process has none, or this attempt has not answered a probe yet.
+    Unstarted,
+    /// The instance is up, but in maintenance.
+    Postponed,
+    Due,
+    Running,
+    Passed,
+}
+
 /// Something that happened to an attempt.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Seen {
@@ -61,6 +77,10 @@ pub enum Seen {
     Probed(Answer),
     /// The answer to its `liveness`.
     Lives(Answer),
+    /// Its uptests have ended.
+    Uptested {
+        failure: Option<UptestResult>,
+    },
     /// A stop that we asked for is complete, and nothing is left.
     Stopped,
 }
@@ -91,6 +111,9 @@ pub struct Track {
     dead: u32,
     kill_reason: Option<String>,
     kill_sent: bool,
+    uptests: Uptests,
+    /// The output of the uptest that this attempt is killed for.
+    uptest_output: Option<Vec<String>>,
     log_tail: Vec<String>,
     /// Adopted, and nothing was seen of it yet: all that is known was heard from the cluster.
     is_hearsay: bool,
@@ -127,6 +150,8 @@ impl Track {
             dead: 0,
             kill_reason: None,
             kill_sent: false,
+            uptests: if observed.phase == Phase::Running { Uptests::Passed } else { Uptests::Unstarted },
+            uptest_output: None,
             log_tail: observed.log_tail.clone(),
             is_hearsay: false,
             heard_attempt: observed.attempt,
@@ -165,6 +190,9 @@ impl Track {
     /// have said more than the view knew with which this life began: then this life's words
     /// would be taken for old ones.
     pub fn catch_up(&mut self, heard: &Observed, now: Timestamp) {
+        if heard.phase == Phase::Running && self.uptests == Uptests::Unstarted {
+            self.uptests = Uptests::Passed;
+        }
         let said = self.observed();
         if heard.attempt < said.attempt || (heard.attempt == said.attempt && heard.step < said.step) {
             return;
@@ -244,6 +272,10 @@ impl Track {
         (self.unwell, self.failed, self.well, self.dead) = (0, 0, 0, 0);
         self.kill_reason = None;
         self.kill_sent = false;
+        self.uptest_output = None;
+        if self.uptests != Uptests::Passed {
+            self.uptests = Uptests::Unstarted;
+        }
         self.message.clear();
         self.step += 1;
     }
@@ -276,6 +308,15 @@ impl Track {
         self.state == State::Killed && !std::mem::replace(&mut self.kill_sent, true)
     }
 
+    /// `true` once for an attempt whose uptests are to be run.
+    pub(super) fn take_uptests(&mut self) -> bool {
+        let is_due = self.uptests == Uptests::Due;
+        if is_due {
+            self.uptests = Uptests::Running;
+        }
+        is_due
+    }
+
     pub fn begin_stop(&mut self) {
         self.state = State::Stopping;
         self.ready = false;
@@ -292,7 +333,7 @@ impl Track {
     /// Takes in what was seen of the current attempt. `true` if a report is due. Sets the
     /// state `Killed` when liveness is spent; the caller then kills.
     pub fn see(&mut self, seen: Seen, process: Option<&ProcessSpec>, now: Timestamp) -> bool {
-        let before = (self.state, self.ready, self.message.clone());
+        let before = (self.state, self.ready, self.message.clone(), self.uptests);
         self.is_hearsay = false;
         match seen {
             Seen::Started { address } => {
@@ -310,8 +351,10 @@ impl Track {
                     Some(why) => Exit::Unhealthy(why),
                     None => exit,
                 };
+                let log_tail = self.uptest_output.take().unwrap_or(log_tail);
                 self.end(exit, log_tail, process, now);
             }
+            Seen::Uptested { failure } => self.uptested(failure, now),
             Seen::Probed(answer) => self.probed(answer, process, now),
             Seen::Lives(answer) => self.lives(answer, process),
             Seen::Stopped => {
@@ -319,7 +362,7 @@ impl Track {
                 return true;
             }
         }
-        let changed = before != (self.state, self.ready, self.message.clone());
+        let changed = before != (self.state, self.ready, self.message.clone(), self.uptests);
         if changed {
             self.step += 1;
         }
@@ -336,7 +379,7 @@ impl Track {
     /// to look again, or `None`. A caller that finds it ready then has to report it.
     pub fn settle(&mut self, process: Option<&ProcessSpec>, now: Timestamp) -> Option<Timestamp> {
         let settles = process.is_some_and(|process| !process.once && !Track::is_asked(process));
-        if !settles || self.ready || self.state != State::Up {
+        if !settles || self.ready || self.state != State::Up || self.uptests == Uptests::Running {
             return None;
         }
         // Adopted, and started by a node that did not say when: long enough ago.
@@ -344,9 +387,42 @@ impl Track {
         if at > now {
             return Some(at);
         }
-        self.become_ready(String::new(), now);
+        if process.is_some_and(|process| self.needs_uptests(process)) {
+            self.await_uptests();
+        } else {
+            self.become_ready(String::new(), now);
+        }
         self.step += 1;
         None
+    }
+
+    fn needs_uptests(&self, process: &ProcessSpec) -> bool {
+        process.uptests.is_some() && self.uptests != Uptests::Passed
+    }
+
+    /// It could serve now. Its grace is over, however long the tests take.
+    fn await_uptests(&mut self) {
+        self.proved = true;
+        (self.unwell, self.failed, self.well) = (0, 0, 1);
+        self.message = "its uptests are running".into();
+        if self.uptests != Uptests::Running {
+            self.uptests = Uptests::Due;
+        }
+    }
+
+    fn uptested(&mut self, failure: Option<UptestResult>, now: Timestamp) {
+        if self.state != State::Up || self.uptests != Uptests::Running {
+            return;
+        }
+        if let Some(failure) = failure {
+            self.uptest_output = Some(failure.output.lines().map(str::to_owned).collect());
+            return self.kill(failure.summary().unwrap_or_default());
+        }
+        self.uptests = Uptests::Passed;
+        // After a bad probe, the next good one makes it ready.
+        if self.well > 0 {
+            self.become_ready(String::new(), now);
+        }
     }
 
     /// `but`: what it says itself that is not as it should be.
@@ -385,6 +461,7 @@ impl Track {
         }
         let Some(process) = process else { return };
         let (why, is_failure) = match answer {
+            Answer::Well | Answer::Degraded(_) if self.needs_uptests(process) => return self.await_uptests(),
             Answer::Well | Answer::Degraded(_) if self.proved && !self.ready && self.is_doubted(process) => {
                 return;
             }
@@ -394,6 +471,9 @@ impl Track {
                 // Its own wish, so at once; and it is up, so its grace is over.
                 self.proved = true;
                 (self.unwell, self.failed) = (0, 0);
+                if self.needs_uptests(process) && self.uptests == Uptests::Unstarted {
+                    self.uptests = Uptests::Postponed;
+                }
                 return self.leave_routing(&why, now);
             }
             Answer::Unwell(why) => (why, false),
@@ -492,7 +572,9 @@ impl Track {
             State::Idle { .. } if self.is_new() => Phase::Pending,
             State::Idle { .. } => Phase::Backoff,
             State::Preparing => Phase::Preparing,
-            State::Up if self.proved => Phase::Running,
+            State::Up if self.proved && matches!(self.uptests, Uptests::Unstarted | Uptests::Passed) => {
+                Phase::Running
+            }
             State::Up => Phase::Starting,
             State::Stopping | State::Killed => Phase::Stopping,
             State::Gone => Phase::Stopped,

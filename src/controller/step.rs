@@ -174,8 +174,8 @@ fn app_of(state: &ClusterState, change: &Change) -> Option<AppKey> {
         | ChangeKind::Judged { app, .. }
         | ChangeKind::ShareRequests { app }
         | ChangeKind::ForgetApp { app } => Some(app.clone()),
-        ChangeKind::Stop { instance, .. } | ChangeKind::Forget { instance, .. } => {
-            state.instance(*instance).map(|i| i.app.clone())
-        }
+        ChangeKind::Stop { instance, .. }
+        | ChangeKind::Evict { instance, .. }
+        | ChangeKind::Forget { instance, .. } => state.instance(*instance).map(|i| i.app.clone()),
     }
 }

@@ -329,6 +329,11 @@ pub enum ChangeKind {
         instance: InstanceId,
         reason: String,
     },
+    /// Stop an instance that fails on its node only, and record that against the node.
+    Evict {
+        instance: InstanceId,
+        reason: String,
+    },
     /// Forget an instance whose node is lost, or that is stopped and reported so.
     Forget {
         instance: InstanceId,

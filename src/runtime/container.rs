@@ -4,9 +4,11 @@ use crate::model::ids::InstanceId;
 use crate::runtime::exec::{ExecSession, ExecSpec, OpenError};
 use crate::runtime::exit::Exit;
 use crate::runtime::host::boottime::BootTime;
+use crate::runtime::host::sys;
 use crate::runtime::launch::ContainerConfig;
 use crate::runtime::manager::{Error, Inner};
 use crate::runtime::reclaim::Leftovers;
+use crate::runtime::rootfs::executables;
 use crate::runtime::shim;
 use crate::runtime::shim::protocol::{self, Answer, Reply, Request, Snapshot, Verb};
 use std::net::IpAddr;
@@ -377,11 +379,34 @@ impl Container {
     /// # Errors
     /// It doesn't run, or the command can't be executed in it.
     pub async fn exec(&self, spec: ExecSpec) -> Result<ExecSession, Error> {
+        self.open_session(spec, None).await
+    }
+
+    /// Like [`exec`](Self::exec), but in the network namespace of `other`.
+    pub(crate) async fn exec_in_network_of(
+        &self,
+        other: &Container,
+        spec: ExecSpec,
+    ) -> Result<ExecSession, Error> {
+        self.open_session(spec, Some((other.pid(), other.start_time()))).await
+    }
+
+    /// The names of the executable files in one of its directories, sorted.
+    pub(crate) async fn list_executables(&self, directory: &str) -> std::io::Result<Vec<String>> {
+        let root = std::fs::File::open(format!("/proc/{}/root", self.pid())).ok();
+        // Checked after the open, in case the pid has been reused.
+        let root = root.filter(|_| sys::is_alive(self.pid(), self.start_time()));
+        let root = root.ok_or_else(|| std::io::Error::other("the container has ended"))?;
+        let directory = directory.to_owned();
+        tokio::task::spawn_blocking(move || executables::list(&root, &directory)).await?
+    }
+
+    async fn open_session(&self, spec: ExecSpec, network: Option<(i32, u64)>) -> Result<ExecSession, Error> {
         if self.state() != State::Running {
             return Err(self.error("exec in", "it is not running".to_owned()));
         }
         let folder = &self.shared.remains.folder;
-        ExecSession::open(&self.shared.runtime.exe, folder, self.shared.pid, self.shared.start_time, spec)
+        ExecSession::open(&self.shared.runtime.exe, folder, self.pid(), self.start_time(), network, spec)
             .await
             .map_err(|error| match error {
                 OpenError::Refused { status, why } => {

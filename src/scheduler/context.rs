@@ -5,6 +5,7 @@ use crate::model::ClusterState;
 use crate::model::app::ProcessSpec;
 use crate::model::app::placement::{EXCLUSIVE_DEADLINE, Extent};
 use crate::model::cluster::node::{DRAIN_PARALLEL, Node, NodeStatus};
+use crate::model::cluster::quarantine::Suspects;
 use crate::model::ids::NodeId;
 use crate::model::instance::{Desired, Instance, Phase};
 use crate::model::time::Timestamp;
@@ -19,6 +20,7 @@ pub(super) struct Context<'a> {
     lost: OnceCell<Vec<u64>>,
     /// How many more may leave each drained node.
     leaves: RefCell<BTreeMap<NodeId, u32>>,
+    suspects: OnceCell<Suspects>,
 }
 
 /// A partition is likelier than the death of so large a part of the nodes at once.
@@ -26,7 +28,11 @@ const MANY_OF: u64 = 3;
 
 impl<'a> Context<'a> {
     pub fn new(state: &'a ClusterState, now: Timestamp) -> Self {
-        Self { state, now, lost: OnceCell::new(), leaves: RefCell::default() }
+        Self { state, now, lost: OnceCell::new(), leaves: RefCell::default(), suspects: OnceCell::new() }
+    }
+
+    pub fn suspects(&self) -> &Suspects {
+        self.suspects.get_or_init(|| self.state.suspects(self.now))
     }
 
     pub fn node_of(&self, instance: &Instance) -> Option<&'a Node> {

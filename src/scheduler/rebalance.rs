@@ -197,7 +197,9 @@ impl Process<'_> {
             let others = placed.iter().filter(|(other, _)| other.id != instance.id).map(|(_, node)| *node);
             let ask = PlacementRequirements::of(&ctx, &self.app.key, self.name, self.spec, others, &[]);
             let offer = Offer { node: to, free: to.capacity.saturating_sub(state.used_on(to.id)) };
-            filter::check(&ask, &offer).is_ok() && ask.points(to) >= ask.points(from)
+            filter::check(&ask, &offer).is_ok()
+                && !ask.avoided.contains_key(&to.id)
+                && ask.points(to) >= ask.points(from)
         })?;
         Some(Move { instance: instance.id, name: instance.name(), from: from.id, to: to.id })
     }

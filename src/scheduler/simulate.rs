@@ -354,7 +354,7 @@ impl Copy {
         let mut touched = self.act(Action::Apply { term: 0, changes: planned.changes.clone() });
         let placed = (first..self.state.next_instance).map(|n| InstanceId(n + 1));
         let stopped = planned.changes.iter().filter_map(|change| match &change.kind {
-            ChangeKind::Stop { instance, .. } => Some(*instance),
+            ChangeKind::Stop { instance, .. } | ChangeKind::Evict { instance, .. } => Some(*instance),
             _ => None,
         });
         let all: Vec<InstanceId> = placed.chain(stopped).collect();

@@ -17,7 +17,17 @@ pub fn busybox_with_stop_signal(dir: &Path, name: &str, command: &[&str], signal
 }
 
 pub fn busybox_with_config(dir: &Path, name: &str, config: &serde_json::Value) -> PathBuf {
-    let layer = layer();
+    archive(dir, name, config, &[])
+}
+
+/// With further executable files, by path. The command is stopped with SIGKILL.
+pub fn busybox_with_scripts(dir: &Path, name: &str, command: &[&str], scripts: &[(&str, String)]) -> PathBuf {
+    let config = serde_json::json!({ "Env": ["PATH=/bin"], "Cmd": command, "StopSignal": "SIGKILL" });
+    archive(dir, name, &config, scripts)
+}
+
+fn archive(dir: &Path, name: &str, config: &serde_json::Value, scripts: &[(&str, String)]) -> PathBuf {
+    let layer = layer(scripts);
     let config = serde_json::json!({
         "architecture": if cfg!(target_arch = "x86_64") { "amd64" } else { "arm64" },
         "os": "linux",
@@ -49,7 +59,7 @@ fn append<W: std::io::Write>(tar: &mut tar::Builder<W>, name: &str, data: &[u8],
     tar.append_data(&mut header, name, data).expect("an entry");
 }
 
-fn layer() -> Vec<u8> {
+fn layer(scripts: &[(&str, String)]) -> Vec<u8> {
     let busybox = std::fs::read(crate::busybox::busybox().expect("a busybox")).expect("readable");
     let mut tar = tar::Builder::new(Vec::new());
     append(&mut tar, "bin/busybox", &busybox, 0o755);
@@ -86,5 +96,8 @@ fn layer() -> Vec<u8> {
         0o755,
     );
     append(&mut tar, "www/index.html", b"hello from busybox\n", 0o644);
+    for (path, script) in scripts {
+        append(&mut tar, path, script.as_bytes(), 0o755);
+    }
     tar.into_inner().expect("the layer ends")
 }

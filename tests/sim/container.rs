@@ -25,10 +25,12 @@ pub enum Behaviour {
     NeverReady,
     /// Can't even be started.
     Broken,
+    /// Answers its health checks, and fails its uptests.
+    FailsUptests,
 }
 
 impl Behaviour {
-    pub const ALL: [Behaviour; 7] = [
+    pub const ALL: [Behaviour; 8] = [
         Behaviour::Good,
         Behaviour::Slow,
         Behaviour::Stubborn,
@@ -36,6 +38,7 @@ impl Behaviour {
         Behaviour::Loops,
         Behaviour::NeverReady,
         Behaviour::Broken,
+        Behaviour::FailsUptests,
     ];
 
     pub fn named(name: &str) -> Behaviour {
@@ -89,7 +92,9 @@ impl World {
     pub fn start_ends(&mut self, node: usize, assignment: &Assignment, attempt: u32) {
         let key = (assignment.instance.id, attempt);
         let behaviour = behaviour(assignment);
-        let fails = behaviour == Behaviour::Broken || (self.faults.is_harsh() && self.rng.chance(20));
+        let fails = behaviour == Behaviour::Broken
+            || self.is_bad_node(node)
+            || (self.faults.is_harsh() && self.rng.chance(20));
         if fails {
             self.cover("a container could not be started");
             return self.see(node, key, Seen::StartFailed { why: "no such program".into() });

@@ -20,6 +20,7 @@ impl World {
     pub fn look(&mut self) {
         self.later(1000, WorldEvent::Look);
         self.facts.push(Fact::Tick);
+        self.count_evictions();
         if self.now < self.faults.end_at {
             return;
         }

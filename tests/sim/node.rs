@@ -271,6 +271,9 @@ impl World {
         let now = self.moment(node);
         let Some(agent) = &mut self.nodes[node].agent else { return };
         agent.starting.remove(&key);
+        if seen == (Seen::Uptested { failure: None }) {
+            self.facts.push(Fact::UptestsPassed { instance: key.0 });
+        }
         if seen == Seen::Stopped {
             agent.stopping.remove(&key);
         }
@@ -351,6 +354,7 @@ impl World {
                 let key = (instance, attempt);
                 self.machine(node, 1, MachineEvent::CloseGate { key, drain_ms: 0, then: Then::Nothing });
             }
+            Effect::RunUptests { assignment, attempt } => self.run_uptests(node, &assignment, attempt),
             Effect::Probe(probe) => {
                 let token = self.token();
                 let key = (probe.instance, probe.attempt);

@@ -6,6 +6,7 @@ use crate::log::ReplyTo;
 use crate::world::{World, WorldEvent};
 use nodectl::model::app::canary::Canary;
 use nodectl::model::app::placement::Placement;
+use nodectl::model::app::uptest::UptestSpec;
 use nodectl::model::app::{AppSpec, DeployPolicy, Health, ProcessSpec, Share, StopPolicy, Strategy};
 use nodectl::model::command::Action;
 use nodectl::model::ids::{AppKey, AppName, Digest, ProcessName, ReleaseNumber, TenantName};
@@ -133,7 +134,7 @@ impl World {
         let behaviour = match self.rng.chance(if is_first { 900 } else { 600 }) {
             true => [Behaviour::Good, Behaviour::Good, Behaviour::Slow, Behaviour::Stubborn]
                 [self.rng.below(4) as usize],
-            false => Behaviour::ALL[3 + self.rng.below(4) as usize],
+            false => Behaviour::ALL[3 + self.rng.below(4 + u64::from(self.has_bad_nodes())) as usize],
         };
         self.operator.versions += 1;
         let spec = self.spec(behaviour);
@@ -153,6 +154,8 @@ impl World {
 
     fn spec(&mut self, behaviour: Behaviour) -> AppSpec {
         let most = self.operator.most;
+        let has_uptests =
+            behaviour == Behaviour::FailsUptests || self.has_bad_nodes() && self.rng.chance(500);
         let rng = &mut self.rng;
         let stop = StopPolicy { signal: None, grace: Duration::from_secs(rng.range(1, 12)) };
         let health = Health { grace: Duration::from_secs(rng.range(4, 8)), ..Health::default() };
@@ -161,6 +164,7 @@ impl World {
             count: rng.range(1, most) as u32,
             memory_bytes,
             port: Some(8080),
+            uptests: has_uptests.then(|| UptestSpec::new("/uptests".into())),
             stop: stop.clone(),
             health: health.clone(),
             ..ProcessSpec::default()

@@ -295,7 +295,7 @@ impl World {
             labels: BTreeMap::new(),
             capacity: of.capacity,
             platform: "linux/amd64".into(),
-            version: "0.1.0".into(),
+            version: env!("CARGO_PKG_VERSION").into(),
             addresses: Vec::new(),
             hops: Vec::new(),
             witness: false,

@@ -48,6 +48,9 @@ pub fn world(seed: u64) -> World {
     world.log.term = 1;
     world.log.leader = Some(0);
     world.append("node-1", Action::InitCluster { cluster_id: 1, timing: Default::default() });
+    if world.has_bad_nodes() {
+        world.append("node-1", Action::RaiseFeatureLevel { level: 2 });
+    }
     for node in 0..nodes {
         world.later(node as u64, WorldEvent::StartProcess { node });
     }

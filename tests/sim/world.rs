@@ -235,6 +235,9 @@ pub enum Fact {
         grace_ms: u64,
         inside: usize,
     },
+    UptestsPassed {
+        instance: InstanceId,
+    },
     /// Nothing but time.
     Tick,
 }

@@ -8,6 +8,7 @@ use crate::proto::v1::{NodeAccessLogReply, NodeAccessLogRequest};
 mod image_config;
 
 use crate::backup::pipe::Chunks;
+use crate::model::app::uptest::UptestResult;
 use crate::model::app::volume::VolumeRecord;
 use crate::model::ids::{AppName, Digest, InstanceId, NodeId, ProcessName};
 use crate::model::manifest::ImageFacts;
@@ -117,6 +118,11 @@ pub trait Host: Send + Sync + 'static {
 
     /// What a node counts, in the OpenMetrics text format; `None` is this one.
     async fn metrics(&self, node: Option<NodeId>) -> Result<String, HostError>;
+
+    /// Runs all uptests of an instance. Dropping the future ends them.
+    async fn run_uptests(&self, _instance: InstanceId) -> Result<Vec<UptestResult>, HostError> {
+        Err(HostError::Unable("this host cannot run uptests".into()))
+    }
 
     /// Starts a command in a running instance, confined as the instance is.
     async fn exec(&self, request: ExecRequest) -> Result<ExecSession, HostError>;

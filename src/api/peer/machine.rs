@@ -8,6 +8,7 @@ use crate::api::public::workloads::volume_data::{to_chunks, to_reply};
 use crate::api::stream::Reply;
 use crate::api::{Fault, MESSAGE_BYTES_MAX};
 use crate::backup::pipe::{self, Chunks};
+use crate::model::app::uptest::UptestResult;
 use crate::model::app::volume::VolumeRecord;
 use crate::model::ids::{AppName, InstanceId, ProcessName};
 use crate::proto::{EXIT_STATUS_KEY, v1};
@@ -64,6 +65,15 @@ impl v1::machine_server::Machine for Machine {
         Ok(Response::new(v1::ProbePortReply {
             is_open: crate::mesh::probe::is_open(&addresses, timeout).await,
         }))
+    }
+
+    async fn run_uptests(
+        &self,
+        request: Request<v1::NodeUptestRequest>,
+    ) -> Result<Response<v1::NodeUptestReply>, Status> {
+        let results =
+            self.host.run_uptests(InstanceId(request.get_ref().instance)).await.map_err(Fault::from)?;
+        Ok(Response::new(v1::NodeUptestReply { results: results.into_iter().map(Into::into).collect() }))
     }
 
     async fn kept_logs(
@@ -229,6 +239,13 @@ impl Remote {
         let asked = client.volume_usage(v1::VolumeUsageRequest { volume: Some(volume.into()) });
         let reply = self.within(asked).await?;
         Ok(reply.usage.map(|usage| VolumeUsage { bytes: usage.bytes, files: usage.files }))
+    }
+
+    /// Takes as long as the tests do, so the caller sets the deadline.
+    pub(crate) async fn run_uptests(&self, instance: InstanceId) -> Result<Vec<UptestResult>, HostError> {
+        let reply = self.client.clone().run_uptests(v1::NodeUptestRequest { instance: instance.0 }).await;
+        let results = reply.map_err(|status| self.told(&status))?.into_inner().results;
+        Ok(results.into_iter().map(Into::into).collect())
     }
 
     pub(crate) async fn export_volume(&self, volume: &VolumeRecord) -> Result<Chunks, HostError> {

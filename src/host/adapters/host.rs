@@ -9,6 +9,7 @@ use crate::backup::pipe::Chunks;
 use crate::build;
 use crate::cluster::state_source::StateSource;
 use crate::images::{self, Limits};
+use crate::model::app::uptest::UptestResult;
 use crate::model::app::volume::VolumeRecord;
 use crate::model::ids::{AppName, Digest, InstanceId, NodeId, ProcessName};
 use crate::proto::v1::{AccessLogEntry, NodeAccessLogReply, NodeAccessLogRequest};
@@ -232,6 +233,12 @@ impl Host for LocalHost {
         let usage = measured.await.map_err(|error| HostError::Failed(error.to_string()))?;
         let usage = usage.map_err(|error| HostError::Failed(format!("volume {}: {error}", volume.key)))?;
         Ok(usage.map(|usage| VolumeUsage { bytes: usage.bytes, files: usage.files }))
+    }
+
+    async fn run_uptests(&self, instance: InstanceId) -> Result<Vec<UptestResult>, HostError> {
+        let stopped = || HostError::Unable("the instance is not running".into());
+        let assignment = self.ground.assignment(self.node, instance).ok_or_else(stopped)?;
+        self.containers.run_uptests(&assignment, containers::OnFailure::Continue).await.ok_or_else(stopped)
     }
 
     async fn exec(&self, request: ExecRequest) -> Result<ExecSession, HostError> {

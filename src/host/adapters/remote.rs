@@ -10,6 +10,7 @@ use crate::api::{
 use crate::backup::pipe::Chunks;
 use crate::images;
 use crate::mesh::Dialer;
+use crate::model::app::uptest::UptestResult;
 use crate::model::app::volume::VolumeRecord;
 use crate::model::cluster::node::NodeStatus;
 use crate::model::ids::{AppName, Digest, InstanceId, NodeId};
@@ -179,6 +180,13 @@ impl Host for ClusterHost {
         match volume.node == self.node {
             true => self.here.volume_usage(volume).await,
             false => self.remote(volume.node).volume_usage(volume).await,
+        }
+    }
+
+    async fn run_uptests(&self, instance: InstanceId) -> Result<Vec<UptestResult>, HostError> {
+        match self.elsewhere(instance) {
+            Some(node) => self.remote(node).run_uptests(instance).await,
+            None => self.here.run_uptests(instance).await,
         }
     }
 

@@ -76,13 +76,16 @@ impl ClusterState {
                     self.note_command(fx, app, id);
                 }
             }
-            ChangeKind::Stop { instance, reason } => {
+            ChangeKind::Stop { instance, reason } | ChangeKind::Evict { instance, reason } => {
                 let Some(old) = self.instance(*instance).filter(|i| i.desired == Desired::Run).cloned()
                 else {
                     fx.refused += 1;
                     return;
                 };
                 self.stop_instance(fx, &old, reason);
+                if matches!(change.kind, ChangeKind::Evict { .. }) {
+                    self.record_node_failure(fx, &old);
+                }
             }
             ChangeKind::Forget { instance, reason } => self.forget(fx, *instance, reason),
             ChangeKind::EndDeployment { app, deployment, status, message } => {

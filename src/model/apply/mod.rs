@@ -119,15 +119,18 @@ impl ClusterState {
             Action::SetRecoveryKey { key } => self.set_recovery_key(fx, *key),
             Action::Reincarnate { survivor } => self.reincarnate(fx, *survivor),
             Action::RegisterNode(facts) => self.register_node(fx, facts),
-            Action::SetNodeMode { node, cordoned, draining, drain_deadline, drain_parallel } => self
-                .change_node(fx, *node, |node| {
+            Action::SetNodeMode { node, cordoned, draining, drain_deadline, drain_parallel } => {
+                let reply = self.change_node(fx, *node, |node| {
                     node.cordoned = cordoned.unwrap_or(node.cordoned);
                     node.draining = draining.unwrap_or(node.draining);
                     if let Some(draining) = draining {
                         node.drain_deadline = drain_deadline.filter(|_| *draining);
                         node.drain_parallel = drain_parallel.filter(|_| *draining);
                     }
-                }),
+                })?;
+                let was_cleared = *cordoned == Some(false) && self.clear_node_failures(fx, *node);
+                Ok(if was_cleared { Reply::Done } else { reply })
+            }
             Action::SetNodeStatus { node, status } => {
                 let at = fx.command.at;
                 self.change_node(fx, *node, |node| {

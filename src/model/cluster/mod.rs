@@ -6,6 +6,7 @@ pub(crate) mod features;
 mod identity;
 pub mod members;
 pub mod node;
+pub mod quarantine;
 mod relocate;
 pub mod settings;
 

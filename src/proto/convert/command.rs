@@ -395,6 +395,9 @@ fn change_kind_to_wire(kind: &ChangeKind) -> v1::change::Kind {
         ChangeKind::Stop { instance, reason } => {
             Kind::Stop(v1::StopInstance { instance: instance.0, reason: reason.clone() })
         }
+        ChangeKind::Evict { instance, reason } => {
+            Kind::Evict(v1::StopInstance { instance: instance.0, reason: reason.clone() })
+        }
         ChangeKind::Forget { instance, reason } => {
             Kind::Forget(v1::ForgetInstance { instance: instance.0, reason: reason.clone() })
         }
@@ -434,6 +437,7 @@ fn change_kind_from_wire(kind: v1::change::Kind) -> Result<ChangeKind, Error> {
             reason: p.reason,
         },
         Kind::Stop(s) => ChangeKind::Stop { instance: InstanceId(s.instance), reason: s.reason },
+        Kind::Evict(s) => ChangeKind::Evict { instance: InstanceId(s.instance), reason: s.reason },
         Kind::Forget(f) => ChangeKind::Forget { instance: InstanceId(f.instance), reason: f.reason },
         Kind::EndDeployment(e) => ChangeKind::EndDeployment {
             app: required(e.app, "end_deployment.app")?,

@@ -63,11 +63,13 @@ pub struct ExecSession {
 
 impl ExecSession {
     /// Executes the command; returns when it runs, or with the reason why it doesn't.
+    /// `network`: the pid and start time of a container whose network it joins.
     pub(crate) async fn open(
         exe: &SealedExe,
         folder: &Path,
         pid: i32,
         start_time: u64,
+        network: Option<(i32, u64)>,
         spec: ExecSpec,
     ) -> Result<Self, OpenError> {
         if spec.command.is_empty() {
@@ -92,7 +94,7 @@ impl ExecSession {
             Some(_) => (Streams::default(), Vec::new()),
             None => Streams::pipes().map_err(text)?,
         };
-        send_order(&ours, &order(&spec), &remote).map_err(text)?;
+        send_order(&ours, &order(&spec, network), &remote).map_err(text)?;
         drop(remote);
         ours.set_nonblocking(true).map_err(text)?;
         let socket = UnixStream::from_std(ours).map_err(text)?;
@@ -209,7 +211,8 @@ impl Streams {
     }
 }
 
-fn order(spec: &ExecSpec) -> ExecConfig {
+fn order(spec: &ExecSpec, network: Option<(i32, u64)>) -> ExecConfig {
+    let (network_pid, network_start_time) = network.unwrap_or_default();
     let (rows, columns) = spec.terminal.unwrap_or_default();
     ExecConfig {
         args: spec.command.clone(),
@@ -219,6 +222,8 @@ fn order(spec: &ExecSpec) -> ExecConfig {
         terminal: spec.terminal.is_some(),
         rows: rows.into(),
         columns: columns.into(),
+        network_pid,
+        network_start_time,
     }
 }
 

@@ -72,6 +72,18 @@ impl Target {
         Ok(Self { process, namespaces, root })
     }
 
+    /// Joins the network of another container now, instead of this one's in [`Self::enter`]. That has
+    /// to come first: from inside this container's user namespace, the kernel would refuse it.
+    ///
+    /// # Errors
+    /// The other container has ended, or the kernel refuses.
+    pub(crate) fn enter_network_of(&mut self, pid: i32, start_time: u64) -> Result<(), String> {
+        nix::sched::setns(open(pid, start_time)?, nix::sched::CloneFlags::CLONE_NEWNET)
+            .map_err(|error| format!("could not enter the instance's network: {error}"))?;
+        self.namespaces &= !libc::CLONE_NEWNET;
+        Ok(())
+    }
+
     /// Joins them, and becomes the root of the container's user namespace.
     ///
     /// # Errors

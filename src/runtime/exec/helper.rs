@@ -62,7 +62,10 @@ fn run(socket: &mut UnixStream, folder: &Path, pid: i32, start_time: u64) -> Res
     let container = fs::read(folder.join(ORDER)).map_err(|_| "the container is gone".to_owned())?;
     let container: launch::ContainerConfig = serde_json::from_slice(&container)
         .map_err(|e| format!("could not read the container's order: {e}"))?;
-    let target = Target::of_node(pid, start_time, container.id_base.is_some())?;
+    let mut target = Target::of_node(pid, start_time, container.id_base.is_some())?;
+    if order.network_pid != 0 {
+        target.enter_network_of(order.network_pid, order.network_start_time)?;
+    }
     let into_group =
         |e: io::Error| Stopped::Failed(format!("could not enter the container's control group: {e}"));
     let group = container.cgroup.door().map_err(into_group)?;

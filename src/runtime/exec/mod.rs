@@ -34,6 +34,11 @@ pub(crate) struct ExecConfig {
     pub rows: u32,
     #[prost(uint32, tag = "7")]
     pub columns: u32,
+    /// The first process of another container, whose network namespace the command joins; 0 for none.
+    #[prost(int32, tag = "8")]
+    pub network_pid: i32,
+    #[prost(uint64, tag = "9")]
+    pub network_start_time: u64,
 }
 
 /// One word in either direction.

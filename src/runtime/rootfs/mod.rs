@@ -1,5 +1,6 @@
 //! A container's root file system and the mounts inside it.
 
+pub(crate) mod executables;
 pub(super) mod host_paths;
 pub(super) mod inner_mounts;
 pub(super) mod masks;

@@ -1,6 +1,7 @@
 //! Builds `why` explanations from one snapshot: current state, blockers and remedies. It calls
 //! `plan`, so the result matches the scheduler's decisions.
 
+mod history;
 mod tell;
 
 use super::context::Context;
@@ -116,6 +117,8 @@ pub enum Finding {
     Choice(Candidates),
     Instance(Standing),
     Node(NodeStanding),
+    /// A recorded failure that still matters: an avoided node, or a failed uptest.
+    History(String),
 }
 
 /// Where an instance is, since when and why.
@@ -157,12 +160,14 @@ pub struct NodeStanding {
 /// Why `subject` is as it is at `now`.
 pub fn why(state: &ClusterState, subject: &Subject, now: Timestamp) -> Explanation {
     let asker = Explainer { state, now };
-    match subject {
+    let mut explanation = match subject {
         Subject::App(key) => asker.app(key),
         Subject::Process(key) => asker.process(key, None),
         Subject::Instance { process, slot } => asker.process(process, Some(*slot)),
         Subject::Node(name) => asker.node(name),
-    }
+    };
+    explanation.findings.extend(history::findings(state, subject, now));
+    explanation
 }
 
 /// Where one more of a process could go now, and why not elsewhere.

@@ -9,7 +9,7 @@ use std::fmt;
 use std::time::Duration;
 
 /// A duration in its largest unit: `12 s`, `3 min`, `5 h`, `2 d`.
-struct Span(Duration);
+pub(super) struct Span(pub Duration);
 
 impl fmt::Display for Span {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -38,7 +38,7 @@ impl fmt::Display for Explanation {
 impl fmt::Display for Finding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Finding::Unknown(text) => f.write_str(text),
+            Finding::Unknown(text) | Finding::History(text) => f.write_str(text),
             Finding::NothingWanted { app, why } => write!(f, "{app}: no instances are wanted because {why}"),
             Finding::Deploying { release, waits_for, gives_up_in, .. } => {
                 write!(f, "v{release} is being deployed and is waiting: {waits_for}")?;

@@ -133,7 +133,7 @@ impl<'p, 'a> Placer<'p, 'a> {
         let mut ranks: Vec<Vec<Rank>> = self.groups.iter().map(|_| Vec::new()).collect();
         for (group, at) in nodes {
             let takes = self.pool.nodes[at].node.accepts_instances()
-                && (!self.ranks_all || self.pool.accepts(&self.ask, at));
+                && (!self.ranks_all || self.pool.welcomes(&self.ask, at));
             if takes {
                 ranks[group].push(self.rank_of(at));
             }
@@ -164,7 +164,16 @@ impl<'p, 'a> Placer<'p, 'a> {
                 return Some(self.take(group, at));
             }
         }
-        None
+        self.place_on(self.last_resort()?)
+    }
+
+    /// The best of the avoided nodes: first those where the process itself has not failed.
+    fn last_resort(&self) -> Option<NodeId> {
+        let ranked = self.ask.avoided.iter().filter_map(|(id, has_failed)| {
+            let at = self.pool.at(*id).filter(|at| self.pool.accepts(&self.ask, *at))?;
+            Some((*has_failed, self.rank_of(at), *id))
+        });
+        ranked.min().map(|(.., id)| id)
     }
 
     /// Places one on a node that was chosen already.
@@ -220,6 +229,7 @@ impl<'p, 'a> Placer<'p, 'a> {
             self.pool.give_back(at, self.ask.need);
         }
         self.open.clear();
+        self.ask.avoided.clear();
     }
 
     fn best_of(&mut self, group: usize) -> Option<usize> {
@@ -231,7 +241,7 @@ impl<'p, 'a> Placer<'p, 'a> {
     fn fresh(&mut self, zone: usize) -> Option<usize> {
         let roomy = self.roomiest(zone);
         while let Some((Reverse(room), at)) = self.groups[zone].held.first().copied() {
-            if self.counts.contains_key(&at) || !self.pool.accepts(&self.ask, at) {
+            if self.counts.contains_key(&at) || !self.pool.welcomes(&self.ask, at) {
                 self.groups[zone].held.pop_first();
                 continue;
             }
@@ -254,7 +264,8 @@ impl<'p, 'a> Placer<'p, 'a> {
     fn roomiest(&mut self, zone: usize) -> Option<usize> {
         use std::ops::Bound::{Excluded, Unbounded};
         let next = self.groups[zone].next;
-        if let Some(at) = next.filter(|at| !self.counts.contains_key(at) && self.pool.accepts(&self.ask, *at))
+        if let Some(at) =
+            next.filter(|at| !self.counts.contains_key(at) && self.pool.welcomes(&self.ask, *at))
         {
             return Some(at);
         }
@@ -262,7 +273,7 @@ impl<'p, 'a> Placer<'p, 'a> {
         for place in self.pool.zones[zone].by_score.range((start, Unbounded)) {
             self.groups[zone].seen = Some(*place);
             let (_, at) = *place;
-            if !self.counts.contains_key(&at) && self.pool.accepts(&self.ask, at) {
+            if !self.counts.contains_key(&at) && self.pool.welcomes(&self.ask, at) {
                 self.groups[zone].next = Some(at);
                 return Some(at);
             }
@@ -274,7 +285,7 @@ impl<'p, 'a> Placer<'p, 'a> {
     /// The best of those that are ranked.
     fn ranked(&mut self, group: usize) -> Option<usize> {
         while let Some((.., at)) = self.groups[group].ranked.pop_first() {
-            if self.pool.accepts(&self.ask, at) {
+            if self.pool.welcomes(&self.ask, at) {
                 return Some(at);
             }
         }

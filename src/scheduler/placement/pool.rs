@@ -89,9 +89,21 @@ impl<'a> Pool<'a> {
         self.offers().any(|offer| filter::check(ask, &offer).is_ok())
     }
 
-    /// The nodes that would take it now.
+    /// Whether a node that it does not avoid would take it now.
+    pub fn fits_unavoided(&self, ask: &PlacementRequirements<'_>) -> bool {
+        (0..self.nodes.len()).any(|at| self.welcomes(ask, at))
+    }
+
+    /// Whether the node would take it, and is not avoided.
+    pub fn welcomes(&self, ask: &PlacementRequirements<'_>, at: usize) -> bool {
+        !ask.avoided.contains_key(&self.nodes[at].node.id) && self.accepts(ask, at)
+    }
+
+    /// The nodes that would take it now. Avoided ones are listed only if there is no other.
     pub fn open(&self, ask: &PlacementRequirements<'_>) -> Vec<NodeName> {
+        let has_choice = self.fits_unavoided(ask);
         let open = self.offers().filter(|offer| filter::check(ask, offer).is_ok());
+        let open = open.filter(|offer| !(has_choice && ask.avoided.contains_key(&offer.node.id)));
         open.map(|offer| offer.node.name.clone()).collect()
     }
 

@@ -19,6 +19,8 @@ pub(in crate::scheduler) struct PlacementRequirements<'a> {
     pub relations: Vec<Relation<'a>>,
     /// Of the slot that is asked for: where its data lies. Empty: anywhere.
     pub bound: BTreeSet<NodeId>,
+    /// Nodes to use only as a last resort, and whether this very process failed there.
+    pub avoided: BTreeMap<NodeId, bool>,
 }
 
 /// At most so many on nodes of one value.
@@ -81,6 +83,7 @@ impl<'a> PlacementRequirements<'a> {
             limits: limits.collect(),
             relations,
             bound: BTreeSet::new(),
+            avoided: ctx.suspects().avoided_by(app, process),
         }
     }
 

@@ -8,6 +8,7 @@ use super::placement::placer::Placer;
 use super::placement::pool::Pool;
 use super::placement::requirements::PlacementRequirements;
 use super::placement::unplaced::Unplaced;
+use super::rollout::eviction::plan_evictions;
 use super::rollout::goal::{Goal, Why};
 use super::rollout::process::Process;
 use super::rollout::stage::{self, Deploying, Sorted};
@@ -89,7 +90,9 @@ impl<'a> Planner<'_, 'a> {
 
     fn push(&mut self, expects: Vec<Expect>, kind: ChangeKind) {
         self.weight += match &kind {
-            ChangeKind::EndDeployment { message, .. } => 1 + message.len() / COMMON_BYTES,
+            ChangeKind::EndDeployment { message, .. } | ChangeKind::Evict { reason: message, .. } => {
+                1 + message.len() / COMMON_BYTES
+            }
             _ => 1,
         };
         self.plan.changes.push(Change { expects, kind });
@@ -106,6 +109,10 @@ impl<'a> Planner<'_, 'a> {
             if processes.iter().any(|process| process.follows_nodes) {
                 self.plan.followers.insert(app.key.clone());
             }
+        }
+        // Before the verdict, which an instance on a bad node must not reach.
+        if self.evict(app, &goals) {
+            return;
         }
         if let Some(change) = stage::due(self.ctx, app, &goals, &mut self.pool) {
             // Alone: it changes the app, and with it what everything else would expect.
@@ -125,6 +132,25 @@ impl<'a> Planner<'_, 'a> {
             let made: Vec<Vec<&Node>> = processes.iter().map(|process| self.make_up(goal, process)).collect();
             self.goal(goal, processes, &made);
         }
+    }
+
+    /// Returns whether an instance is evicted. The app's next plan replaces it.
+    fn evict(&mut self, app: &App, goals: &[Sorted<'a>]) -> bool {
+        let evictions: Vec<_> =
+            goals.iter().flat_map(|goal| plan_evictions(self.ctx, goal, &mut self.pool)).collect();
+        let has_evictions = !evictions.is_empty();
+        for (instance, reason) in evictions {
+            if self.room() == 0 {
+                self.plan.unfinished = Some(app.key.clone());
+                break;
+            }
+            let expects = vec![
+                Expect::App(app.key.clone(), app.modified),
+                Expect::Instance(instance.id, instance.modified),
+            ];
+            self.push(expects, ChangeKind::Evict { instance: instance.id, reason });
+        }
+        has_evictions
     }
 
     /// One release of an app, with its instances.

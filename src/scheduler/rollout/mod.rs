@@ -2,6 +2,7 @@
 //! `wanted + surge` run at any step, and an old one is stopped only if `wanted - unavailable` ready
 //! ones remain. `scheduler/placement/spread.rs` chooses which.
 
+pub(super) mod eviction;
 pub(super) mod goal;
 pub(super) mod process;
 pub(super) mod stage;

@@ -1,6 +1,7 @@
 //! Decides when a deployment advances or ends, and when a traffic split takes effect. See `goal.rs`
 //! and docs/design/0009 for the instances in each stage.
 
+use super::eviction;
 use super::goal::{Goal, Part};
 use super::process::Process;
 use super::verdict::{self, End};
@@ -68,7 +69,7 @@ impl<'s, 'a> Deploying<'s, 'a> {
         let judged = self.is_judged().then(|| ctx.now.saturating_add(JUDGED_EVERY));
         let command = self.command(ctx).filter(|_| self.deployment.stage == Stage::Preparing);
         let lost = command.and_then(|instance| self.lost_at(ctx, instance)).filter(|at| *at > ctx.now);
-        deadline.into_iter().chain(judged).chain(lost)
+        deadline.into_iter().chain(judged).chain(lost).chain(eviction::next_decision(ctx, self.deployment))
     }
 
     fn command(&self, ctx: &Context<'a>) -> Option<&'a Instance> {
@@ -147,7 +148,7 @@ impl<'s, 'a> Deploying<'s, 'a> {
     }
 
     fn after_trial(&self, ctx: &Context<'a>, pool: &mut Option<Pool<'a>>) -> Option<ChangeKind> {
-        if let Some(message) = verdict::failing(ctx.state, self.goal, self.deployment) {
+        if let Some(message) = verdict::failing(ctx, self.goal, self.deployment) {
             return Some(self.give_up(message));
         }
         let judgement = self.deployment.judgement.as_ref().filter(|_| !self.deployment.promoted);

@@ -1,9 +1,11 @@
 //! Decides whether a rollout has succeeded or failed, and explains a failure. Its deadline, and the
 //! stages before it, are in `stage.rs`.
 
+use super::eviction;
 use super::goal::Goal;
 use super::process::Process;
 use crate::model::ClusterState;
+use crate::model::app::uptest;
 use crate::model::app::{Check, Deployment, DeploymentStatus};
 use crate::model::cluster::node::NodeStatus;
 use crate::model::instance::{Desired, Exit, Instance, Phase};
@@ -42,7 +44,7 @@ pub(in crate::scheduler) fn verdict(
             message: format!("ready: {}{}", counts.join(", "), tell_trial(deployment)),
         });
     }
-    let message = failing(ctx.state, goal, deployment)?;
+    let message = failing(ctx, goal, deployment)?;
     Some(End { status: failed(goal, deployment), message })
 }
 
@@ -92,27 +94,37 @@ fn is_done(ctx: &Context<'_>, goal: &Goal<'_>, deployment: &Deployment, processe
     full && !of_app().any(|i| old(i))
 }
 
-/// A new instance that ended three times in a row, or was killed since it did not become healthy.
+/// It ended three times in a row, or was killed because it failed its health checks or uptests.
+pub(in crate::scheduler) fn is_failing(instance: &Instance) -> bool {
+    let seen = &instance.observed;
+    !seen.ready && (seen.failures >= CRASHES_TO_FAIL || matches!(seen.last_exit, Some(Exit::Unhealthy(_))))
+}
+
+/// Describes a new instance that fails the deployment. Those on a bad node were evicted before this.
 pub(in crate::scheduler) fn failing(
-    state: &ClusterState,
+    ctx: &Context<'_>,
     goal: &Goal<'_>,
     deployment: &Deployment,
 ) -> Option<String> {
-    let failing = state.instances_of(&goal.app.key).find(|instance| {
-        let seen = &instance.observed;
+    let failing = ctx.state.instances_of(&goal.app.key).find(|instance| {
         is_new(goal, deployment, instance)
-            && !seen.ready
-            && (seen.failures >= CRASHES_TO_FAIL || matches!(seen.last_exit, Some(Exit::Unhealthy(_))))
+            && is_failing(instance)
             // One from before may have failed for long: this deployment has not made it.
             && instance.created_at >= deployment.started_at
+            && eviction::undecided_until(ctx, instance).is_none()
     })?;
-    Some(tell_crashes(state, failing))
+    Some(tell_crashes(ctx.state, failing))
 }
 
 /// `web.1 on node-1 exited with status 1 three times; its last lines: …`
 pub(in crate::scheduler) fn tell_crashes(state: &ClusterState, instance: &Instance) -> String {
     let place = on_node(state, instance);
     let told = match &instance.observed.last_exit {
+        Some(Exit::Unhealthy(why)) if why.starts_with(uptest::FAILURE_PREFIX) => {
+            let output = instance.observed.log_tail.join("\n");
+            let separator = if output.is_empty() { "" } else { "; its last lines:\n" };
+            return format!("{place}: {why}{separator}{output}");
+        }
         Some(Exit::Unhealthy(why)) => {
             let is_slow = why.starts_with("not healthy within");
             let hint = if is_slow {

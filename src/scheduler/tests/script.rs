@@ -53,6 +53,7 @@ impl Script {
         let rest = &words[1..];
         match (words[0], rest) {
             ("node", [name, settings @ ..]) => self.node(name, settings),
+            ("level", [level]) => self.act(Action::RaiseFeatureLevel { level: number(level) as u32 }),
             ("deploy", [app, settings @ ..]) => self.deploy(app, settings),
             ("scale", [app, counts @ ..]) => {
                 let count = |word: &&str| {
@@ -293,6 +294,7 @@ impl Script {
                 format!("place {app}/{process}.{slot} v{release} on {}: {reason}", place(*node))
             }
             ChangeKind::Stop { instance: id, reason } => format!("stop {}: {reason}", instance(*id)),
+            ChangeKind::Evict { instance: id, reason } => format!("evict {}: {reason}", instance(*id)),
             ChangeKind::Forget { instance: id, reason } => format!("forget {}: {reason}", instance(*id)),
             ChangeKind::EndDeployment { app, status, message, .. } => {
                 format!("end deployment of {app}, {status:?}: {message}")

@@ -91,7 +91,7 @@ impl World {
             labels,
             capacity,
             platform: "linux/amd64".into(),
-            version: "0.1.0".into(),
+            version: env!("CARGO_PKG_VERSION").into(),
             witness,
             ..NodeFacts::plain(id, name)
         }));

@@ -2,6 +2,7 @@
 //! needs, and says what is wrong.
 
 mod assigned;
+mod avoided;
 mod capacity;
 mod closed_nodes;
 mod deadline;
@@ -17,6 +18,7 @@ mod one_deployment;
 mod same_state;
 mod serving;
 mod time;
+mod uptested;
 mod versions;
 mod wanted;
 
@@ -33,6 +35,7 @@ pub trait Invariant {
 pub fn all() -> Vec<Box<dyn Invariant>> {
     vec![
         Box::<assigned::Assigned>::default(),
+        Box::<avoided::Avoided>::default(),
         Box::<capacity::Capacity>::default(),
         Box::<closed_nodes::ClosedNodes>::default(),
         Box::<deadline::Deadline>::default(),
@@ -48,6 +51,7 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::<same_state::SameState>::default(),
         Box::<serving::Serving>::default(),
         Box::<time::Time>::default(),
+        Box::<uptested::Uptested>::default(),
         Box::<versions::Versions>::default(),
         Box::<wanted::Wanted>::default(),
     ]

@@ -1,0 +1,70 @@
+//! The parts of `why` that come from recorded failures: avoided nodes and failed uptests.
+
+use super::tell::Span;
+use super::{Finding, Subject};
+use crate::model::ClusterState;
+use crate::model::ids::{AppKey, NodeId, ProcessKey};
+use crate::model::time::Timestamp;
+
+pub(super) fn findings(state: &ClusterState, subject: &Subject, now: Timestamp) -> Vec<Finding> {
+    let mut lines = avoided_nodes(state, subject, now);
+    if let Some(app) = app_of(subject) {
+        lines.extend(failed_uptests(state, app, subject, now));
+    }
+    lines.into_iter().map(Finding::History).collect()
+}
+
+fn avoided_nodes(state: &ClusterState, subject: &Subject, now: Timestamp) -> Vec<String> {
+    let suspects = state.suspects(now);
+    let name_of = |id: &NodeId| state.nodes.get(id).map(|node| &node.name);
+    let is_asked = |id: &NodeId| matches!(subject, Subject::Node(name) if name_of(id) == Some(name));
+    let is_app = app_of(subject).is_some_and(|app| state.app(app).is_some());
+    let mut lines = Vec::new();
+    for (id, until) in suspects.quarantined().iter().filter(|(id, _)| is_app || is_asked(id)) {
+        lines.extend(name_of(id).map(|node| {
+            format!(
+                "{node} is quarantined for another {} because several apps failed on it: it gets only \
+                 instances that fit nowhere else; `nodectl node uncordon {node}` ends that",
+                Span(until.since(now))
+            )
+        }));
+    }
+    for ((process, id), until) in suspects.avoidances() {
+        if let Some(node) = name_of(&id).filter(|_| is_asked(&id) || covers(subject, process)) {
+            lines.push(format!(
+                "{process} avoids {node} for another {}: it failed there while it was healthy on another node",
+                Span(until.since(now))
+            ));
+        }
+    }
+    lines
+}
+
+fn failed_uptests(state: &ClusterState, app: &AppKey, subject: &Subject, now: Timestamp) -> Vec<String> {
+    let mut lines = Vec::new();
+    for instance in state.instances_of(app).filter(|i| covers(subject, &i.process_key())) {
+        let is_asked = !matches!(subject, Subject::Instance { slot, .. } if *slot != instance.slot);
+        let Some(run) = state.latest_uptest_run(instance.id).filter(|_| is_asked) else { continue };
+        let age = Span(now.since(Timestamp::from_unix_ms(run.finished_at_ms)));
+        lines.extend(run.failures().filter_map(|result| result.summary()).map(|summary| {
+            format!("{}: {summary} ({age} ago); see `nodectl uptest {app} --last`", instance.name())
+        }));
+    }
+    lines
+}
+
+fn app_of(subject: &Subject) -> Option<&AppKey> {
+    match subject {
+        Subject::App(app) => Some(app),
+        Subject::Process(process) | Subject::Instance { process, .. } => Some(&process.app),
+        Subject::Node(_) => None,
+    }
+}
+
+fn covers(subject: &Subject, key: &ProcessKey) -> bool {
+    match subject {
+        Subject::App(app) => key.app == *app,
+        Subject::Process(process) | Subject::Instance { process, .. } => process == key,
+        Subject::Node(_) => false,
+    }
+}

@@ -1,0 +1,67 @@
+//! Runs at feature level 2, with uptests and a node on which nothing starts until the faults end.
+//! They have seeds of their own, so that the other seeds keep their histories.
+
+use crate::container::Behaviour;
+use crate::coverage::Coverage;
+use crate::run::run;
+use crate::world::{Key, ProcessEvent, World};
+use nodectl::agent::track::Seen;
+use nodectl::model::app::uptest::UptestResult;
+use nodectl::model::project::Assignment;
+
+const FIRST_SEED: u64 = 1_000_000;
+const DEFAULT_SEEDS: u64 = 40;
+
+impl World {
+    pub fn has_bad_nodes(&self) -> bool {
+        self.seed >= FIRST_SEED
+    }
+
+    pub fn is_bad_node(&self, node: usize) -> bool {
+        self.has_bad_nodes() && node > 0 && node == self.nodes.len() - 1 && self.now < self.faults.end_at
+    }
+
+    /// The result is lost if the node process dies first.
+    pub fn run_uptests(&mut self, node: usize, assignment: &Assignment, attempt: u32) {
+        let key: Key = (assignment.instance.id, attempt);
+        let fails = crate::container::behaviour(assignment) == Behaviour::FailsUptests;
+        self.cover(if fails { "an uptest failed" } else { "uptests passed" });
+        let failure = fails.then(|| UptestResult {
+            name: "login".into(),
+            failure: Some("exited with status 1".into()),
+            ..UptestResult::default()
+        });
+        let delay = self.rng.range(20, 1500);
+        self.process(node, delay, ProcessEvent::Seen { key, seen: Seen::Uptested { failure } });
+    }
+
+    /// Counts the scheduler's reactions, for coverage.
+    pub fn count_evictions(&mut self) {
+        if self.log.truth.settings_under("node-failures/").next().is_some() {
+            self.cover("an instance was evicted");
+        }
+        if !self.log.truth.suspects(self.log.truth.now).quarantined().is_empty() {
+            self.cover("a node was quarantined");
+        }
+    }
+}
+
+#[test]
+fn bad_nodes_and_uptests_keep_the_invariants_and_converge() {
+    if crate::number_from_environment("NODECTL_SIM_SEED").is_some() {
+        return;
+    }
+    let count = crate::number_from_environment("NODECTL_SIM_SEEDS").unwrap_or(DEFAULT_SEEDS);
+    let mut coverage = Coverage::default();
+    let mut failed = Vec::new();
+    for seed in FIRST_SEED..FIRST_SEED + count {
+        match run(seed, false) {
+            Ok(report) => coverage.merge(&report.coverage),
+            Err(failure) => failed.push(crate::tell(seed, &failure)),
+        }
+    }
+    assert!(failed.is_empty(), "{}", failed.join("\n"));
+    for what in ["uptests passed", "an uptest failed", "an instance was evicted", "a node was quarantined"] {
+        assert!(count < DEFAULT_SEEDS || coverage.counts.contains_key(what), "never happened: {what}");
+    }
+}
