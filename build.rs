@@ -2,9 +2,10 @@
 
 /// Values of secrets are overwritten after use, which shared bytes can't be; and they are not printed:
 /// these have a Debug of their own, in src/proto/mod.rs.
-const SECRET: [&str; 4] = [
+const SECRET: [&str; 5] = [
     ".nodectl.v1.AddCertificateRequest",
     ".nodectl.v1.RegistryLoginRequest",
+    ".nodectl.v1.SetAlertReceiverRequest",
     ".nodectl.v1.SetSecretRequest",
     ".nodectl.v1.NodeSecret",
 ];

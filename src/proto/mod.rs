@@ -27,6 +27,12 @@ impl std::fmt::Debug for v1::AddCertificateRequest {
     }
 }
 
+impl std::fmt::Debug for v1::SetAlertReceiverRequest {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "SetAlertReceiverRequest({}, {})", self.name, self.kind)
+    }
+}
+
 impl std::fmt::Debug for v1::NodeSecret {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "NodeSecret({}, version {}, {} bytes)", self.name, self.version, self.value.len())

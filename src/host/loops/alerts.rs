@@ -1,7 +1,16 @@
 //! Starts the alert loop on a server.
 
-use crate::background::Tasks;
+use crate::background::{Policy, Tasks};
+use crate::cluster::state_source::StateSource;
 use crate::host::adapters::host::LocalHost;
 use crate::vault::Vault;
 
-pub(crate) fn spawn(_tasks: &mut Tasks, _host: &LocalHost, _vault: Option<&Vault>) {}
+pub(crate) fn spawn(tasks: &mut Tasks, host: &LocalHost, vault: Option<&Vault>) {
+    let (StateSource::Server(raft), Some(vault)) = (&host.ground, vault) else { return };
+    let work = crate::alert::run(raft.clone(), vault.clone(), host.usage.clone());
+    let shutdown = tasks.shutdown.clone();
+    tasks.spawn("alerts", Policy::Essential, async move {
+        shutdown.run_until_cancelled(work).await;
+        Ok(())
+    });
+}

@@ -1,9 +1,76 @@
-//! The alert settings of an app, as its manifest defines it.
+//! The alert settings of an app, as its manifest defines them.
+
+use crate::model::syntax::quantity::Span;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+pub(crate) const TOO_FEW_REPLICAS: &str = "too-few-replicas";
+pub(crate) const CRASH_LOOP: &str = "crash-loop";
+pub(crate) const OOM: &str = "oom";
+pub(crate) const ERROR_RATIO: &str = "error-ratio";
+pub(crate) const DEPLOY_FAILED: &str = "deploy-failed";
+pub(crate) const JOB_FAILED: &str = "job-failed";
+pub(crate) const JOB_LATE: &str = "job-late";
+pub(crate) const UPTEST_FAILED: &str = "uptest-failed";
+
+/// The rules that a manifest can disable.
+pub(crate) const APP_RULES: [&str; 8] =
+    [TOO_FEW_REPLICAS, CRASH_LOOP, OOM, ERROR_RATIO, DEPLOY_FAILED, JOB_FAILED, JOB_LATE, UPTEST_FAILED];
+
+const TEAM_BYTES_MAX: usize = 64;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct AlertSpec {}
+pub struct AlertSpec {
+    /// Selects receivers; empty if there is none.
+    pub team: String,
+    /// An http or https URL; empty if there is none.
+    pub runbook: String,
+    /// The threshold of `error-ratio` in hundredths of a percent; `None` is the default.
+    pub error_basis_points: Option<u32>,
+    /// How long `too-few-replicas` and `error-ratio` must hold; `None` is the default.
+    pub after: Option<Duration>,
+    pub disabled: BTreeSet<String>,
+}
 
 impl AlertSpec {
+    pub(crate) fn error_threshold(&self) -> u32 {
+        self.error_basis_points.unwrap_or(500)
+    }
+
+    /// One minute by default, which outlasts an ordinary restart or move of an instance.
+    pub(crate) fn delay(&self) -> Duration {
+        self.after.unwrap_or(Duration::from_secs(60))
+    }
+
     /// Lists its manifest keys and values, for `nodectl plan`.
-    pub(super) fn describe(&self, _put: &mut impl FnMut(&str, String)) {}
+    pub(super) fn describe(&self, put: &mut impl FnMut(&str, String)) {
+        let values = [
+            ("alerts.team", self.team.clone()),
+            ("alerts.runbook", self.runbook.clone()),
+            ("alerts.error_ratio", self.error_basis_points.map(percent).unwrap_or_default()),
+            ("alerts.after", self.after.map(|after| Span(after).to_string()).unwrap_or_default()),
+            ("alerts.disable", self.disabled.iter().map(String::as_str).collect::<Vec<_>>().join(", ")),
+        ];
+        for (key, value) in values.into_iter().filter(|(_, value)| !value.is_empty()) {
+            put(key, value);
+        }
+    }
+}
+
+/// Formats hundredths of a percent: `5%`, `0.25%`.
+pub(crate) fn percent(basis_points: u32) -> String {
+    let number = format!("{}.{:02}", basis_points / 100, basis_points % 100);
+    format!("{}%", number.trim_end_matches('0').trim_end_matches('.'))
+}
+
+/// Returns a team's name in lower case, so that manifests and receivers match however it is written.
+pub(crate) fn parse_team(text: &str) -> Result<String, String> {
+    let team = text.trim().to_lowercase();
+    let is_allowed = |c: char| c.is_alphanumeric() || " -_./".contains(c);
+    if team.is_empty() || team.len() > TEAM_BYTES_MAX || !team.chars().all(is_allowed) {
+        return Err(format!(
+            "must be 1 to {TEAM_BYTES_MAX} bytes of letters, digits, spaces and - _ . /, such as \"payments\"; it is {text:?}"
+        ));
+    }
+    Ok(team)
 }

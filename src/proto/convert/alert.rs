@@ -1,18 +1,31 @@
 //! Protobuf conversions for [`AlertSpec`].
 
-use super::Error;
+use super::{Error, millis};
 use crate::model::app::alert::AlertSpec;
 use crate::proto::v1;
+use std::time::Duration;
 
 impl From<&AlertSpec> for v1::AlertSpec {
-    fn from(_spec: &AlertSpec) -> Self {
-        Self {}
+    fn from(spec: &AlertSpec) -> Self {
+        Self {
+            team: spec.team.clone(),
+            runbook: spec.runbook.clone(),
+            error_basis_points: spec.error_basis_points,
+            after_ms: spec.after.map(millis),
+            disabled: spec.disabled.iter().cloned().collect(),
+        }
     }
 }
 
 impl TryFrom<v1::AlertSpec> for AlertSpec {
     type Error = Error;
-    fn try_from(_spec: v1::AlertSpec) -> Result<Self, Error> {
-        Ok(Self {})
+    fn try_from(spec: v1::AlertSpec) -> Result<Self, Error> {
+        Ok(Self {
+            team: spec.team,
+            runbook: spec.runbook,
+            error_basis_points: spec.error_basis_points,
+            after: spec.after_ms.map(Duration::from_millis),
+            disabled: spec.disabled.into_iter().collect(),
+        })
     }
 }

@@ -1,15 +1,173 @@
 //! The Alerts service: alerts, silences and receivers.
 
-use crate::api::Api;
+mod receivers;
+mod silences;
+
+use crate::alert::records::{Alert, Records};
+use crate::api::public::workloads::target;
+use crate::api::{Api, tenant};
 use crate::model::ClusterState;
+use crate::model::cluster::condition::Kind;
+use crate::model::ids::AppKey;
 use crate::model::time::Timestamp;
 use crate::proto::v1;
 use crate::scheduler::explain::Subject;
+use std::sync::Arc;
+use tonic::{Request, Response, Status};
+
+/// Keeps the reply within the limit for a message.
+const LISTED_MAX: usize = 500;
 
 #[tonic::async_trait]
-impl v1::alerts_server::Alerts for Api {}
+impl v1::alerts_server::Alerts for Api {
+    async fn list(&self, request: Request<v1::ListAlertsRequest>) -> Result<Response<v1::AlertList>, Status> {
+        let request = request.into_inner();
+        let tenant = tenant(&request.tenant)?;
+        let state = self.view(request.stale).await?.state;
+        let app = match request.app.as_str() {
+            "" => None,
+            name => Some(&target::app(&state, &tenant, &target::app_name(name)?)?.key),
+        };
+        Ok(Response::new(list(&Records::of(&state), app, request.all, self.store.now())))
+    }
 
-/// Lines for `nodectl why`.
-pub(in crate::api) fn explain(_state: &ClusterState, _subject: &Subject, _now: Timestamp) -> Vec<String> {
-    Vec::new()
+    async fn silence(
+        &self,
+        request: Request<v1::SilenceAlertsRequest>,
+    ) -> Result<Response<v1::AlertSilence>, Status> {
+        Ok(Response::new(self.add_silence(request.into_inner()).await?))
+    }
+
+    async fn unsilence(
+        &self,
+        request: Request<v1::UnsilenceAlertsRequest>,
+    ) -> Result<Response<v1::AlertSilence>, Status> {
+        Ok(Response::new(self.end_silence(&request.into_inner().id).await?))
+    }
+
+    async fn set_receiver(
+        &self,
+        request: Request<v1::SetAlertReceiverRequest>,
+    ) -> Result<Response<v1::AlertReceiver>, Status> {
+        Ok(Response::new(self.store_receiver(request.into_inner()).await?))
+    }
+
+    async fn list_receivers(
+        &self,
+        _: Request<v1::ListAlertReceiversRequest>,
+    ) -> Result<Response<v1::AlertReceiverList>, Status> {
+        let records = Records::of(&self.view(false).await?.state);
+        let receivers =
+            records.receivers.iter().map(|(name, receiver)| receivers::to_wire(&records, name, receiver));
+        Ok(Response::new(v1::AlertReceiverList { receivers: receivers.collect() }))
+    }
+
+    async fn remove_receiver(
+        &self,
+        request: Request<v1::AlertReceiverName>,
+    ) -> Result<Response<v1::AlertReceiverName>, Status> {
+        self.delete_receiver(&request.get_ref().name).await?;
+        Ok(Response::new(request.into_inner()))
+    }
+
+    async fn test_receiver(
+        &self,
+        request: Request<v1::AlertReceiverName>,
+    ) -> Result<Response<v1::AlertReceiverName>, Status> {
+        self.send_test_alert(&request.get_ref().name).await?;
+        Ok(Response::new(request.into_inner()))
+    }
+}
+
+fn list(records: &Records, app: Option<&AppKey>, all: bool, now: Timestamp) -> v1::AlertList {
+    let is_listed = |alert: &&Alert| match app {
+        Some(_) => alert.app.as_ref() == app && (all || alert.is_firing()),
+        None => all || (alert.is_firing() && alert.covered_by.is_none()),
+    };
+    let mut alerts: Vec<&Alert> = records.alerts.values().map(Arc::as_ref).filter(is_listed).collect();
+    alerts.sort_by_key(|alert| {
+        (!alert.is_firing(), alert.covered_by.is_some(), !alert.is_critical, alert.started_ms)
+    });
+    let silences = records.silences.iter().filter(|(_, silence)| {
+        silence.ends_ms > now.unix_ms
+            && (app.is_none() || silence.app.is_none() || silence.app.as_ref() == app)
+    });
+    let receivers = records.receivers.values().filter(|receiver| receiver.takes_alerts());
+    v1::AlertList {
+        alerts: alerts.iter().take(LISTED_MAX).map(|alert| to_wire(records, alert, now)).collect(),
+        silences: silences.map(|(id, silence)| silences::to_wire(records, id, silence)).collect(),
+        omitted: alerts.len().saturating_sub(LISTED_MAX) as u32,
+        receivers: receivers.count() as u32,
+    }
+}
+
+fn to_wire(records: &Records, alert: &Alert, now: Timestamp) -> v1::AlertView {
+    let can_cover = alert.app.is_none() && alert.covered_by.is_none();
+    v1::AlertView {
+        id: alert.id.clone(),
+        rule: alert.rule.clone(),
+        subject: alert.subject.clone(),
+        app: alert.app.as_ref().map(|key| key.app.to_string()).unwrap_or_default(),
+        severity: alert.severity().into(),
+        status: status(records, alert, now).into(),
+        summary: alert.summary.clone(),
+        details: alert.details.clone(),
+        fix: crate::alert::fix(alert),
+        team: alert.team.clone(),
+        runbook: alert.runbook.clone(),
+        started_at_ms: alert.started_ms,
+        resolved_at_ms: alert.resolved_ms,
+        covered_by: alert.covered_by.clone().unwrap_or_default(),
+        covers: if can_cover { records.covered_by(&alert.id).count() as u32 } else { 0 },
+        notified: alert.deliveries.keys().cloned().collect(),
+    }
+}
+
+fn status(records: &Records, alert: &Alert, now: Timestamp) -> &'static str {
+    match alert {
+        Alert { resolved_ms: Some(_), .. } => "resolved",
+        Alert { covered_by: Some(_), .. } => "covered",
+        _ if records.is_silenced(alert, now.unix_ms) => "silenced",
+        _ => "firing",
+    }
+}
+
+/// Lines for `nodectl why`: the firing alerts of the subject, and who was notified.
+pub(in crate::api) fn explain(state: &ClusterState, subject: &Subject, now: Timestamp) -> Vec<String> {
+    let records = Records::of(state);
+    let concerns = |alert: &&Alert| match subject {
+        Subject::App(app) => alert.app.as_ref() == Some(app),
+        Subject::Process(process) | Subject::Instance { process, .. } => {
+            alert.app.as_ref() == Some(&process.app)
+                && (alert.subject == process.to_string() || !alert.subject.contains('/'))
+        }
+        Subject::Node(name) => {
+            Kind::from_name(&alert.rule).is_some() && alert.app.is_none() && alert.subject == name.as_str()
+        }
+    };
+    let line = |alert: &Alert| {
+        let cause = alert.covered_by.as_ref().and_then(|id| records.alerts.get(id));
+        let notified: Vec<&str> = alert.deliveries.keys().map(String::as_str).collect();
+        let delivery = match (status(&records, alert, now), cause) {
+            ("covered", Some(cause)) => format!("reported as part of {} {}", cause.rule, cause.subject),
+            ("covered", None) => "reported as part of an outage".to_owned(),
+            ("silenced", _) => "silenced".to_owned(),
+            _ if !notified.is_empty() => format!("sent to {}", notified.join(", ")),
+            _ if records.receivers.iter().any(|(name, receiver)| receiver.selects(name, alert)) => {
+                "not delivered yet".to_owned()
+            }
+            _ => "no receiver takes it".to_owned(),
+        };
+        let runbook =
+            if alert.runbook.is_empty() { String::new() } else { format!("; runbook: {}", alert.runbook) };
+        format!("alert {} is firing: {} ({delivery}){runbook}", alert.rule, alert.summary)
+    };
+    records
+        .alerts
+        .values()
+        .map(Arc::as_ref)
+        .filter(|alert| alert.is_firing())
+        .filter(concerns)
+        .map(line)
+        .collect()
 }

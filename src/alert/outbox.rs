@@ -1,0 +1,239 @@
+//! Plans notifications: which alerts each receiver is due, and when to retry. Pure.
+//!
+//! Each receiver has its own backoff and at most one delivery in progress, which keeps its
+//! notifications in order and independent of other receivers.
+
+use super::receiver::{Kind, Receiver};
+use super::records::{Alert, Delivery, Records};
+use super::rules::{Observation, RECEIVER_FAILING};
+use crate::model::time::Timestamp;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Two blocks for each alert stay within Slack's limit of 50.
+const BATCH_MAX: usize = 20;
+const REPEAT_MAX_MS: u64 = 24 * 3_600_000;
+/// The least time between two notifications about changes to one alert.
+const UPDATE_INTERVAL_MS: u64 = 5 * 60_000;
+const RETRY_MAX_MS: u64 = 60_000;
+/// A receiver that fails for this long raises an alert.
+const FAILING_DELAY: Duration = Duration::from_secs(60);
+
+/// One delivery to one receiver. A heartbeat has no items.
+#[derive(Clone)]
+pub(super) struct Notification {
+    pub name: String,
+    pub receiver: Receiver,
+    pub items: Vec<Item>,
+    pub at: Timestamp,
+}
+
+#[derive(Clone)]
+pub(super) struct Item {
+    pub alert: Arc<Alert>,
+    /// The apps whose alerts this one covers, as far as the receiver selects them.
+    pub affected: BTreeSet<String>,
+}
+
+/// The result of a delivery.
+#[derive(Debug, Default)]
+pub(super) struct Outcome {
+    /// The number of leading items that the receiver accepted.
+    pub accepted: usize,
+    pub error: Option<String>,
+}
+
+#[derive(Default)]
+pub(super) struct Outbox {
+    channels: BTreeMap<String, Channel>,
+    /// Accepted deliveries that the state does not show yet, by alert and receiver.
+    receipts: BTreeMap<(String, String), Receipt>,
+}
+
+#[derive(Default)]
+struct Channel {
+    receiver_version: u64,
+    in_flight: Option<Notification>,
+    not_before: Timestamp,
+    /// Consecutive failed deliveries.
+    failures: u32,
+    /// The result of the last delivery in this term.
+    last: Option<Result<(), String>>,
+}
+
+struct Receipt {
+    /// Identifies the occurrence.
+    started_ms: u64,
+    /// `None` for a resolved notice.
+    delivery: Option<Delivery>,
+}
+
+impl Outbox {
+    /// Returns a notification for each idle receiver that is due one.
+    pub fn plan(&self, records: &Records, now: Timestamp) -> Vec<Notification> {
+        let mut notifications = Vec::new();
+        for (name, receiver) in &records.receivers {
+            let is_busy = self.channels.get(name).is_some_and(|channel| channel.in_flight.is_some());
+            let channel = self.channel(name, receiver);
+            if is_busy || channel.is_some_and(|channel| now < channel.not_before) {
+                continue;
+            }
+            let mut items = self.due(records, name, receiver, now);
+            if items.is_empty() && receiver.takes_alerts() {
+                continue;
+            }
+            items.sort_by_key(|item| (!item.alert.is_critical, item.alert.started_ms));
+            // An alert that the receiver always refuses must not block those behind it.
+            let first = channel.map_or(0, |channel| channel.failures as usize) % items.len().max(1);
+            items.rotate_left(first);
+            items.truncate(BATCH_MAX);
+            notifications.push(Notification {
+                name: name.clone(),
+                receiver: receiver.clone(),
+                items,
+                at: now,
+            });
+        }
+        notifications
+    }
+
+    pub fn begin(&mut self, notification: &Notification) {
+        let channel = self.channels.entry(notification.name.clone()).or_default();
+        if channel.receiver_version != notification.receiver.version {
+            *channel = Channel { receiver_version: notification.receiver.version, ..Channel::default() };
+        }
+        channel.in_flight = Some(notification.clone());
+    }
+
+    /// `random` spreads the retries.
+    pub fn finish(&mut self, name: &str, outcome: Outcome, now: Timestamp, random: u64) {
+        let Some(channel) = self.channels.get_mut(name) else { return };
+        let Some(Notification { receiver, items, at, .. }) = channel.in_flight.take() else { return };
+        for Item { alert, .. } in items.iter().take(outcome.accepted) {
+            let delivery = alert.is_firing().then(|| Delivery {
+                count: alert.deliveries.get(name).map_or(0, |last| last.count) + 1,
+                at_ms: at.unix_ms,
+                revision: alert.revision,
+                receiver_version: receiver.version,
+            });
+            let receipt = Receipt { started_ms: alert.started_ms, delivery };
+            self.receipts.insert((alert.id.clone(), name.to_owned()), receipt);
+        }
+        let beat_ms = (receiver.kind == Kind::Heartbeat).then_some(receiver.interval_ms);
+        if outcome.error.is_some() {
+            let backoff_ms =
+                doubled(1000, channel.failures).min(RETRY_MAX_MS).min(beat_ms.unwrap_or(u64::MAX));
+            channel.not_before =
+                Timestamp::from_unix_ms(now.unix_ms + backoff_ms - random % (backoff_ms / 4 + 1));
+            channel.failures = channel.failures.saturating_add(1);
+        } else {
+            channel.not_before = Timestamp::from_unix_ms(at.unix_ms + beat_ms.unwrap_or(0));
+            channel.failures = 0;
+        }
+        channel.last = Some(outcome.error.map_or(Ok(()), Err));
+    }
+
+    /// Returns the stored alerts that lack accepted deliveries, with those added. A receipt is kept
+    /// until the state shows it.
+    pub fn unrecorded(&mut self, records: &Records) -> BTreeMap<String, Alert> {
+        self.channels
+            .retain(|name, channel| channel.in_flight.is_some() || records.receivers.contains_key(name));
+        let mut changed: BTreeMap<String, Alert> = BTreeMap::new();
+        self.receipts.retain(|(id, name), receipt| {
+            let Some(stored) = records.alerts.get(id).filter(|alert| receipt.is_missing_from(alert, name))
+            else {
+                return false;
+            };
+            let alert = changed.entry(id.clone()).or_insert_with(|| Alert::clone(stored));
+            match receipt.delivery {
+                Some(delivery) => {
+                    alert.deliveries.insert(name.clone(), delivery);
+                    if !alert.is_firing() {
+                        alert.owed.insert(name.clone());
+                    }
+                }
+                None => {
+                    alert.owed.remove(name);
+                }
+            }
+            true
+        });
+        changed
+    }
+
+    /// The receivers whose last delivery failed. After a failover, the alert stays until one succeeds.
+    pub fn failing_receivers(&self, records: &Records, now: Timestamp) -> Vec<Observation> {
+        let failing = |(name, receiver): (&String, &Receiver)| {
+            let error = match self.channel(name, receiver).and_then(|channel| channel.last.as_ref()) {
+                Some(result) => result.as_ref().err()?,
+                None => &records.firing(&Alert::id_of(RECEIVER_FAILING, None, name))?.details,
+            };
+            let has_work =
+                receiver.kind == Kind::Heartbeat || !self.due(records, name, receiver, now).is_empty();
+            let summary = format!("deliveries to receiver {name} are failing");
+            let alert = Alert::new(RECEIVER_FAILING, None, name, &summary).with_details(error);
+            has_work.then_some(Observation { alert, delay: FAILING_DELAY })
+        };
+        records.receivers.iter().filter_map(failing).collect()
+    }
+
+    /// `None` also if the receiver was replaced since the last delivery.
+    fn channel(&self, name: &str, receiver: &Receiver) -> Option<&Channel> {
+        self.channels.get(name).filter(|channel| channel.receiver_version == receiver.version)
+    }
+
+    fn due(&self, records: &Records, name: &str, receiver: &Receiver, now: Timestamp) -> Vec<Item> {
+        let is_audible = |alert: &Alert| alert.is_firing() && !records.is_silenced(alert, now.unix_ms);
+        let mut covered: BTreeMap<&str, Vec<&Alert>> = BTreeMap::new();
+        for alert in records.alerts.values().map(Arc::as_ref).filter(|alert| alert.app.is_some()) {
+            if let Some(cause) = &alert.covered_by
+                && receiver.selects(name, alert)
+                && is_audible(alert)
+            {
+                covered.entry(cause).or_default().push(alert);
+            }
+        }
+        let item = |alert: &Arc<Alert>| {
+            let covered = covered.get(alert.id.as_str()).map_or(&[][..], Vec::as_slice);
+            let is_due = if alert.is_firing() {
+                alert.covered_by.is_none()
+                    && (receiver.selects(name, alert) || !covered.is_empty())
+                    && now.unix_ms >= next_notification_ms(alert, covered, name, receiver)
+                    && is_audible(alert)
+            } else {
+                alert.owed.contains(name) && receiver.takes_alerts()
+            };
+            let apps = covered.iter().filter_map(|alert| alert.app.as_ref());
+            (is_due && !self.receipts.contains_key(&(alert.id.clone(), name.to_owned())))
+                .then(|| Item { alert: Arc::clone(alert), affected: apps.map(ToString::to_string).collect() })
+        };
+        records.alerts.values().filter_map(item).collect()
+    }
+}
+
+impl Receipt {
+    fn is_missing_from(&self, alert: &Alert, receiver: &str) -> bool {
+        alert.started_ms == self.started_ms
+            && match &self.delivery {
+                Some(delivery) => alert.deliveries.get(receiver) != Some(delivery),
+                None => alert.owed.contains(receiver),
+            }
+    }
+}
+
+/// The interval between repeats doubles up to a day. A change to the alert shortens it.
+fn next_notification_ms(alert: &Alert, covered: &[&Alert], name: &str, receiver: &Receiver) -> u64 {
+    let Some(last) = alert.deliveries.get(name).filter(|last| last.receiver_version == receiver.version)
+    else {
+        return 0;
+    };
+    let has_changed =
+        last.revision != alert.revision || covered.iter().any(|alert| alert.started_ms > last.at_ms);
+    let repeat_ms = doubled(receiver.interval_ms, last.count.saturating_sub(1)).min(REPEAT_MAX_MS);
+    last.at_ms + if has_changed { repeat_ms.min(UPDATE_INTERVAL_MS) } else { repeat_ms }
+}
+
+fn doubled(value: u64, times: u32) -> u64 {
+    value.saturating_mul(2u64.saturating_pow(times))
+}

@@ -1,0 +1,200 @@
+//! Rules for apps. Each fires once for a process, however many of its instances are affected.
+
+use super::cluster::{OUTAGE_WINDOW, Outages};
+use super::{ERROR_WINDOW, Inputs, Observation};
+use crate::alert::records::Alert;
+use crate::model::app::alert::{
+    AlertSpec, CRASH_LOOP, DEPLOY_FAILED, ERROR_RATIO, OOM, TOO_FEW_REPLICAS, percent,
+};
+use crate::model::app::{App, DeploymentStatus, Release, Strategy};
+use crate::model::ids::ProcessName;
+use crate::model::instance::{Desired, Exit, Instance, Phase};
+use crate::model::syntax::quantity::Span;
+use crate::usage::RequestTotals;
+use std::time::Duration;
+
+const CRASHES_MIN: u32 = 3;
+/// A crash loop ends after this much uptime.
+const STABLE_AFTER: Duration = Duration::from_secs(60);
+/// An OOM alert ends after this much uptime.
+const OOM_KEPT: Duration = Duration::from_secs(600);
+/// The previous release serves after a revert, so that alert need not wait for another deploy.
+const REVERT_KEPT: Duration = Duration::from_secs(24 * 3600);
+/// Fewer requests in the window say little about the ratio.
+const REQUESTS_MIN: u64 = 20;
+const OUTPUT_LINES: usize = 10;
+const OUTPUT_LINE_CHARS: usize = 180;
+
+pub(super) fn evaluate(inputs: &Inputs<'_>, outages: &Outages, found: &mut Vec<Observation>) {
+    let state = inputs.state;
+    let defaults = AlertSpec::default();
+    for app in state.apps.values().filter(|app| !app.stopped && !app.removing) {
+        found.extend(failed_deployment(inputs, app).map(Observation::from));
+        let releases: Vec<&Release> = state.current_releases(app).map(|release| &**release).collect();
+        let Some(target) = releases.first() else { continue };
+        let instances = state.instances_of(&app.key).map(|instance| &**instance);
+        let rules = AppRules {
+            inputs,
+            outages,
+            app,
+            spec: target.spec.alerts.as_ref().unwrap_or(&defaults),
+            releases: &releases,
+            instances: instances.filter(|instance| instance.desired == Desired::Run).collect(),
+        };
+        let mut cause = None;
+        for process in target.spec.processes.keys() {
+            let shortage = rules.too_few_replicas(process);
+            cause = cause.or_else(|| shortage.as_ref()?.alert.covered_by.clone());
+            found.extend(shortage);
+            found.extend(rules.crashes(process).into_iter().flatten().map(Observation::from));
+        }
+        found.extend(rules.error_ratio(cause));
+    }
+}
+
+struct AppRules<'a> {
+    inputs: &'a Inputs<'a>,
+    outages: &'a Outages,
+    app: &'a App,
+    spec: &'a AlertSpec,
+    /// The target, then the release that serves; often the same.
+    releases: &'a [&'a Release],
+    /// Those that should run.
+    instances: Vec<&'a Instance>,
+}
+
+impl AppRules<'_> {
+    fn too_few_replicas(&self, process: &ProcessName) -> Option<Observation> {
+        let state = self.inputs.state;
+        let wanted = self.required(process)?;
+        let instances = || self.instances.iter().copied().filter(|instance| instance.process == *process);
+        let ready = instances().filter(|instance| state.serves(instance)).count();
+        if ready >= wanted as usize {
+            return None;
+        }
+        let subject = format!("{}/{process}", self.app.key);
+        let summary = format!("{subject} has {ready} of {wanted} instances ready");
+        let mut alert =
+            Alert::new(TOO_FEW_REPLICAS, Some(&self.app.key), &subject, &summary).critical(ready == 0);
+        let is_failing = |instance: &&Instance| {
+            let is_unready = instance.observed.phase == Phase::Running && !instance.observed.ready;
+            (is_unready || instance.observed.phase == Phase::Backoff)
+                && self.outages.of_node(instance.node).is_none()
+        };
+        let failing = instances().find(is_failing);
+        // Instances that fail on live nodes are the app's own problem.
+        if failing.is_none() {
+            let lost = || instances().find_map(|instance| self.outages.of_node(instance.node));
+            let recent = || self.outages.recent(self.inputs.now, OUTAGE_WINDOW + self.spec.delay());
+            alert.covered_by = self.outages.covering(self.inputs, &alert.id).or_else(lost).or_else(recent);
+        }
+        let details = failing.map(describe).unwrap_or_default();
+        Some(Observation { alert: alert.with_details(&details), delay: self.spec.delay() })
+    }
+
+    /// The number of instances that must be ready; `None` while a deployment is responsible for them.
+    /// An autoscaled process that sleeps wants none.
+    fn required(&self, process: &ProcessName) -> Option<u32> {
+        self.app.serving?;
+        let wanted = |release: &&Release| {
+            let spec = release.spec.processes.get(process).filter(|spec| !spec.once);
+            spec.map_or(0, |spec| crate::scheduler::wanted(self.inputs.state, self.app, process, spec))
+        };
+        let wanted = self.releases.iter().map(wanted).min()?;
+        let policy = &self.releases.first()?.spec.deploy;
+        match (self.app.deployment, policy.strategy) {
+            (None, _) => Some(wanted),
+            (Some(_), Strategy::Recreate) => None,
+            (Some(_), _) => Some(wanted.saturating_sub(policy.max_unavailable.of_rounded_down(wanted))),
+        }
+    }
+
+    /// The crash-loop and OOM alerts. A release that is being deployed fails its deployment instead.
+    fn crashes(&self, process: &ProcessName) -> [Option<Alert>; 2] {
+        let App { key, deployment, serving, .. } = self.app;
+        let restarted = || {
+            self.instances.iter().copied().filter(|instance| {
+                instance.observed.last_exit.is_some()
+                    && instance.process == *process
+                    && instance.observed.phase != Phase::Stopped
+                    && (deployment.is_none() || *serving == Some(instance.release))
+                    && self.outages.of_node(instance.node).is_none()
+            })
+        };
+        let uptime = |instance: &Instance| {
+            instance.observed.started_at.map(|at| self.inputs.now.since(at)).unwrap_or_default()
+        };
+        let alert = |rule: &str, problem: &str, instance: &Instance| {
+            let subject = format!("{key}/{process}");
+            Alert::new(rule, Some(key), &subject, &format!("{subject} {problem}"))
+                .with_details(&describe(instance))
+        };
+        let looping = restarted().find(|instance| {
+            instance.observed.failures >= CRASHES_MIN
+                && !(instance.observed.ready && uptime(instance) >= STABLE_AFTER)
+        });
+        let killed = restarted().find(|instance| {
+            matches!(instance.observed.last_exit, Some(Exit::OutOfMemory { .. }))
+                && uptime(instance) < OOM_KEPT
+        });
+        [
+            looping.map(|instance| alert(CRASH_LOOP, "keeps crashing", instance).critical(true)),
+            killed.map(|instance| alert(OOM, "ran out of memory", instance)),
+        ]
+    }
+
+    /// Ends at half the threshold, so that a ratio near it does not flap. `cause` is the outage that
+    /// covers a shortage of the app.
+    fn error_ratio(&self, cause: Option<String>) -> Option<Observation> {
+        let (key, threshold) = (&self.app.key, self.spec.error_threshold());
+        let RequestTotals { requests, errors } = (self.inputs.requests)(key).unwrap_or_default();
+        let lacks_samples = self.inputs.led_for < ERROR_WINDOW && requests < REQUESTS_MIN;
+        if errors == 0 && !lacks_samples {
+            return None;
+        }
+        let points = errors.saturating_mul(10_000) / requests.max(1);
+        let holds = match self.inputs.records.firing(&Alert::id_of(ERROR_RATIO, Some(key), key.app.as_str()))
+        {
+            Some(_) => lacks_samples || points * 2 >= u64::from(threshold),
+            None => requests >= REQUESTS_MIN && points >= u64::from(threshold),
+        };
+        holds.then(|| {
+            let summary = format!("{key} has an error ratio of {} or more", percent(threshold));
+            let details = format!(
+                "{errors} of {requests} requests in {} got a 5xx status or no response",
+                Span(ERROR_WINDOW)
+            );
+            let alert = Alert::new(ERROR_RATIO, Some(key), key.app.as_str(), &summary).with_details(&details);
+            let covered_by = cause.or_else(|| self.outages.recent(self.inputs.now, ERROR_WINDOW));
+            Observation { alert: Alert { covered_by, ..alert.critical(true) }, delay: self.spec.delay() }
+        })
+    }
+}
+
+/// The instance's state and its last output.
+fn describe(instance: &Instance) -> String {
+    let observed = &instance.observed;
+    let exit = observed.last_exit.as_ref().map(|exit| format!("last exit: {exit}")).unwrap_or_default();
+    let facts: Vec<&str> =
+        [observed.message.as_str(), &exit].into_iter().filter(|fact| !fact.is_empty()).collect();
+    let tail = observed.log_tail.iter().skip(observed.log_tail.len().saturating_sub(OUTPUT_LINES));
+    let lines: Vec<String> = tail.map(|line| line.chars().take(OUTPUT_LINE_CHARS).collect()).collect();
+    format!("{}: {}\n{}", instance.name(), facts.join("; "), lines.join("\n"))
+}
+
+/// Fires until a later deployment succeeds.
+fn failed_deployment(inputs: &Inputs<'_>, app: &App) -> Option<Alert> {
+    let deployments = inputs.state.deployments_of(&app.key);
+    let last = deployments
+        .filter(|deployment| deployment.status.is_over() && deployment.status != DeploymentStatus::Cancelled)
+        .last()?;
+    let is_recent = last.finished_at.is_some_and(|at| inputs.now.since(at) < REVERT_KEPT);
+    let outcome = match last.status {
+        DeploymentStatus::Failed => "",
+        DeploymentStatus::Reverted if is_recent => " and was reverted",
+        _ => return None,
+    };
+    let summary = format!("the deployment of {} release {} failed{outcome}", app.key, last.release);
+    let alert = Alert::new(DEPLOY_FAILED, Some(&app.key), app.key.app.as_str(), &summary);
+    Some(Alert { incident: last.id.0, ..alert.with_details(&last.message) })
+}

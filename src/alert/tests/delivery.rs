@@ -1,0 +1,85 @@
+//! Repeats, retries, silences and heartbeats.
+
+use super::{Cluster, HOUR, MINUTE, NOTHING};
+use crate::alert::receiver::{Kind, Receiver};
+use crate::alert::records::Silence;
+use crate::model::cluster::node::NodeStatus::{Down, Up};
+
+const FIRING: &str = "ops firing node-down b2";
+const RESOLVED: &str = "ops resolved node-down b2";
+
+fn node_silence() -> Silence {
+    Silence { subject: "b2".into(), ..Silence::default() }
+}
+
+#[test]
+fn repeats_double_up_to_a_day_across_failovers() {
+    let mut cluster = Cluster::new();
+    cluster.set_node(4, Down);
+    assert_eq!(cluster.run(MINUTE), [FIRING]);
+    for hours in [1, 2, 4, 8, 16, 24, 24] {
+        cluster.fail_over();
+        assert_eq!(cluster.run(hours * HOUR - 5 * MINUTE), NOTHING, "before {hours} h");
+        assert_eq!(cluster.run(5 * MINUTE), [FIRING], "after {hours} h");
+    }
+}
+
+#[test]
+fn a_silence_holds_back_notifications_until_it_expires() {
+    let mut cluster = Cluster::new();
+    cluster.silence(node_silence(), 10 * MINUTE);
+    cluster.set_node(4, Down);
+    assert_eq!(cluster.run(2 * MINUTE), NOTHING);
+    cluster.set_node(4, Up);
+    assert_eq!(cluster.run(2 * MINUTE), NOTHING, "nobody heard of it");
+    cluster.set_node(4, Down);
+    assert_eq!(cluster.run(5 * MINUTE), NOTHING);
+    assert_eq!(cluster.run(2 * MINUTE), [FIRING]);
+    assert_eq!(cluster.events.last().unwrap(), "silence 1 for all alerts of b2 expired");
+}
+
+#[test]
+fn a_silenced_alert_still_resolves_where_it_was_announced() {
+    let mut cluster = Cluster::new();
+    cluster.set_node(4, Down);
+    assert_eq!(cluster.run(MINUTE), [FIRING]);
+    cluster.silence(node_silence(), 24 * HOUR);
+    assert_eq!(cluster.run(3 * HOUR), NOTHING);
+    cluster.set_node(4, Up);
+    assert_eq!(cluster.run(MINUTE), [RESOLVED]);
+}
+
+#[test]
+fn a_failing_receiver_is_reported_to_the_others_and_catches_up() {
+    let mut cluster = Cluster::new();
+    cluster.add_receiver("mail", Receiver::default());
+    cluster.failing.push("mail");
+    cluster.set_node(4, Down);
+    assert_eq!(cluster.run(2 * MINUTE), [FIRING, "ops firing receiver-failing mail"]);
+    cluster.fail_over();
+    cluster.set_node(4, Up);
+    assert_eq!(cluster.run(5 * MINUTE), [RESOLVED]);
+    cluster.failing.clear();
+    assert_eq!(cluster.run(2 * MINUTE), ["mail resolved node-down b2", "ops resolved receiver-failing mail"]);
+}
+
+#[test]
+fn a_replaced_receiver_hears_of_firing_alerts_again() {
+    let mut cluster = Cluster::new();
+    cluster.set_node(4, Down);
+    assert_eq!(cluster.run(MINUTE), [FIRING]);
+    cluster.add_receiver("ops", Receiver::default());
+    assert_eq!(cluster.run(MINUTE), [FIRING]);
+}
+
+#[test]
+fn heartbeats_keep_their_interval_ignore_silences_and_write_nothing() {
+    let mut cluster = Cluster::new();
+    cluster.add_receiver(
+        "watch",
+        Receiver { kind: Kind::Heartbeat, interval_ms: 60_000, ..Receiver::default() },
+    );
+    cluster.silence(Silence::default(), HOUR);
+    assert_eq!(cluster.run(5 * MINUTE), ["watch heartbeat"; 5]);
+    assert_eq!(cluster.writes, 0);
+}

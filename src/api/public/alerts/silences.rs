@@ -1,0 +1,189 @@
+//! Adds and ends silences, and resolves their targets.
+
+use crate::alert::records::{Alert, RECEIVERS, Records, SILENCES, Silence};
+use crate::alert::rule_names;
+use crate::api::public::workloads::target;
+use crate::api::{Api, Fault, tenant};
+use crate::clock;
+use crate::model::ClusterState;
+use crate::model::app::alert::APP_RULES;
+use crate::model::cluster::condition::Kind;
+use crate::model::cluster::settings::SettingChange;
+use crate::model::command::Action;
+use crate::model::ids::{AppKey, AppName, TenantName};
+use crate::model::ingress::certificates::{acme_key, manual_key};
+use crate::model::syntax::quantity::Span;
+use crate::model::syntax::suggest::nearest;
+use crate::proto::v1;
+use std::time::Duration;
+
+const DEFAULT_MS: u64 = 3_600_000;
+/// A rule that is never wanted belongs in the manifest's `disable`.
+const DURATION_MAX_MS: u64 = 90 * 24 * 3_600_000;
+const SILENCES_MAX: usize = 1000;
+const REASON_BYTES_MAX: usize = 500;
+/// The length of the ids that `alert ls` shows.
+const ID_PREFIX_MIN: usize = 8;
+
+impl Api {
+    pub(super) async fn add_silence(
+        &self,
+        request: v1::SilenceAlertsRequest,
+    ) -> Result<v1::AlertSilence, Fault> {
+        let duration_ms = if request.duration_ms == 0 { DEFAULT_MS } else { request.duration_ms };
+        if duration_ms > DURATION_MAX_MS {
+            return Err(Fault::Invalid("a silence lasts at most 90d".into()));
+        }
+        if request.reason.len() > REASON_BYTES_MAX || request.reason.contains(char::is_control) {
+            return Err(Fault::Invalid(format!(
+                "the reason must be one line of at most {REASON_BYTES_MAX} bytes"
+            )));
+        }
+        let state = self.view(false).await?.state;
+        let records = Records::of(&state);
+        if records.silences.len() >= SILENCES_MAX {
+            return Err(Fault::Invalid(format!("the limit is {SILENCES_MAX} silences: end one first")));
+        }
+        let created_ms = self.store.now().unix_ms;
+        let silence = Silence {
+            created_ms,
+            ends_ms: created_ms + duration_ms,
+            created_by: self.by(),
+            reason: request.reason.clone(),
+            ..matcher(&state, &records, &request)?
+        };
+        let id = hex::encode(clock::random_bytes::<4>());
+        let what = format!(
+            "was set by {} and lasts {}",
+            silence.created_by,
+            Span(Duration::from_millis(duration_ms))
+        );
+        let changes = vec![SettingChange::json(format!("{SILENCES}{id}"), &silence).if_version(0)];
+        let action = Action::Record { changes, notices: vec![silence.notice(&id, &what)] };
+        self.store.propose(&silence.created_by, action).await?;
+        Ok(to_wire(&records, &id, &silence))
+    }
+
+    pub(super) async fn end_silence(&self, id: &str) -> Result<v1::AlertSilence, Fault> {
+        let records = Records::of(&self.view(false).await?.state);
+        let silence = records.silences.get(id);
+        let silence = silence
+            .ok_or_else(|| Fault::NotFound(format!("there is no silence {id}: see `nodectl alert ls`")))?;
+        let by = self.by();
+        let notices = vec![silence.notice(id, &format!("was ended by {by}"))];
+        let changes = vec![SettingChange::remove(format!("{SILENCES}{id}"))];
+        self.store.propose(&by, Action::Record { changes, notices }).await?;
+        Ok(to_wire(&records, id, silence))
+    }
+}
+
+pub(super) fn to_wire(records: &Records, id: &str, silence: &Silence) -> v1::AlertSilence {
+    let matches = records.alerts.values().filter(|alert| alert.is_firing() && silence.matches(alert));
+    v1::AlertSilence {
+        id: id.to_owned(),
+        app: silence.app.as_ref().map(|key| key.app.to_string()).unwrap_or_default(),
+        rule: silence.rule.clone(),
+        subject: silence.subject.clone(),
+        created_at_ms: silence.created_ms,
+        ends_at_ms: silence.ends_ms,
+        created_by: silence.created_by.clone(),
+        reason: silence.reason.clone(),
+        matches: matches.count() as u32,
+    }
+}
+
+/// Refuses a target that does not exist, since a typo would silence nothing.
+fn matcher(
+    state: &ClusterState,
+    records: &Records,
+    request: &v1::SilenceAlertsRequest,
+) -> Result<Silence, Fault> {
+    let v1::SilenceAlertsRequest { app, rule, subject, alert_id, all, .. } = request;
+    let tenant = tenant(&request.tenant)?;
+    if *all != [app, rule, subject, alert_id].iter().all(|field| field.is_empty()) {
+        return Err(Fault::Invalid(
+            "name an alert, app, node or --rule to silence, or else use --all".into(),
+        ));
+    }
+    if !rule.is_empty() && !rule_names().any(|name| name == rule.as_str()) {
+        let hint = match nearest(rule, rule_names().collect::<Vec<&str>>()) {
+            Some(near) => format!("did you mean {near}?"),
+            None => format!("use {}", rule_names().collect::<Vec<_>>().join(", ")),
+        };
+        return Err(Fault::Invalid(format!("there is no rule {rule}: {hint}")));
+    }
+    let id = if alert_id.is_empty() { subject } else { alert_id };
+    let mut alerts = records
+        .alerts
+        .values()
+        .filter(|alert| id.len() >= ID_PREFIX_MIN && alert.id.starts_with(id.as_str()));
+    match (alerts.next(), alerts.next()) {
+        (Some(alert), None) => {
+            let Alert { app, rule, subject, .. } = Alert::clone(alert);
+            return Ok(Silence { app, rule, subject, ..Silence::default() });
+        }
+        (Some(_), Some(_)) => {
+            return Err(Fault::Invalid(format!("several alerts start with {id}: use the full id")));
+        }
+        _ if !alert_id.is_empty() => {
+            return Err(Fault::NotFound(format!("there is no alert {id}: see `nodectl alert ls`")));
+        }
+        _ => {}
+    }
+    let (app, subject) = match (app.as_str(), subject.as_str()) {
+        ("", "") => (None, String::new()),
+        ("", subject) => resolve(state, &tenant, subject, rule)?,
+        (app, part) => {
+            let part = part.rsplit('/').next().filter(|part| !part.is_empty() && *part != app);
+            resolve_in_app(state, &tenant, app, part)?
+        }
+    };
+    Ok(Silence { app, rule: rule.clone(), subject, ..Silence::default() })
+}
+
+/// Returns the app and the subject that `text` names.
+fn resolve(
+    state: &ClusterState,
+    tenant: &TenantName,
+    text: &str,
+    rule: &str,
+) -> Result<(Option<AppKey>, String), Fault> {
+    if let Some((app, part)) = text.split_once('/') {
+        return resolve_in_app(state, tenant, app, Some(part));
+    }
+    let key = AppName::new(text).ok().map(|app| AppKey { tenant: tenant.clone(), app });
+    let app = key.filter(|key| state.app(key).is_some());
+    let keys = [manual_key(text), acme_key(text), format!("{RECEIVERS}{text}")];
+    let is_of_cluster =
+        state.nodes.values().any(|node| node.name.as_str() == text || node.zone.as_str() == text)
+            || keys.iter().any(|key| state.setting(key).is_some());
+    let is_app_rule = APP_RULES.contains(&rule)
+        || matches!(Kind::from_name(rule), Some(Kind::ImageUnavailable | Kind::VolumeStranded));
+    match (app, is_of_cluster) {
+        (Some(_), true) if rule.is_empty() => Err(Fault::Invalid(format!(
+            "{text} names an app and also a node, zone, certificate or receiver: use --app {text}, or add --rule"
+        ))),
+        (Some(app), _) if is_app_rule || rule.is_empty() => Ok((Some(app), String::new())),
+        (_, true) if !is_app_rule => Ok((None, text.to_owned())),
+        (None, false) if rule_names().any(|name| name == text) => {
+            Err(Fault::Invalid(format!("{text} is a rule: use --rule {text}")))
+        }
+        (None, false) => Err(Fault::NotFound(format!(
+            "there is no alert, app, node, zone, certificate or receiver {text}: see `nodectl alert ls`"
+        ))),
+        _ => Err(Fault::Invalid(format!("the rule {rule} does not apply to {text}: remove --rule"))),
+    }
+}
+
+/// `part` is a process or a job.
+fn resolve_in_app(
+    state: &ClusterState,
+    tenant: &TenantName,
+    app: &str,
+    part: Option<&str>,
+) -> Result<(Option<AppKey>, String), Fault> {
+    let app = target::app(state, tenant, &target::app_name(app)?)?;
+    let Some(part) = part else { return Ok((Some(app.key.clone()), String::new())) };
+    target::process(state, app, &target::process_name(part)?)?;
+    Ok((Some(app.key.clone()), format!("{}/{part}", app.key)))
+}
