@@ -136,6 +136,13 @@ pub enum Action {
         app: AppKey,
         counts: BTreeMap<ProcessName, u32>,
     },
+    /// Changes autoscaled counts. Each decision stands or falls alone.
+    Autoscale(Vec<super::app::autoscale::ScalingDecision>),
+    /// Removes the counts that `Scale` set on autoscaled processes.
+    ResumeAutoscaling {
+        app: AppKey,
+        processes: Vec<ProcessName>,
+    },
     /// All of the app, one process, or one slot.
     Restart {
         app: AppKey,

@@ -106,8 +106,8 @@ fn figures_are_summed_by_app_release_and_node_and_kept_as_a_series() {
         assert_eq!(rounded(figures), expected);
     }
     assert_eq!(rounded(current.nodes[1].figures)[..3], [250.0, 1.0, 10.0]);
-    for (merged, count) in [(1, 4), (4, 2)] {
-        let points = fixture.history.points(&key("shop"), Duration::from_secs(60), merged);
+    for (merged, count) in [(1, 8), (4, 2)] {
+        let points = fixture.history.points(&key("shop"), Duration::from_secs(120), merged);
         assert_eq!(points.len(), count);
         assert_eq!(u128::from(points[1].at_ms - points[0].at_ms), History::step(merged).as_millis());
         assert!(points.iter().all(|point| rounded(point.figures) == expected), "{points:?}");

@@ -1,1 +1,126 @@
-//! Autoscale.
+//! Autoscaling, sleeping and waking, and `top`, with real containers and requests.
+
+use crate::harness::{Node, get, on_own_network, text, wait_for};
+use crate::image;
+use crate::stage::{SOON, with_nodes};
+use crate::workers;
+use serde_json::Value;
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::process::Output;
+use std::time::Duration;
+
+const HTTPD: [&str; 6] = ["httpd", "-f", "-p", "8080", "-h", "/www"];
+const SLEEPY: &str = "autoscale = { min = 0, max = 1, idle_after = '1s' }";
+
+fn deploy(node: &Node, app: &str, lines: &str) -> Output {
+    let manifest = node.data.with_file_name("nodectl.toml");
+    let content = format!("app = '{app}'\nimage = 'shop:1'\n[process.web]\nport = 8080\n{lines}\n");
+    std::fs::write(&manifest, content).unwrap();
+    node.run(&["deploy", "-f", manifest.to_str().unwrap()])
+}
+
+fn wait_until_asleep(status: impl Fn() -> Value) {
+    wait_for("the app to sleep", SOON, || match &status()["apps"][0] {
+        app if app["state"] == "asleep" && app["instances"] == serde_json::json!([]) => Ok(()),
+        app => Err(app.to_string()),
+    });
+}
+
+#[test]
+fn an_app_follows_its_load_sleeps_and_is_woken_by_http_and_tcp() {
+    on_own_network(|| {
+        let node = Node::start();
+        let archive = image::busybox(node.data.parent().unwrap(), "shop:1", &HTTPD);
+        node.ok(&["image", "load", archive.to_str().unwrap()]);
+        let policy = "autoscale = { min = 0, max = 3, rate = 1, down_after = '1s', idle_after = '1s' }";
+        for (app, lines) in [
+            ("shop", format!("{policy}\nhealth = {{ http = '/', interval = '100ms' }}")),
+            ("db", format!("{SLEEPY}\n[[tcp]]\nprocess = 'web'\nport = 5432\npublic_port = 15432")),
+            ("client", String::new()),
+        ] {
+            let output = deploy(&node, app, &lines);
+            assert!(output.status.success(), "{output:?}");
+        }
+        let status = |app| node.json(&["status", app]);
+        wait_until_asleep(|| status("shop"));
+        wait_until_asleep(|| status("db"));
+        assert!(node.ok(&["why", "shop"]).contains("is asleep: the next request starts it"));
+
+        let mut stream = TcpStream::connect("127.0.0.1:15432").unwrap();
+        stream.set_read_timeout(Some(Duration::from_secs(SOON))).unwrap();
+        stream.write_all(b"GET / HTTP/1.0\r\n\r\n").unwrap();
+        let mut response = String::new();
+        stream.read_to_string(&mut response).unwrap();
+        assert!(response.contains("hello from busybox"), "{response}");
+        drop(stream);
+
+        let page = node.ok(&["exec", "client", "--", "wget", "-qO-", "http://shop.internal/"]);
+        assert_eq!(page, "hello from busybox\n");
+        wait_for("three instances", SOON, || {
+            (0..5).for_each(|_| assert_eq!(get("shop.localhost", "/").unwrap().status, 200));
+            let top = node.json(&["top", "shop"]);
+            let (app, usage) = (&top["apps"][0], &top["apps"][0]["usage"]);
+            let is_measured = |name| usage[name].as_f64().is_some_and(|value| value > 0.0);
+            let is_done = app["processes"][0]["ready"] == 3
+                && ["cpu_milli", "memory_bytes", "requests_per_second", "latency_p95_ms"]
+                    .into_iter()
+                    .all(is_measured);
+            is_done.then_some(()).ok_or(top.to_string())
+        });
+        let events = node.ok(&["events", "shop"]);
+        for expected in
+            ["from 1 to 0: no requests for 1s", "from 0 to 1: a request is waiting", "the request rate is"]
+        {
+            assert!(events.contains(expected), "{events}");
+        }
+
+        node.ok(&["scale", "web=2", "-a", "shop"]);
+        assert!(node.ok(&["why", "shop"]).contains("is held at 2"));
+        node.ok(&["scale", "web=auto", "-a", "shop"]);
+        assert_eq!(status("shop")["apps"][0]["processes"][0]["count_from"], "autoscale");
+        let refused = node.run(&["scale", "web=auto", "-a", "client"]);
+        assert!(text(&refused.stderr).contains("has no autoscaling policy"), "{refused:?}");
+
+        wait_until_asleep(|| status("db"));
+        let broken =
+            deploy(&node, "db", &format!("{SLEEPY}\nhealth = {{ http = '/missing', grace = '1s' }}"));
+        assert!(!broken.status.success(), "a deploy while asleep was not checked: {broken:?}");
+        assert_eq!(get("db.localhost", "/").unwrap().status, 200);
+    });
+}
+
+#[test]
+#[ignore = "long: just test-full"]
+fn a_worker_wakes_an_app_and_a_new_leader_has_its_usage() {
+    with_nodes(6, |stage| {
+        stage.wait_for_voters(5);
+        let (leader, follower) = (stage.leader(), stage.followers().remove(0));
+        let address = stage.addresses()[&workers::worker(stage)];
+        workers::deploy(stage, &follower, "shop", SLEEPY, "");
+        let json = |verb| {
+            serde_json::from_str::<Value>(&stage.ok_at(&follower, &[verb, "shop", "-o", "json"])).unwrap()
+        };
+        let burst = || {
+            let inside = stage.inside();
+            std::thread::scope(|scope| {
+                for _ in 0..20 {
+                    scope.spawn(|| {
+                        inside.enter();
+                        workers::get_at(address, "shop.localhost").unwrap();
+                    });
+                }
+            });
+        };
+        wait_until_asleep(|| json("status"));
+        burst();
+        wait_for("a follower to know the worker's requests", SOON, || match json("top") {
+            top if top["apps"][0]["usage"]["requests_per_second"].as_f64() > Some(0.0) => Ok(()),
+            top => Err(top.to_string()),
+        });
+        wait_until_asleep(|| json("status"));
+        stage.chaos(&format!("kill {leader}"));
+        burst();
+        wait_until_asleep(|| json("status"));
+    });
+}

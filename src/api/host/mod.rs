@@ -36,6 +36,11 @@ pub trait Host: Send + Sync + 'static {
         super::IngressStatus::default()
     }
 
+    /// The usage reports that this server has received.
+    fn usage(&self) -> crate::usage::History {
+        crate::usage::History::default()
+    }
+
     /// The repositories that take a `git push`.
     fn git(&self) -> Option<std::sync::Arc<crate::git::Receiver>> {
         None

@@ -228,6 +228,16 @@ impl v1::agents_server::Agents for Api {
         }))
     }
 
+    async fn report_usage(&self, request: Request<v1::UsageReport>) -> Result<Response<v1::Nothing>, Status> {
+        self.record_usage(node_of(&request)?, request.into_inner());
+        Ok(Response::new(v1::Nothing {}))
+    }
+
+    async fn wake(&self, request: Request<v1::WakeRequest>) -> Result<Response<v1::Nothing>, Status> {
+        self.wake_process(request.into_inner()).await?;
+        Ok(Response::new(v1::Nothing {}))
+    }
+
     async fn membership(
         &self,
         request: Request<v1::Nothing>,

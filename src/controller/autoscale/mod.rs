@@ -5,6 +5,9 @@
 //! count, and so does the time before this leader's term. Waking is not decided here, because it
 //! must not wait for a step: see `ClusterState::plan_wake`.
 
+#[cfg(test)]
+mod tests;
+
 use crate::model::ClusterState;
 use crate::model::app::autoscale::{AutoscaledProcess, Demand, Load, ScalingDecision};
 use crate::model::ids::ProcessKey;

@@ -106,6 +106,10 @@ impl Host for LocalHost {
         Some(self.git.clone())
     }
 
+    fn usage(&self) -> crate::usage::History {
+        self.usage.clone()
+    }
+
     fn ingress(&self) -> crate::api::IngressStatus {
         self.ingress.borrow().clone()
     }

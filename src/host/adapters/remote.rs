@@ -66,6 +66,10 @@ impl Host for ClusterHost {
         self.here.git()
     }
 
+    fn usage(&self) -> crate::usage::History {
+        self.here.usage()
+    }
+
     fn ingress(&self) -> crate::api::IngressStatus {
         self.here.ingress()
     }

@@ -91,6 +91,7 @@ impl ClusterState {
             };
             self.releases.insert((key.clone(), number), Arc::new(release));
         }
+        self.carry_autoscaled_counts(fx, &mut app, spec);
         if *reset_scale {
             app.scale.clear();
         }
@@ -115,6 +116,7 @@ impl ClusterState {
             self.check_undivided(&app, &release.spec)?;
         }
         self.make_way(fx, &app, number, force)?;
+        self.carry_autoscaled_counts(fx, &mut app, &release.spec);
         let message = format!("v{number} ({}) is being deployed again: a rollback", release.image_name);
         let deployment = self.begin(fx, app, number, &release.spec, message, has_served);
         Ok(Reply::Deployed { release: number, deployment, reused: true })

@@ -4,6 +4,7 @@
 //! People's commands are here; releases and deployments in `deploy.rs`, the controller's changes and
 //! the agents' reports in `changes.rs`.
 
+mod autoscale;
 pub(super) mod changes;
 pub(super) mod configs;
 pub(super) mod deploy;
@@ -146,6 +147,8 @@ impl ClusterState {
             Action::Deploy { .. } => self.deploy(fx),
             Action::Rollback { app, release, force } => self.roll_back(fx, app, *release, *force),
             Action::Scale { app, counts } => self.scale(fx, app, counts),
+            Action::Autoscale(decisions) => Ok(self.autoscale(fx, decisions)),
+            Action::ResumeAutoscaling { app, processes } => self.resume_autoscaling(fx, app, processes),
             Action::Restart { app, process, slot } => self.restart(fx, app, process.as_ref(), *slot),
             Action::SetStopped { app, stopped } => self.set_stopped(fx, app, *stopped),
             Action::RemoveApp { app, volumes } => self.remove_app(fx, app, *volumes),

@@ -2,6 +2,7 @@
 
 use super::{Error, millis, ms, name, timestamp};
 use crate::model::app::autoscale::{AutoscaleSpec, Autoscaled, ScalingDecision};
+use crate::model::command::Action;
 use crate::model::ids::{AppKey, ProcessKey, ProcessName};
 use crate::proto::v1;
 use std::collections::BTreeMap;
@@ -77,5 +78,53 @@ impl TryFrom<v1::ScalingDecision> for ScalingDecision {
         let app = AppKey::try_from(v1::AppKey { tenant, app })?;
         let process = ProcessKey { app, process: name(ProcessName::new(&process), "process")? };
         Ok(Self { process, from, to, reason })
+    }
+}
+
+pub(super) fn resume_to_wire(app: &AppKey, processes: &[ProcessName]) -> v1::ResumeAutoscaling {
+    v1::ResumeAutoscaling {
+        tenant: app.tenant.to_string(),
+        app: app.app.to_string(),
+        processes: processes.iter().map(ToString::to_string).collect(),
+    }
+}
+
+pub(super) fn resume_from_wire(wire: v1::ResumeAutoscaling) -> Result<Action, Error> {
+    let processes = wire.processes.iter().map(|process| name(ProcessName::new(process), "processes"));
+    let processes = processes.collect::<Result<_, _>>()?;
+    let app = AppKey::try_from(v1::AppKey { tenant: wire.tenant, app: wire.app })?;
+    Ok(Action::ResumeAutoscaling { app, processes })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::command::Command;
+    use crate::scheduler::tests::world::key;
+
+    #[test]
+    fn policies_counts_and_commands_survive_the_wire() {
+        let policy = AutoscaleSpec {
+            min: 0,
+            max: 2,
+            cpu_percent: Some(3),
+            memory_percent: Some(4),
+            concurrency: Some(5),
+            rate_milli: Some(6),
+            down_after: Duration::from_secs(7),
+            idle_after: Duration::from_secs(8),
+        };
+        assert_eq!(AutoscaleSpec::try_from(v1::AutoscaleSpec::from(&policy)), Ok(policy));
+        let web = ProcessName::new("web").unwrap();
+        let counts = [(web.clone(), Autoscaled { count: 3, at: timestamp(9), reason: "load".into() })].into();
+        assert_eq!(counts_from_wire(counts_to_wire(&counts)), Ok(counts));
+        let process = ProcessKey { app: key("shop"), process: web.clone() };
+        for action in [
+            Action::Autoscale(vec![ScalingDecision { process, from: 1, to: 2, reason: "load".into() }]),
+            Action::ResumeAutoscaling { app: key("shop"), processes: vec![web] },
+        ] {
+            let command = Command::new(timestamp(1), "test", action);
+            assert_eq!(Command::try_from(v1::Command::from(&command)), Ok(command));
+        }
     }
 }

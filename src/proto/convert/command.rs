@@ -1,5 +1,6 @@
 //! Protobuf conversions for log commands.
 
+use super::autoscale::{resume_from_wire, resume_to_wire};
 use super::config::{reads_from_wire, reads_to_wire, set_config_to_wire, set_config_values};
 use super::members::hash;
 use super::secret::{items_from_wire, items_to_wire};
@@ -129,6 +130,12 @@ fn action_to_wire(action: &Action) -> Wire {
         }
         Action::CancelDeployment { app } => {
             Wire::CancelDeployment(v1::CancelDeployment { app: Some(app.into()) })
+        }
+        Action::Autoscale(decisions) => {
+            Wire::Autoscale(v1::ScalingDecisions { decisions: decisions.iter().map(Into::into).collect() })
+        }
+        Action::ResumeAutoscaling { app, processes } => {
+            Wire::ResumeAutoscaling(resume_to_wire(app, processes))
         }
         Action::Promote { app } => Wire::Promote(v1::Promote { app: Some(app.into()) }),
         Action::SetPaused { app, paused } => {
@@ -288,6 +295,8 @@ fn action_from_wire(action: Wire) -> Result<Action, Error> {
         Wire::CancelDeployment(a) => {
             Action::CancelDeployment { app: required(a.app, "cancel_deployment.app")? }
         }
+        Wire::Autoscale(a) => Action::Autoscale(list(a.decisions, "autoscale.decisions")?),
+        Wire::ResumeAutoscaling(a) => resume_from_wire(a).within("resume_autoscaling")?,
         Wire::Promote(a) => Action::Promote { app: required(a.app, "promote.app")? },
         Wire::SetPaused(a) => Action::SetPaused { app: required(a.app, "set_paused.app")?, paused: a.paused },
         Wire::SetTraffic(a) => Action::SetTraffic {

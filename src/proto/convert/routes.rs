@@ -114,6 +114,7 @@ fn service_to_wire((key, service): (&ProcessKey, &Service)) -> v1::WireService {
         leaving: service.leaving,
         shares: service.shares.iter().map(|(release, share)| (release.0, *share)).collect(),
         sticky: service.sticky,
+        on_demand: service.on_demand,
     }
 }
 
@@ -135,7 +136,8 @@ fn service(wire: v1::WireService) -> Result<(ProcessKey, Service), Error> {
     let backends: Result<Vec<_>, Error> = wire.backends.into_iter().map(backend).collect();
     let shares = wire.shares.into_iter().map(|(release, share)| (ReleaseNumber(release), share)).collect();
     let (expected, leaving, sticky) = (wire.expected, wire.leaving, wire.sticky);
-    let service = Service { backends: backends?, expected, leaving, shares, sticky, on_demand: false };
+    let service =
+        Service { backends: backends?, expected, leaving, shares, sticky, on_demand: wire.on_demand };
     Ok((required(wire.key, "key")?, service))
 }
 

@@ -26,7 +26,7 @@ impl Api {
                 lines.push(format!("{key} was set to {} {age} ago: {}", process.count(), last.reason));
             }
             lines.extend(
-                reading(state, &History::default(), process).iter().map(|text| format!("{key} {text}")),
+                reading(state, &self.host.usage(), process).iter().map(|text| format!("{key} {text}")),
             );
         }
         lines

@@ -6,7 +6,8 @@ use super::workloads::target;
 use crate::api::{Api, Fault, tenant};
 use crate::model::ClusterState;
 use crate::model::app::App;
-use crate::model::ids::ProcessName;
+use crate::model::command::Action;
+use crate::model::ids::{AppKey, NodeId, ProcessKey, ProcessName};
 use crate::proto::v1;
 use crate::scheduler::explain::wanted;
 use crate::usage::{History, Query, RETENTION};
@@ -30,7 +31,7 @@ impl v1::usage_server::Usage for Api {
             with_releases: !request.app.is_empty(),
             wanted: &|app: &App, process: &ProcessName| wanted(&state, app, process),
         };
-        Ok(Response::new(History::default().current(&state, &query)))
+        Ok(Response::new(self.host.usage().current(&state, &query)))
     }
 
     async fn history(
@@ -41,7 +42,7 @@ impl v1::usage_server::Usage for Api {
         let window =
             if request.window_ms == 0 { RETENTION } else { Duration::from_millis(request.window_ms) };
         let merged = if request.app.is_empty() { OVERVIEW_STEPS_MERGED } else { 1 };
-        let history = History::default();
+        let history = self.host.usage();
         let apps = select(&state, &request.tenant, &request.app)?.into_iter().take(OVERVIEW_APPS_MAX);
         let series = apps.map(|app| v1::UsageSeries {
             app: app.key.app.to_string(),
@@ -59,4 +60,38 @@ fn select<'a>(state: &'a ClusterState, tenant_name: &str, app: &str) -> Result<V
         return Ok(state.apps.values().map(|app| &**app).filter(|app| app.key.tenant == tenant).collect());
     }
     Ok(vec![&**target::app(state, &tenant, &target::app_name(app)?)?])
+}
+
+impl Api {
+    /// Answers `nodectl scale PROCESS=auto`.
+    pub(in crate::api) async fn resume_autoscaling(
+        &self,
+        request: v1::ScaleRequest,
+    ) -> Result<Response<v1::ChangeReply>, Status> {
+        if !request.counts.is_empty() {
+            return Err(
+                Fault::Invalid("use separate commands for PROCESS=auto and PROCESS=COUNT".into()).into()
+            );
+        }
+        let app = AppKey { tenant: tenant(&request.tenant)?, app: target::app_name(&request.app)? };
+        let processes = request.autoscale.iter().map(|name| target::process_name(name));
+        let processes = processes.collect::<Result<_, Fault>>()?;
+        self.change(Action::ResumeAutoscaling { app, processes }).await
+    }
+
+    pub(in crate::api) fn record_usage(&self, node: NodeId, report: v1::UsageReport) {
+        self.host.usage().record(&self.store.view().state, node, report);
+    }
+
+    /// Starts a process if it is asleep, and does nothing otherwise.
+    pub(in crate::api) async fn wake_process(&self, request: v1::WakeRequest) -> Result<(), Fault> {
+        let app = AppKey::try_from(request.app.unwrap_or_default());
+        let app = app.map_err(|error| Fault::Invalid(error.to_string()))?;
+        let key = ProcessKey { app, process: target::process_name(&request.process)? };
+        let decision = self.store.view().state.plan_wake(&key);
+        if let Some(decision) = decision {
+            self.store.propose("autoscaler", Action::Autoscale(vec![decision])).await?;
+        }
+        Ok(())
+    }
 }

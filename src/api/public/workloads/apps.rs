@@ -132,6 +132,9 @@ impl v1::apps_server::Apps for Api {
     async fn scale(&self, request: Request<v1::ScaleRequest>) -> Result<Response<v1::ChangeReply>, Status> {
         let request = request.into_inner();
         let tenant = tenant(&request.tenant)?;
+        if !request.autoscale.is_empty() {
+            return self.resume_autoscaling(request).await;
+        }
         if request.counts.is_empty() {
             return Err(Fault::Invalid("specify a process and a count, such as web=3".into()).into());
         }
@@ -155,6 +158,11 @@ impl v1::apps_server::Apps for Api {
                 if let Some(process) = release.and_then(|release| release.spec.processes.get(name)) {
                     capacity::check_count(&view.state, &app.key, name, process, *count)?;
                     notes.extend(show::separate_data(name, process, *count));
+                    if process.autoscale.is_some() {
+                        notes.push(format!(
+                            "{name}: autoscaling is suspended until `nodectl scale {name}=auto`"
+                        ));
+                    }
                 }
             }
             Ok((app.key.clone(), notes))

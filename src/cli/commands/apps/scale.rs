@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 
 #[derive(Args, Debug)]
 pub struct ScaleArguments {
-    /// One or more PROCESS=COUNT pairs
+    /// One or more PROCESS=COUNT pairs; PROCESS=auto resumes autoscaling
     #[arg(required = true, value_name = "PROCESS=COUNT", value_parser = parse_count)]
     pub counts: Vec<Count>,
     /// App name [default: the app in ./nodectl.toml]
@@ -28,7 +28,8 @@ pub struct ScaleArguments {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Count {
     process: String,
-    count: u32,
+    /// `None`: `auto`.
+    count: Option<u32>,
 }
 
 /// Reads `PROCESS=COUNT`.
@@ -43,9 +44,12 @@ pub fn parse_count(text: &str) -> Result<Count, String> {
         return Err(format!("name the app with -a: {process}={count} -a {app}"));
     }
     let process = target::parse_process(process)?;
+    if count == "auto" {
+        return Ok(Count { process, count: None });
+    }
     let count =
         count.parse().map_err(|_| format!("invalid count {count:?}: use a number, such as {process}=5"))?;
-    Ok(Count { process, count })
+    Ok(Count { process, count: Some(count) })
 }
 
 pub async fn run(args: ScaleArguments, client: Client) -> anyhow::Result<()> {
@@ -61,15 +65,27 @@ pub async fn run(args: ScaleArguments, client: Client) -> anyhow::Result<()> {
         out.note(note);
     }
     let app = chosen.target.app;
-    let message =
-        ScaleRequest { tenant: String::new(), app: app.clone(), counts: counts.clone(), waits: args.yes };
+    let text = |(process, count): (&String, &Option<u32>)| match count {
+        Some(count) => format!("{process}={count}"),
+        None => format!("{process}=auto"),
+    };
+    let texts = counts.iter().map(text).collect::<Vec<_>>().join(" ");
+    let autoscale =
+        counts.iter().filter(|(_, count)| count.is_none()).map(|(name, _)| name.clone()).collect();
+    let counts: BTreeMap<_, _> =
+        counts.into_iter().filter_map(|(name, count)| Some((name, count?))).collect();
+    let message = ScaleRequest {
+        tenant: String::new(),
+        app: app.clone(),
+        counts: counts.clone(),
+        waits: args.yes,
+        autoscale,
+    };
     let reply = client.apps().await?.scale(request(message)).await.map_err(from_status)?.into_inner();
     if out.is_json() {
         return out.json(&views::Scaled { app, counts, changed: reply.changed, index: reply.index });
     }
     reply.notes.iter().for_each(|note| out.note(note));
-    let texts: Vec<_> = counts.iter().map(|(process, count)| format!("{process}={count}")).collect();
-    let texts = texts.join(" ");
     if !reply.changed {
         return out.line(format!("{app} is already scaled to {texts}"));
     }
@@ -84,7 +100,8 @@ mod tests {
 
     #[test]
     fn counts_name_a_process_and_a_number() {
-        assert_eq!(parse_count("web=5"), Ok(Count { process: "web".into(), count: 5 }));
+        assert_eq!(parse_count("web=5"), Ok(Count { process: "web".into(), count: Some(5) }));
+        assert_eq!(parse_count("web=auto"), Ok(Count { process: "web".into(), count: None }));
         for (text, part) in [
             ("web", "PROCESS=COUNT"),
             ("web=", "invalid count"),

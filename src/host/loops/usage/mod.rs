@@ -2,6 +2,7 @@
 //! proxy's wake-up calls; every server keeps a history; the leader runs the autoscaler.
 
 mod sampler;
+mod wake;
 
 use crate::background::{Policy, Tasks};
 use crate::cluster::member::{Cluster, until};
@@ -33,9 +34,16 @@ pub(crate) fn spawn(tasks: &mut Tasks, host: &LocalHost, cluster: Option<&Cluste
     let sampler = Sampler::new(host.containers.clone(), host.supervisor.clone());
     let reports = report(sampler, servers.clone(), host.usage.clone());
     tasks.spawn("usage-reports", Policy::Essential, until(stop.clone(), reports));
+    let wakes = wake::run(host.supervisor.events(), servers);
+    tasks.spawn("wake", Policy::Finite, until(stop.clone(), wakes));
     if let Some(raft) = host.ground.store() {
         let history = keep_history(raft.clone(), host.usage.clone());
         tasks.spawn("usage-history", Policy::Essential, until(stop.clone(), history));
+        tasks.spawn(
+            "autoscaler",
+            Policy::Essential,
+            until(stop, autoscale(raft.clone(), host.usage.clone())),
+        );
     }
 }
 
@@ -71,9 +79,19 @@ async fn report(mut sampler: Sampler, servers: Servers, history: History) -> any
     loop {
         ticks.tick().await;
         let report = sampler.sample().await?;
+        for client in servers.others() {
+            tokio::spawn(send_report(client, report.clone()));
+        }
         if let Some(raft) = &servers.raft {
             history.record(&raft.view().state, servers.node, report);
         }
+    }
+}
+
+/// A report that does not arrive is not repeated: the next follows in a second.
+async fn send_report(mut client: AgentsClient<Channel>, report: v1::UsageReport) {
+    if let Ok(Err(status)) = tokio::time::timeout(REPORT_TIMEOUT, client.report_usage(report)).await {
+        tracing::trace!("could not report usage: {}", status.message());
     }
 }
 
@@ -82,5 +100,33 @@ async fn keep_history(raft: raft::Handle, history: History) -> anyhow::Result<()
     loop {
         ticks.tick().await;
         history.tick(&raft.view().state, started.elapsed(), raft.now());
+    }
+}
+
+async fn autoscale(raft: raft::Handle, history: History) -> anyhow::Result<()> {
+    let (started, mut ticks) = (Instant::now(), ticks());
+    let mut autoscaler = Autoscaler::default();
+    let mut last_step: Option<(u64, Duration)> = None;
+    loop {
+        ticks.tick().await;
+        let leadership = *raft.leadership().borrow();
+        let (state, now): (ClusterState, _) = (raft.view().state, started.elapsed());
+        if !leadership.is_leader || state.feature_level < LEVEL_2 {
+            continue;
+        }
+        let previous = last_step.replace((leadership.term, now));
+        if previous.is_none_or(|(term, at)| term != leadership.term || now - at > STEP_GAP_MAX) {
+            autoscaler = Autoscaler::default();
+        }
+        let decisions = {
+            let load = |key: &ProcessKey| history.load(&state, key);
+            let can_wake = history.silent_nodes(&state).is_empty();
+            autoscaler.step(&state, &Measurements { load: &load, can_wake, now })
+        };
+        if !decisions.is_empty()
+            && let Err(error) = raft.propose_as_leader(AUTHOR, Action::Autoscale(decisions)).await
+        {
+            tracing::warn!(%error, "could not commit the autoscaler's decisions");
+        }
     }
 }
