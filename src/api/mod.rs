@@ -48,6 +48,7 @@ use crate::model::ids::{NodeId, TenantName};
 use crate::proto::{DESCRIPTORS, v1};
 use crate::raft::View;
 use crate::vault::Vault;
+use public::tasks::machine::NodeTasks;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -103,6 +104,7 @@ struct Api {
     host: Arc<dyn Host>,
     uploads: Arc<public::upload::Uploads>,
     tasks: Option<Arc<crate::task::Runner>>,
+    node_tasks: NodeTasks,
     /// Read while an image is on its way to a name or a release, written by the collection of
     /// what has neither: what is about to be used is not freed.
     naming: Arc<RwLock<()>>,
@@ -152,12 +154,14 @@ pub fn routes(deps: Deps, stopping: CancellationToken) -> Result<Routes, ServeEr
     let uploads = public::upload::Uploads::open(deps.upload_dir.clone())
         .map_err(|source| ServeError::UploadDir { path: deps.upload_dir, source })?;
     let deps_host = deps.machine;
+    let tasks = deps_host.create_task_runner().map(Arc::new);
     let api = Api {
         store: deps.store,
         host: deps.host,
         uploads: Arc::new(uploads),
         naming: Arc::default(),
-        tasks: deps_host.create_task_runner().map(Arc::new),
+        node_tasks: NodeTasks::new(tasks.clone(), &stopping),
+        tasks,
         pull_locks: public::registry::PullLocks::default(),
         vault: deps.vault,
         gatekeeper: deps.gatekeeper,
@@ -231,6 +235,12 @@ pub fn machine_routes(host: Arc<dyn Host>) -> Routes {
     let mut routes = Routes::builder();
     routes.add_service(machine);
     routes.routes()
+}
+
+/// A worker's routes, including the execution of tasks, which end when `stopping` is cancelled.
+pub(crate) fn worker_routes(host: Arc<dyn Host>, stopping: &CancellationToken) -> Routes {
+    let tasks = NodeTasks::new(host.create_task_runner().map(Arc::new), stopping);
+    machine_routes(host).add_service(v1::tasks_server::TasksServer::new(tasks))
 }
 
 /// What reflection tells: the public services, not those that nodes speak among themselves.

@@ -1,7 +1,10 @@
-//! Tasks: work that runs to completion on one server, such as a one-off command or a build.
+//! Tasks: work that runs to completion on one node, such as a one-off command or a build.
 //!
-//! The server that runs a task writes its record twice, before the start and after the end. No
+//! The server that supervises a task writes its record twice, before the start and after the end. No
 //! leader holds any state for it, so elections do not affect it. Records are settings under `task/`.
+//! The tasks of a job are recorded in its runs instead; see `job.rs`.
+
+pub(crate) mod job;
 
 use super::ClusterState;
 use super::cluster::node::NodeStatus;
@@ -12,6 +15,7 @@ use serde::{Deserialize, Serialize};
 const KEY_PREFIX: &str = "task/";
 /// Finished tasks kept of each kind.
 const HISTORY_LENGTH: usize = 100;
+pub(crate) const DEFAULT_DISK_BYTES: u64 = 20_000_000_000;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -22,6 +26,8 @@ pub(crate) struct Task {
     /// The app, or the repository name of the built image.
     pub owner: String,
     pub node: u128,
+    /// The node's executor runs it for a server, since a worker cannot write records.
+    pub is_delegated: bool,
     /// Digest of the image that is run, or that was built.
     pub image: String,
     pub command: Vec<String>,
@@ -42,6 +48,8 @@ pub(crate) enum Kind {
     #[default]
     Run,
     Build,
+    /// Recorded in a job run.
+    Job,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -52,8 +60,29 @@ pub(crate) enum State {
     Failed,
     Cancelled,
     TimedOut,
-    /// The server went away before it recorded a result.
+    /// The node went away before it reported a result.
     Lost,
+    /// A job run that has not started.
+    Queued,
+    /// A job run that will never start.
+    Skipped,
+}
+
+/// The result of a task.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Outcome {
+    pub state: State,
+    pub exit_status: Option<i32>,
+    pub message: String,
+    pub attempts: u32,
+}
+
+impl Outcome {
+    /// A result without an exit status.
+    pub fn new(state: State, message: impl Into<String>) -> Self {
+        Self { state, exit_status: None, message: message.into(), attempts: 1 }
+    }
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -71,6 +100,7 @@ impl Kind {
         match self {
             Kind::Run => "run",
             Kind::Build => "build",
+            Kind::Job => "job",
         }
     }
 }
@@ -84,7 +114,15 @@ impl State {
             State::Cancelled => "cancelled",
             State::TimedOut => "timed_out",
             State::Lost => "lost",
+            State::Queued => "queued",
+            State::Skipped => "skipped",
         }
+    }
+
+    /// Reads the name of a task's final state.
+    pub fn parse_final(name: &str) -> Option<Self> {
+        let states = [State::Succeeded, State::Failed, State::Cancelled, State::TimedOut, State::Lost];
+        states.into_iter().find(|state| state.name() == name)
     }
 }
 
@@ -98,12 +136,18 @@ impl Task {
         if self.kind == Kind::Build { 0 } else { self.limits.memory_bytes }
     }
 
+    pub fn end(&mut self, outcome: Outcome, now_ms: u64) {
+        (self.state, self.exit_status) = (outcome.state, outcome.exit_status);
+        (self.message, self.attempts) = (outcome.message, outcome.attempts);
+        self.finished_at_ms = Some(now_ms);
+    }
+
     /// The change that stores this record.
     pub fn write(&self) -> SettingChange {
         SettingChange::json(key(&self.id), self)
     }
 
-    /// A task on a server that is down counts as lost, until that server returns and records a result.
+    /// A task on a node that is down counts as lost, until that node returns and reports a result.
     pub fn observed_state(&self, cluster: &ClusterState) -> State {
         let is_up = cluster.nodes.get(&self.node()).is_some_and(|node| node.status == NodeStatus::Up);
         if self.state == State::Running && !is_up { State::Lost } else { self.state }

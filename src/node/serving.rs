@@ -216,7 +216,7 @@ pub(super) fn spawn_worker_api(
     let places = vec![cluster.accept_at_worker(listener, shutdown.clone())];
     let blobs = api::Blobs::server(images.store.clone(), Arc::new(images));
     let upgrades = crate::upgrade::Service::server(host.node, &host.data_dir, None, None);
-    let routes = api::machine_routes(Arc::new(host)).add_service(blobs).add_service(upgrades);
+    let routes = api::worker_routes(Arc::new(host), &stopping).add_service(blobs).add_service(upgrades);
     tasks.spawn("api", Policy::Essential, async move {
         api::serve(routes, places, stopping, shutdown.cancelled_owned()).await?;
         Ok(())

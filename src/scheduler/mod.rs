@@ -20,6 +20,7 @@ mod context;
 pub mod explain;
 mod extent;
 pub mod impact;
+pub(crate) mod jobs;
 mod placement;
 mod plan;
 pub(crate) mod rebalance;

@@ -1,4 +1,4 @@
-//! Chooses the server for a task. Workers run none, because a task writes its own record.
+//! Chooses the node for a task.
 
 use crate::model::ClusterState;
 use crate::model::app::placement::Placement;
@@ -6,57 +6,109 @@ use crate::model::cluster::node::{Node, NodeStatus};
 use crate::model::ids::NodeId;
 use crate::model::resources::Bytes;
 use crate::model::task::State;
+use crate::model::task::job::ACTIVE_PREFIX;
+use std::collections::BTreeMap;
+
+/// Keeps a refusal readable in a large cluster.
+const REASONS_MAX: usize = 5;
 
 #[derive(Default)]
 pub(crate) struct Requirements {
     /// Memory that must be unreserved.
     pub memory_bytes: u64,
-    /// The pool and constraints of the process that a command belongs to.
+    /// The pool and constraints of the process or job that a command belongs to.
     pub placement: Option<Placement>,
     /// `os/architecture` of the image, with or without a variant.
     pub platform: Option<String>,
     /// Best first: the server with the build cache, then the one that received the request.
     pub preferred: Vec<NodeId>,
     pub unreachable: Vec<NodeId>,
+    pub needs_server: bool,
+    /// A cordoned node is a last resort, so that a cluster that keeps apps off its servers can still build.
+    pub tolerates_cordon: bool,
 }
 
-/// Returns the best server, or each server's reason for refusing. A cordoned server is the last
-/// resort, so that a cluster that keeps apps off its servers can still build.
+/// The memory that running tasks hold on each node.
+pub(crate) struct Reservations(BTreeMap<NodeId, u64>);
+
+/// Returns the best node, or the reasons why none qualifies.
 pub(crate) fn place(state: &ClusterState, needs: &Requirements) -> Result<NodeId, String> {
-    let tasks = state.tasks();
-    let (mut candidates, mut reasons) = (Vec::new(), Vec::new());
-    for node in state.nodes.values().filter(|node| node.raft_id.is_some() && !node.witness) {
-        let running = tasks.iter().filter(|task| task.state == State::Running && task.node() == node.id);
-        let unreserved = node.capacity.saturating_sub(state.used_on(node.id)).memory_bytes;
-        let free_bytes = running.fold(unreserved, |free, task| free.saturating_sub(task.reserved_bytes()));
-        let preference = needs.preferred.iter().rev().rposition(|id| *id == node.id);
-        match refusal(node, free_bytes, needs) {
-            Some(reason) => reasons.push(format!("{} {reason}", node.name)),
-            None => candidates.push((!node.cordoned, preference, free_bytes, node.id)),
-        }
-    }
-    let best = candidates.into_iter().max().map(|(.., id)| id);
-    best.ok_or_else(|| format!("no server can run this task: {}", reasons.join("; ")))
+    Reservations::of(state).place(state, needs)
 }
 
-fn refusal(node: &Node, free_bytes: u64, needs: &Requirements) -> Option<String> {
+impl Reservations {
+    pub fn of(state: &ClusterState) -> Self {
+        let mut reservations = Self(BTreeMap::new());
+        for task in state.tasks().iter().filter(|task| task.state == State::Running) {
+            reservations.add(task.node(), task.reserved_bytes());
+        }
+        for (key, run) in state.all_job_runs(ACTIVE_PREFIX) {
+            let bytes =
+                state.job_in_release(&key, run.release).map_or(0, |(_, job)| job.process.memory_bytes);
+            run.running_tasks().for_each(|task| reservations.add(task.node(), bytes));
+        }
+        reservations
+    }
+
+    pub fn add(&mut self, node: NodeId, memory_bytes: u64) {
+        let reserved = self.0.entry(node).or_default();
+        *reserved = reserved.saturating_add(memory_bytes);
+    }
+
+    pub fn place(&self, state: &ClusterState, needs: &Requirements) -> Result<NodeId, String> {
+        let (mut candidates, mut reasons) = (Vec::new(), Vec::new());
+        let is_eligible = |node: &Node| !node.witness && (node.raft_id.is_some() || !needs.needs_server);
+        for node in state.nodes.values().filter(|node| is_eligible(node)) {
+            let preference = needs.preferred.iter().rev().rposition(|id| *id == node.id);
+            let unreachable = || needs.unreachable.contains(&node.id).then(|| "is unreachable".to_owned());
+            match mismatch(node, needs).or_else(unreachable).or_else(|| self.shortage(state, node, needs)) {
+                Some(reason) => reasons.push(format!("{} {reason}", node.name)),
+                None => candidates.push((!node.cordoned, preference, self.free_bytes(state, node), node.id)),
+            }
+        }
+        candidates.into_iter().max().map(|(.., id)| id).ok_or_else(|| {
+            if reasons.len() > REASONS_MAX {
+                let rest = reasons.split_off(REASONS_MAX).len();
+                reasons.push(format!("and {rest} more"));
+            }
+            let kind = if needs.needs_server { "server" } else { "node" };
+            format!("no {kind} can run this task: {}", reasons.join("; "))
+        })
+    }
+
+    /// Describes a lack of memory on the node.
+    pub fn shortage(&self, state: &ClusterState, node: &Node, needs: &Requirements) -> Option<String> {
+        let free_bytes = self.free_bytes(state, node);
+        (free_bytes < needs.memory_bytes).then(|| {
+            format!(
+                "has {} of memory free, and the task needs {}",
+                Bytes(free_bytes),
+                Bytes(needs.memory_bytes)
+            )
+        })
+    }
+
+    fn free_bytes(&self, state: &ClusterState, node: &Node) -> u64 {
+        let unreserved = node.capacity.saturating_sub(state.used_on(node.id)).memory_bytes;
+        unreserved.saturating_sub(self.0.get(&node.id).copied().unwrap_or(0))
+    }
+}
+
+/// The reason that the node cannot take the task, whatever its load.
+pub(crate) fn mismatch(node: &Node, needs: &Requirements) -> Option<String> {
     let allows =
         |rules: &Placement| rules.pool.has(node) && rules.constraints.iter().all(|rule| rule.holds(node));
     let runs = |platform: &String| platform.split('/').take(2).eq(node.platform.split('/').take(2));
-    if node.status != NodeStatus::Up || needs.unreachable.contains(&node.id) {
+    if node.status != NodeStatus::Up {
         Some("is down".into())
     } else if node.draining {
         Some("is draining".into())
+    } else if !needs.tolerates_cordon && !node.accepts_instances() {
+        Some(if node.cordoned { "is cordoned" } else { "accepts no new work" }.into())
     } else if !needs.platform.as_ref().is_none_or(runs) {
         Some(format!("is {}", node.platform))
     } else if !needs.placement.as_ref().is_none_or(allows) {
-        Some("does not match the pool or constraints of the process".into())
-    } else if free_bytes < needs.memory_bytes {
-        Some(format!(
-            "has {} of memory free, and the task needs {}",
-            Bytes(free_bytes),
-            Bytes(needs.memory_bytes)
-        ))
+        Some("does not match the pool or constraints".into())
     } else {
         None
     }

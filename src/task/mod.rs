@@ -1,16 +1,19 @@
-//! Runs tasks on this server: one-off commands (`run.rs`) and builds (`build.rs`).
+//! Runs tasks on this node: commands (`run.rs`) and builds (`build.rs`).
 //!
 //! Both execute commands through `sandbox.rs`, and write their output to a [`Session`]. Placement
-//! and the task's record are handled in `api/tasks`.
+//! and the task's record are handled in `api/tasks`. `executor.rs` runs the commands that a server
+//! delegates to a node: the tasks of jobs, and one-off commands on workers.
 
 mod build;
 mod download;
+mod executor;
 mod redact;
 mod run;
 mod sandbox;
 mod session;
 
 pub(crate) use build::{Build, Method};
+pub(crate) use executor::{Executor, outcome_of};
 pub(crate) use run::Run;
 pub(crate) use session::{Input, Session};
 
@@ -26,7 +29,7 @@ use tokio::sync::{OnceCell, Semaphore};
 /// Further builds wait, since each may use all cores and half of the memory.
 const CONCURRENT_BUILDS: usize = 2;
 
-/// The task executor of one server.
+/// The task executor of one node.
 pub struct Runner {
     containers: containers::Host,
     images: images::Store,

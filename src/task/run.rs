@@ -1,9 +1,10 @@
-//! One-off commands: a fresh container with the image, config and secrets of a release.
+//! Commands: a fresh container with the image, config and secrets of a release.
 
 use super::sandbox::Sandbox;
 use super::{Input, Runner, Session};
+use crate::agent::containers::{Given, Secrets};
 use crate::build::executor::{Failure, Result};
-use crate::model::app::Release;
+use crate::model::app::{AppSpec, ProcessSpec, Release};
 use crate::model::ids::{InstanceId, ProcessName};
 use crate::model::instance::{Cause, Desired, Instance, Observed};
 use crate::model::project::Assignment;
@@ -22,6 +23,20 @@ pub(crate) struct Run {
     pub process: ProcessName,
     pub exec: ExecStart,
     pub entrypoint: Option<String>,
+    /// Sent by a server; `None` if this node decrypts them itself.
+    pub secrets: Option<Given>,
+}
+
+struct SentSecrets(Given);
+
+impl Secrets for SentSecrets {
+    fn open(&self, _: &Assignment) -> std::result::Result<Given, String> {
+        Ok(self.0.clone())
+    }
+
+    fn of(&self, _: InstanceId) -> Option<Given> {
+        None
+    }
 }
 
 impl Runner {
@@ -34,8 +49,12 @@ impl Runner {
         task: &mut Task,
     ) -> Result<()> {
         let assignment = run.assignment(task);
+        let containers = match &run.secrets {
+            Some(secrets) => self.containers.clone().with_secrets(Arc::new(SentSecrets(secrets.clone()))),
+            None => self.containers.clone(),
+        };
         let mut launch =
-            session.interruptible(self.containers.prepare_task(&assignment)).await?.map_err(Failure)?;
+            session.interruptible(containers.prepare_task(&assignment)).await?.map_err(Failure)?;
         let _pin = self.images.pin(&run.release.image)?;
         launch.hostname = format!("run-{}", task.id);
         let size = run.exec.size.map_or((24, 80), |size| (size.rows as u16, size.columns as u16));
@@ -77,6 +96,18 @@ impl Runner {
 }
 
 impl Run {
+    /// Reduces `release` to one process, so that a worker learns nothing of the others.
+    pub fn new(release: &Release, name: &ProcessName, process: &ProcessSpec, exec: ExecStart) -> Self {
+        let spec = AppSpec {
+            processes: [(name.clone(), process.clone())].into(),
+            env: release.spec.env.clone(),
+            secrets: release.spec.secrets.clone(),
+            ..AppSpec::default()
+        };
+        let release = Arc::new(Release { spec: Arc::new(spec), ..release.clone() });
+        Self { release, process: name.clone(), exec, entrypoint: None, secrets: None }
+    }
+
     /// Describes the task as an instance, so that the agent prepares it exactly like one.
     fn assignment(&self, task: &Task) -> Assignment {
         let mut release = Release::clone(&self.release);

@@ -187,7 +187,7 @@ impl DiskQuota {
             tokio::time::sleep(DISK_CHECK_INTERVAL).await;
             if free_bytes(&self.directories[0])? < self.reserve_bytes {
                 fail!(
-                    "the server's disk is almost full; free space with `nodectl build prune` or `nodectl image gc`"
+                    "the node's disk is almost full; free space with `nodectl build prune` or `nodectl image gc`"
                 );
             }
             let now = Instant::now();

@@ -2,7 +2,7 @@
 
 use crate::build::executor::{Failure, Result};
 use crate::model::syntax::quantity::Span;
-use crate::model::task::{Limits, State};
+use crate::model::task::{Limits, Outcome, State, Task};
 use crate::proto::v1::exec_input;
 use crate::proto::v1::task_event::Event;
 use futures_util::stream::BoxStream;
@@ -15,6 +15,7 @@ use tokio_util::sync::CancellationToken;
 
 /// An attached client still receives the output beyond this size.
 const LOG_BYTES_MAX: u64 = 8 << 20;
+const MESSAGE_BYTES_MAX: usize = 4096;
 
 /// Standard input, signals and terminal sizes from the client.
 pub(crate) type Input = BoxStream<'static, exec_input::Input>;
@@ -41,6 +42,24 @@ impl Session {
             ))
         } else {
             self.cancel.is_cancelled().then(|| (State::Cancelled, "cancelled".into()))
+        }
+    }
+
+    /// Combines the result of a task's work with the exit status that it noted in `task`.
+    pub fn outcome(&self, result: Result<()>, task: &Task) -> Outcome {
+        let (state, mut message) = match result {
+            Ok(()) if task.exit_status.unwrap_or(0) == 0 => (State::Succeeded, task.message.clone()),
+            Ok(()) => (State::Failed, task.message.clone()),
+            Err(Failure(message)) => self.interruption().unwrap_or((State::Failed, message)),
+        };
+        message.truncate(message.floor_char_boundary(MESSAGE_BYTES_MAX));
+        Outcome { state, exit_status: task.exit_status, message, attempts: task.attempts }
+    }
+
+    /// Ends the log with the cause of a failure.
+    pub fn log_outcome(&self, outcome: &Outcome) {
+        if !outcome.message.is_empty() {
+            self.append_to_log(format!("error: {}\n", outcome.message).as_bytes());
         }
     }
 

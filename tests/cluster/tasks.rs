@@ -48,7 +48,7 @@ fn a_command_gets_the_release_and_passes_its_streams_and_status_through() {
             ("--retries 1", "echo try; exit 2", 2, "try\ntry\n", "retrying"),
             ("--timeout 1s", "sleep 1000", 124, "", "timed out"),
             ("--entrypoint nothing", "", 127, "", "has no command"),
-            ("--memory 900TB", "", 1, "", "no server can run this task"),
+            ("--memory 900TB", "", 1, "", "no node can run this task"),
         ] {
             let output = node
                 .command(&["run", "-a", "shop"])

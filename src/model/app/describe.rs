@@ -1,6 +1,7 @@
 //! Describes a release as manifest keys and values, and diffs two releases for deploy previews.
 
 use super::config::Origin;
+use super::job::JobSpec;
 use super::placement::{Extent, Packing, Placement, Pools};
 use super::secret::{SecretFile, SecretRef};
 use super::volume::Source;
@@ -96,20 +97,7 @@ pub fn describe(spec: &AppSpec) -> Lines {
             lines.insert("deploy.release_command".into(), command.into());
             continue;
         }
-        for (key, value) in &process.env {
-            lines.insert(format!("process.{name}.env.{key}"), Line::variable(value, None));
-        }
-        for (key, secret) in &process.secrets {
-            lines.insert(format!("process.{name}.env.{key}.secret"), secret_line(secret));
-        }
-        for SecretFile { file, secret, mode, user } in &process.secret_files {
-            for (key, value) in [("mode", mode.map(|mode| format!("{mode:04o}"))), ("user", user.clone())] {
-                lines.extend(
-                    value.map(|value| (format!("process.{name}.secrets.{file}.{key}"), Line::from(value))),
-                );
-            }
-            lines.insert(format!("process.{name}.secrets.{file}"), secret_line(secret));
-        }
+        of_variables(&format!("process.{name}"), process, &mut lines);
         let mut put = |key: &str, value: String| {
             lines.insert(format!("process.{name}.{key}"), value.into());
         };
@@ -122,10 +110,44 @@ pub fn describe(spec: &AppSpec) -> Lines {
     let mut put = |key: &str, value: String| {
         lines.insert(key.to_owned(), value.into());
     };
-    spec.jobs.iter().for_each(|job| job.describe(&mut put));
     spec.alerts.iter().for_each(|alerts| alerts.describe(&mut put));
+    spec.jobs.iter().for_each(|job| of_job(job, &mut lines));
     of_policy(&spec.deploy, &mut lines);
     lines
+}
+
+fn of_job(job: &JobSpec, lines: &mut Lines) {
+    let prefix = format!("job.{}", job.name);
+    of_variables(&prefix, &job.process, lines);
+    let mut put = |key: &str, value: String| {
+        if key != "count" && !key.starts_with("health") {
+            lines.insert(format!("{prefix}.{key}"), value.into());
+        }
+    };
+    // A job's commands are those of its actions.
+    of_process(&job.process, &mut |key: &str, value| {
+        if key != "command" {
+            put(key, value)
+        }
+    });
+    of_container(&job.process, &mut put);
+    of_placement(&job.process.placement, &mut put);
+    job.describe(&mut put);
+}
+
+fn of_variables(prefix: &str, process: &ProcessSpec, lines: &mut Lines) {
+    for (key, value) in &process.env {
+        lines.insert(format!("{prefix}.env.{key}"), Line::variable(value, None));
+    }
+    for (key, secret) in &process.secrets {
+        lines.insert(format!("{prefix}.env.{key}.secret"), secret_line(secret));
+    }
+    for SecretFile { file, secret, mode, user } in &process.secret_files {
+        for (key, value) in [("mode", mode.map(|mode| format!("{mode:04o}"))), ("user", user.clone())] {
+            lines.extend(value.map(|value| (format!("{prefix}.secrets.{file}.{key}"), Line::from(value))));
+        }
+        lines.insert(format!("{prefix}.secrets.{file}"), secret_line(secret));
+    }
 }
 
 /// Which, never what.

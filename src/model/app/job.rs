@@ -1,9 +1,141 @@
-//! A scheduled job, as its manifest defines it.
+//! A scheduled job, as its manifest defines it. The records of its runs are in `model::task::job`.
 
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct JobSpec {}
+pub(crate) mod schedule;
+
+use super::placement::Extent;
+use super::{AppSpec, ProcessSpec};
+use crate::model::ids::ProcessName;
+use crate::model::syntax::quantity::Span;
+use std::time::Duration;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct JobSpec {
+    pub name: ProcessName,
+    /// A cron expression; `None` for a job that only runs on request.
+    pub schedule: Option<String>,
+    /// An IANA name.
+    pub timezone: String,
+    /// The longest delay between a due time and its run.
+    pub jitter: Duration,
+    /// Covers all actions and attempts of a run.
+    pub timeout: Duration,
+    /// A run that takes longer is reported as late.
+    pub expected_runtime: Option<Duration>,
+    /// The delay before the first retry.
+    pub retry_delay: Duration,
+    pub overlap: Overlap,
+    pub catch_up: CatchUp,
+    /// Finished runs to keep.
+    pub history: u32,
+    /// Not empty, and without cycles. A plain `command` is one action with the job's name.
+    pub actions: Vec<JobAction>,
+    /// The container settings and placement rules of all actions.
+    pub process: ProcessSpec,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct JobAction {
+    pub name: ProcessName,
+    pub command: Vec<String>,
+    /// Actions that must succeed first.
+    pub requires: Vec<ProcessName>,
+    pub retries: u32,
+    /// Limits each attempt.
+    pub timeout: Option<Duration>,
+}
+
+/// The treatment of a due time while an earlier run is active.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Overlap {
+    Skip,
+    Queue,
+    Allow,
+}
+
+/// The treatment of due times that passed during an outage.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CatchUp {
+    Once,
+    All,
+    None,
+}
+
+impl Overlap {
+    pub(crate) const NAMES: [(&str, Self); 3] =
+        [("skip", Self::Skip), ("queue", Self::Queue), ("allow", Self::Allow)];
+
+    pub(crate) fn name(self) -> &'static str {
+        Self::NAMES[self as usize].0
+    }
+}
+
+impl CatchUp {
+    pub(crate) const NAMES: [(&str, Self); 3] =
+        [("once", Self::Once), ("all", Self::All), ("none", Self::None)];
+
+    pub(crate) fn name(self) -> &'static str {
+        Self::NAMES[self as usize].0
+    }
+}
+
+impl AppSpec {
+    /// The container settings of the processes and of the jobs.
+    pub(crate) fn all_processes(&self) -> impl Iterator<Item = &ProcessSpec> {
+        self.processes.values().chain(self.jobs.iter().map(|job| &job.process))
+    }
+}
 
 impl JobSpec {
-    /// Lists its manifest keys and values, for `nodectl plan`.
-    pub(super) fn describe(&self, _put: &mut impl FnMut(&str, String)) {}
+    /// A job without a schedule or actions, and with the default policies.
+    pub(crate) fn new(name: ProcessName) -> Self {
+        Self {
+            name,
+            schedule: None,
+            timezone: "UTC".into(),
+            jitter: Duration::ZERO,
+            timeout: Duration::from_hours(24),
+            expected_runtime: None,
+            retry_delay: Duration::from_secs(1),
+            overlap: Overlap::Skip,
+            catch_up: CatchUp::Once,
+            history: 50,
+            actions: Vec::new(),
+            process: ProcessSpec::default(),
+        }
+    }
+
+    pub(crate) fn is_everywhere(&self) -> bool {
+        self.process.placement.extent == Extent::Everywhere
+    }
+
+    /// Lists its own manifest keys and values, for `nodectl plan`.
+    pub(super) fn describe(&self, put: &mut impl FnMut(&str, String)) {
+        let time = |duration: Duration| Span(duration).to_string();
+        if let Some(schedule) = &self.schedule {
+            put("schedule", schedule.clone());
+            put("timezone", self.timezone.clone());
+            put("jitter", time(self.jitter));
+            put("catch_up", self.catch_up.name().into());
+        }
+        put("timeout", time(self.timeout));
+        put("retry_delay", time(self.retry_delay));
+        put("overlap", self.overlap.name().into());
+        put("history", self.history.to_string());
+        if let Some(expected) = self.expected_runtime {
+            put("expected_runtime", time(expected));
+        }
+        for action in &self.actions {
+            let prefix =
+                if action.name == self.name { String::new() } else { format!("action.{}.", action.name) };
+            put(&format!("{prefix}command"), action.command.join(" "));
+            put(&format!("{prefix}retries"), action.retries.to_string());
+            if !action.requires.is_empty() {
+                let names: Vec<_> = action.requires.iter().map(ProcessName::as_str).collect();
+                put(&format!("{prefix}requires"), names.join(", "));
+            }
+            if let Some(timeout) = action.timeout {
+                put(&format!("action.{}.timeout", action.name), time(timeout));
+            }
+        }
+    }
 }

@@ -141,7 +141,7 @@ impl Drop for SecretValue {
 impl AppSpec {
     /// Every secret that the spec names.
     pub fn all_secrets(&self) -> BTreeSet<&SecretRef> {
-        let own = self.processes.values().flat_map(|process| {
+        let own = self.all_processes().flat_map(|process| {
             process.secrets.values().chain(process.secret_files.iter().map(|file| &file.secret))
         });
         self.secrets.values().chain(own).collect()
@@ -158,7 +158,8 @@ impl AppSpec {
 
     /// Each, to be changed.
     pub(in crate::model) fn secrets_mut(&mut self) -> impl Iterator<Item = &mut SecretRef> {
-        let own = self.processes.values_mut().flat_map(|process| {
+        let jobs = self.jobs.iter_mut().map(|job| &mut job.process);
+        let own = self.processes.values_mut().chain(jobs).flat_map(|process| {
             process.secrets.values_mut().chain(process.secret_files.iter_mut().map(|file| &mut file.secret))
         });
         self.secrets.values_mut().chain(own)

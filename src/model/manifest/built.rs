@@ -31,11 +31,12 @@ impl Resolved {
             self.add_processes(commands)?;
         }
         if let Some(revision) = labels.get(REVISION_LABEL).filter(|revision| !revision.is_empty()) {
-            for process in self.spec.processes.values_mut() {
+            let jobs = self.spec.jobs.iter_mut().map(|job| &mut job.process);
+            for process in self.spec.processes.values_mut().chain(jobs) {
                 process.env.insert(REVISION_VARIABLE.into(), revision.clone());
             }
         }
-        if self.spec.processes.is_empty() {
+        if self.spec.processes.is_empty() && self.spec.jobs.is_empty() {
             return Err(
                 "the new image has none of the app's processes; list them in a Procfile or in nodectl.toml"
                     .into(),
@@ -46,7 +47,10 @@ impl Resolved {
 
     /// A deploy without a manifest starts from the current release, which has the old image's values.
     fn forget_previous_image(&mut self, commands: Option<&Commands>) {
-        let AppSpec { processes, routes, tcp, .. } = &mut self.spec;
+        let AppSpec { processes, routes, tcp, jobs, .. } = &mut self.spec;
+        for job in jobs {
+            job.process.env.remove(REVISION_VARIABLE);
+        }
         let is_only = processes.values().filter(|process| !process.once).count() == 1;
         processes.retain(|name, process| {
             process.env.remove(REVISION_VARIABLE);

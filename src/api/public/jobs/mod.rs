@@ -1,20 +1,164 @@
-//! The Jobs service: scheduled jobs and their history.
+//! The Jobs service. Any server lists, queues and cancels runs; the leader starts them (`leader.rs`).
 
-use crate::api::Api;
+mod leader;
+mod show;
+
+pub(in crate::api) use show::explain;
+
+use crate::api::public::workloads::target;
+use crate::api::{Api, Fault, StoreError, tenant};
 use crate::model::ClusterState;
-use crate::model::time::Timestamp;
+use crate::model::app::job::JobSpec;
+use crate::model::app::job::schedule::Schedule;
+use crate::model::command::Rejection;
+use crate::model::ids::AppKey;
+use crate::model::syntax::suggest::nearest;
+use crate::model::task::job::{JobKey, Run, Trigger};
 use crate::proto::v1;
-use crate::scheduler::explain::Subject;
+use crate::scheduler::jobs::{Draft, QUEUE_MAX};
+use tonic::{Request, Response, Status};
+
+/// The leader changes a busy job a few times per second.
+const CONFLICT_RETRIES: usize = 20;
+/// Leaves room in a gRPC message of 4 MiB.
+const REPLY_BYTES_MAX: usize = 3 << 20;
 
 #[tonic::async_trait]
-impl v1::jobs_server::Jobs for Api {}
+impl v1::jobs_server::Jobs for Api {
+    async fn list(
+        &self,
+        request: Request<v1::ListJobsRequest>,
+    ) -> Result<Response<v1::ListJobsReply>, Status> {
+        let request = request.into_inner();
+        let state = self.view(false).await?.state;
+        let tenant = tenant(&request.tenant)?;
+        let apps = match request.app.as_str() {
+            "" => state.apps.keys().filter(|app| app.tenant == tenant).cloned().collect(),
+            name => vec![find_app(&state, &request.tenant, name)?],
+        };
+        let mut jobs: Vec<_> = apps.iter().flat_map(|app| state.jobs_of(app)).collect();
+        jobs.sort_by(|one, other| one.0.cmp(&other.0));
+        let jobs = jobs.iter().map(|(key, spec)| show::job(&state, key, spec, self.store.now())).collect();
+        Ok(Response::new(v1::ListJobsReply { jobs }))
+    }
 
-impl Api {
-    /// Starts the loop that runs due jobs while this server is the leader.
-    pub(in crate::api) fn spawn_jobs(&self) {}
+    async fn history(
+        &self,
+        request: Request<v1::JobHistoryRequest>,
+    ) -> Result<Response<v1::JobRunsReply>, Status> {
+        let request = request.into_inner();
+        let state = self.view(false).await?.state;
+        let app = find_app(&state, &request.tenant, &request.app)?;
+        let jobs = match request.job.as_str() {
+            "" => state.jobs_of(&app).map(|(key, _)| key).collect(),
+            name => vec![find_job(&state, app, name)?],
+        };
+        let mut runs: Vec<_> = jobs.iter().flat_map(|key| show::runs(&state, key)).collect();
+        runs.retain(|run| [0, run.number].contains(&request.run));
+        if jobs.len() > 1 {
+            runs.sort_by_key(|run| std::cmp::Reverse(run.started_at_ms.unwrap_or(run.due_at_ms)));
+        }
+        let mut bytes = 0;
+        runs.retain(|run| {
+            bytes += prost::Message::encoded_len(run);
+            bytes <= REPLY_BYTES_MAX
+        });
+        Ok(Response::new(v1::JobRunsReply { runs }))
+    }
+
+    async fn run(&self, request: Request<v1::RunJobRequest>) -> Result<Response<v1::JobRunsReply>, Status> {
+        let request = request.into_inner();
+        let state = self.view(false).await?.state;
+        let key = find_job(&state, find_app(&state, &request.tenant, &request.app)?, &request.job)?;
+        let (_, spec) = state.job(&key).ok_or_else(|| Fault::Conflict(format!("job {key} was removed")))?;
+        let now_ms = self.store.now().unix_ms;
+        let (trigger, times) = match &request.backfill {
+            // Later due times are the schedule's to run.
+            Some(period) => {
+                let last_ms = state.job_state(&key).next_due_ms.map_or(now_ms, |next| now_ms.min(next - 1));
+                (Trigger::Backfill, backfill_times(spec, period, last_ms).map_err(Fault::Invalid)?)
+            }
+            None => (Trigger::Manual, vec![now_ms]),
+        };
+        let (by, is_dry_run) = (self.by(), request.backfill.is_some_and(|period| period.dry_run));
+        let change = |draft: &mut Draft<'_>| draft.request(trigger, &times, &by);
+        Ok(Response::new(self.change_job(&key, is_dry_run, &change).await?))
+    }
+
+    async fn stop(&self, request: Request<v1::StopJobRequest>) -> Result<Response<v1::JobRunsReply>, Status> {
+        let request = request.into_inner();
+        let state = self.view(false).await?.state;
+        let key = find_job(&state, find_app(&state, &request.tenant, &request.app)?, &request.job)?;
+        let (number, reason) =
+            ((request.run != 0).then_some(request.run), format!("stopped by {}", self.by()));
+        let change = |draft: &mut Draft<'_>| match (draft.cancel(number, &reason), number) {
+            (runs, Some(number)) if runs.is_empty() => {
+                Err(format!("run {number} of job {key} is not queued or running"))
+            }
+            (runs, _) => Ok(runs),
+        };
+        Ok(Response::new(self.change_job(&key, false, &change).await?))
+    }
 }
 
-/// Lines for `nodectl why`.
-pub(in crate::api) fn explain(_state: &ClusterState, _subject: &Subject, _now: Timestamp) -> Vec<String> {
-    Vec::new()
+type Change<'a> = dyn Fn(&mut Draft<'_>) -> Result<Vec<Run>, String> + Sync + 'a;
+
+impl Api {
+    /// Applies `change` to the newest state, again if the job changes meanwhile.
+    async fn change_job(
+        &self,
+        key: &JobKey,
+        is_dry_run: bool,
+        change: &Change<'_>,
+    ) -> Result<v1::JobRunsReply, Fault> {
+        for _ in 0..CONFLICT_RETRIES {
+            let state = self.view(false).await?.state;
+            let mut draft = Draft::load(&state, key, self.store.now());
+            let runs = change(&mut draft).map_err(Fault::Conflict)?;
+            if let Some(action) = draft.into_action(usize::MAX).filter(|_| !is_dry_run) {
+                match self.store.propose(&self.by(), action).await {
+                    Err(StoreError::Rejected(Rejection::Conflict(_))) => continue,
+                    result => _ = result?,
+                }
+            }
+            return Ok(v1::JobRunsReply {
+                runs: runs.into_iter().map(|run| show::run(&state, key, run)).collect(),
+            });
+        }
+        Err(Fault::Unavailable(format!("job {key} is changing too quickly; try again")))
+    }
+}
+
+fn backfill_times(spec: &JobSpec, period: &v1::JobBackfill, last_ms: u64) -> Result<Vec<u64>, String> {
+    let schedule = Schedule::of(spec)
+        .ok_or_else(|| format!("job {} has no schedule to backfill; use `nodectl job run`", spec.name))?;
+    let from_ms = schedule.parse_time(&period.from, false)?;
+    let to_ms = if period.to.is_empty() { last_ms } else { schedule.parse_time(&period.to, true)? };
+    if from_ms > to_ms && !period.to.is_empty() {
+        return Err("the period ends before it starts".into());
+    }
+    let times: Vec<u64> = schedule.between(from_ms, to_ms.min(last_ms)).take(QUEUE_MAX + 1).collect();
+    match times.len() {
+        0 => Err(format!("job {} has no past due time in that period ({})", spec.name, spec.timezone)),
+        1..=QUEUE_MAX => Ok(times),
+        _ => Err(format!("the period has more than {QUEUE_MAX} due times; backfill it in parts")),
+    }
+}
+
+fn find_app(state: &ClusterState, tenant_name: &str, name: &str) -> Result<AppKey, Fault> {
+    Ok(target::app(state, &tenant(tenant_name)?, &target::app_name(name)?)?.key.clone())
+}
+
+/// Also finds a job that a deploy removed, while its last runs finish.
+fn find_job(state: &ClusterState, app: AppKey, name: &str) -> Result<JobKey, Fault> {
+    let key = target::process_name(name).ok().map(|name| JobKey { app: app.clone(), name });
+    key.filter(|key| state.job(key).is_some() || state.job_state(key).last_number > 0).ok_or_else(|| {
+        let names: Vec<&str> = state.jobs_of(&app).map(|(_, job)| job.name.as_str()).collect();
+        let hint = match nearest(name, names.iter().copied()) {
+            Some(near) => format!("did you mean {near}?"),
+            None if names.is_empty() => "add [[job]] to its manifest and deploy it".into(),
+            None => format!("its jobs are {}", names.join(", ")),
+        };
+        Fault::NotFound(format!("app {app} has no job {name:?}: {hint}"))
+    })
 }

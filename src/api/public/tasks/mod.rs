@@ -1,16 +1,23 @@
 //! The Tasks service. Any server accepts a call and forwards it to the server that runs the task.
 //!
-//! `prepare.rs` validates a request, and `start.rs` places, runs and records the task.
+//! `prepare.rs` validates a request, and `start.rs` places, runs and records the task. Workers and
+//! jobs use an executor instead: `delegate.rs` calls it, `machine.rs` serves it, and `sweep.rs`
+//! cleans up after it.
 
+mod delegate;
+pub(in crate::api) mod machine;
 mod prepare;
 mod start;
+mod sweep;
+mod worker;
 
 use crate::api::stream::Reply;
 use crate::api::{Api, CALLER, Fault, tenant};
 use crate::mesh::Caller;
 use crate::model::ClusterState;
 use crate::model::ids::NodeId;
-use crate::model::task::{State, Task};
+use crate::model::task::job::RunTask;
+use crate::model::task::{Kind, State, Task};
 use crate::pki::Role;
 use crate::proto::v1::tasks_client::TasksClient;
 use crate::proto::v1::{self, task_event::Event};
@@ -28,6 +35,29 @@ const LOG_POLL_INTERVAL: Duration = Duration::from_millis(100);
 impl v1::tasks_server::Tasks for Api {
     type StartStream = Reply<v1::TaskEvent>;
     type LogsStream = Reply<v1::TaskEvent>;
+    type RunTaskStream = Reply<v1::TaskEvent>;
+    type TaskLogStream = Reply<v1::TaskEvent>;
+
+    async fn run_task(
+        &self,
+        request: Request<Streaming<v1::DelegatedInput>>,
+    ) -> Result<Response<Self::RunTaskStream>, Status> {
+        self.tasks_for_server()?.accept_task(request.into_inner()).await.map(Response::new)
+    }
+
+    async fn task_log(
+        &self,
+        request: Request<v1::TaskRequest>,
+    ) -> Result<Response<Self::TaskLogStream>, Status> {
+        Ok(Response::new(self.tasks_for_server()?.read_task_log(request.into_inner()).await?))
+    }
+
+    async fn sweep_tasks(
+        &self,
+        request: Request<v1::SweepTasksRequest>,
+    ) -> Result<Response<v1::SweepTasksReply>, Status> {
+        Ok(Response::new(self.tasks_for_server()?.sweep(request.into_inner()).await?))
+    }
 
     async fn start(
         &self,
@@ -55,16 +85,16 @@ impl v1::tasks_server::Tasks for Api {
     async fn logs(&self, request: Request<v1::TaskRequest>) -> Result<Response<Self::LogsStream>, Status> {
         let request = request.into_inner();
         let task = self.find_task(&request).await?;
+        if task.is_delegated {
+            return self.delegated_log(task.node(), request).await.map(Response::new);
+        }
         if let Some(mut peer) = self.task_peer(task.node()) {
             let response =
                 peer.logs(request).await.map_err(|status| self.peer_error(task.node(), &status))?;
             return Ok(Response::new(response.into_inner().boxed()));
         }
         let runner = self.task_runner()?;
-        let file = tokio::fs::File::open(runner.log_path(&task.id)).await;
-        let file = file.map_err(|error| {
-            Fault::NotFound(format!("could not open the log of task {}: {error}", task.id))
-        })?;
+        let file = open_log(runner.log_path(&task.id), &task.id).await?;
         let may_grow = move || request.follow && runner.session(&task.id).is_some();
         Ok(Response::new(self.until_stopped(read_log(file, may_grow))))
     }
@@ -83,7 +113,17 @@ impl v1::tasks_server::Tasks for Api {
             ))
             .into());
         }
-        if let Some(mut peer) = self.task_peer(task.node()) {
+        if task.kind == Kind::Job {
+            let hint = format!("task {} belongs to a job; stop its run with `nodectl job stop`", task.id);
+            return Err(Fault::Conflict(hint).into());
+        }
+        if task.is_delegated {
+            self.sweep_node(
+                task.node(),
+                v1::SweepTasksRequest { cancel: vec![task.id], ..Default::default() },
+            )
+            .await?;
+        } else if let Some(mut peer) = self.task_peer(task.node()) {
             peer.cancel(request).await.map_err(|status| self.peer_error(task.node(), &status))?;
         } else if let Some(session) = self.task_runner()?.session(&task.id) {
             session.cancel.cancel();
@@ -113,14 +153,25 @@ impl v1::tasks_server::Tasks for Api {
 }
 
 impl Api {
+    fn tasks_for_server(&self) -> Result<&machine::NodeTasks, Fault> {
+        is_forwarded()
+            .then_some(&self.node_tasks)
+            .ok_or_else(|| Fault::Invalid("only servers make this call".into()))
+    }
+
     fn task_runner(&self) -> Result<Arc<Runner>, Fault> {
         self.tasks.clone().ok_or_else(|| Fault::Conflict("this node cannot run tasks".into()))
     }
 
     async fn find_task(&self, request: &v1::TaskRequest) -> Result<Task, Fault> {
         let tenant = tenant(&request.tenant)?;
-        let task =
-            self.view_of_here().await?.state.task(&request.id).filter(|task| task.tenant == tenant.as_str());
+        let state = self.view_of_here().await?.state;
+        let of_job = || {
+            let (job, task) = state.job_task(&request.id)?;
+            let (tenant, RunTask { id, node, state, .. }) = (job.app.tenant.to_string(), task);
+            Some(Task { id, tenant, kind: Kind::Job, node, is_delegated: true, state, ..Task::default() })
+        };
+        let task = state.task(&request.id).or_else(of_job).filter(|task| task.tenant == tenant.as_str());
         task.ok_or_else(|| Fault::NotFound(format!("task {:?} not found; see `nodectl task ls`", request.id)))
     }
 
@@ -133,14 +184,19 @@ impl Api {
     fn peer_error(&self, node: NodeId, status: &Status) -> Status {
         let name = node_name(&self.store.view().state, node);
         match std::error::Error::source(status) {
-            Some(_) => Status::unavailable(format!("server {name} is unreachable: {}", status.message())),
-            None => Status::new(status.code(), format!("server {name}: {}", status.message())),
+            Some(_) => Status::unavailable(format!("node {name} is unreachable: {}", status.message())),
+            None => Status::new(status.code(), format!("node {name}: {}", status.message())),
         }
     }
 }
 
 fn is_forwarded() -> bool {
     CALLER.try_with(Caller::identity).ok().flatten().is_some_and(|caller| caller.role == Role::Server)
+}
+
+async fn open_log(path: std::path::PathBuf, id: &str) -> Result<tokio::fs::File, Fault> {
+    let file = tokio::fs::File::open(path).await;
+    file.map_err(|error| Fault::NotFound(format!("could not open the log of task {id}: {error}")))
 }
 
 fn read_log(
@@ -166,7 +222,7 @@ fn read_log(
     })
 }
 
-fn node_name(state: &ClusterState, node: NodeId) -> String {
+pub(super) fn node_name(state: &ClusterState, node: NodeId) -> String {
     state.nodes.get(&node).map_or_else(|| "(removed)".to_owned(), |node| node.name.to_string())
 }
 

@@ -6,12 +6,12 @@ use crate::api::{Api, Fault, Progress, tenant};
 use crate::build::executor::Failure;
 use crate::build::{buildpack, dockerfile};
 use crate::images::Pin;
-use crate::model::app::AppSpec;
 use crate::model::app::secret::{SecretId, SecretValue};
-use crate::model::ids::{AppKey, AppName, Digest, SecretName, TenantName};
+use crate::model::app::{AppSpec, ProcessSpec};
+use crate::model::ids::{AppKey, AppName, Digest, ProcessName, SecretName, TenantName};
 use crate::model::project::main_process;
 use crate::model::syntax::quantity::{parse_bytes, parse_cpu_milli, parse_duration};
-use crate::model::task::{Kind, Limits, Task};
+use crate::model::task::{DEFAULT_DISK_BYTES, Kind, Limits, Task};
 use crate::model::{ClusterState, manifest};
 use crate::proto::v1::{self, build_spec, task_start};
 use crate::scheduler::task::Requirements;
@@ -20,7 +20,6 @@ use futures_util::FutureExt;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-const DEFAULT_DISK_BYTES: u64 = 20_000_000_000;
 const DEFAULT_RUN_TIMEOUT: Duration = Duration::from_hours(24);
 const DEFAULT_BUILD_TIMEOUT: Duration = Duration::from_hours(1);
 const TIMEOUT_MAX: Duration = Duration::from_hours(30 * 24);
@@ -55,6 +54,8 @@ impl Api {
         prepared.task.limits = override_limits(prepared.task.limits, &start.limits.unwrap_or_default())?;
         prepared.requirements.memory_bytes = prepared.task.reserved_bytes();
         prepared.requirements.preferred.extend(self.node);
+        prepared.requirements.needs_server = prepared.task.kind == Kind::Build;
+        prepared.requirements.tolerates_cordon = true;
         Ok(prepared)
     }
 
@@ -77,14 +78,13 @@ impl Api {
         let release = release.or_else(|| state.releases_of(&app.key).last()).cloned();
         let release = release
             .ok_or_else(|| Fault::Conflict(format!("app {} has no release; deploy it first", app.key)))?;
-        let processes = &release.spec.processes;
-        let name = target
-            .process
-            .as_ref()
-            .or_else(|| main_process(&release.spec))
-            .or_else(|| processes.keys().next());
-        let Some((name, process)) = name.and_then(|name| processes.get_key_value(name)) else {
-            let names: Vec<_> = processes.keys().map(|name| name.as_str()).collect();
+        let jobs = release.spec.jobs.iter().map(|job| (&job.name, &job.process));
+        let processes: Vec<(&ProcessName, &ProcessSpec)> =
+            release.spec.processes.iter().chain(jobs).collect();
+        let wanted = target.process.as_ref().or_else(|| main_process(&release.spec));
+        let found = processes.iter().find(|(name, _)| wanted.is_none_or(|wanted| wanted == *name));
+        let Some(&(name, process)) = found else {
+            let names: Vec<_> = processes.iter().map(|(name, _)| name.as_str()).collect();
             return Err(Fault::NotFound(format!(
                 "process {target} not found; the app has {}",
                 names.join(", ")
@@ -108,7 +108,7 @@ impl Api {
         let platform = Some(self.host.image(&release.image).await?.platform);
         let requirements =
             Requirements { placement: Some(process.placement.clone()), platform, ..Requirements::default() };
-        let work = Work::Run(Run { process: name.clone(), release, exec, entrypoint: spec.entrypoint });
+        let work = Work::Run(Run { entrypoint: spec.entrypoint, ..Run::new(&release, name, process, exec) });
         Ok(Prepared { tenant, task, requirements, work, is_detached: spec.detach })
     }
 

@@ -22,11 +22,10 @@ use tonic::{Code, Status, Streaming};
 
 const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Long enough for an election. After it, the client gets the result although it is not recorded yet.
-const RECORD_TIMEOUT: Duration = Duration::from_secs(15);
+pub(super) const RECORD_TIMEOUT: Duration = Duration::from_secs(15);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Keeps a pipe busy, and lets a slow client hold the command back.
-const BUFFERED_EVENTS: usize = 16;
-const MESSAGE_BYTES_MAX: usize = 4096;
+pub(super) const BUFFERED_EVENTS: usize = 16;
 
 impl Api {
     pub(super) async fn start_task(
@@ -44,8 +43,13 @@ impl Api {
         let state = self.view(false).await?.state;
         state.require_level(LEVEL_2, "running tasks and builds").map_err(Fault::from)?;
         let mut prepared = self.prepare_task(&state, start.clone()).await?;
-        loop {
+        let mut worker = None;
+        while !is_forwarded() {
             let node = scheduler::task::place(&state, &prepared.requirements).map_err(Fault::Conflict)?;
+            if state.nodes.get(&node).is_some_and(|node| node.raft_id.is_none()) && self.node != Some(node) {
+                worker = Some(node);
+                break;
+            }
             let Some(mut peer) = self.task_peer(node) else { break };
             // The input is held back until the peer has accepted, so that another can be tried.
             let (to_peer, request) = mpsc::channel(1);
@@ -71,23 +75,31 @@ impl Api {
         let input =
             inputs.filter_map(|message| std::future::ready(message.input.and_then(|exec| exec.input)));
         // Spawned, so that a client that leaves now cannot strand a record in the running state.
-        let started = tokio::spawn(self.clone().start_here(prepared, input.boxed())).await;
+        let started = match worker {
+            Some(worker) => tokio::spawn(self.clone().start_on_worker(worker, prepared, input.boxed())).await,
+            None => tokio::spawn(self.clone().start_here(prepared, input.boxed())).await,
+        };
         Ok(started.map_err(|error| Fault::Internal(error.to_string()))??)
     }
 
-    fn relay(&self, node: NodeId, events: Streaming<v1::TaskEvent>) -> Reply<v1::TaskEvent> {
+    pub(super) fn relay(&self, node: NodeId, events: Streaming<v1::TaskEvent>) -> Reply<v1::TaskEvent> {
         let api = self.clone();
         events.map(move |event| event.map_err(|status| api.peer_error(node, &status))).boxed()
     }
 
-    async fn start_here(self, mut prepared: Prepared, input: Input) -> Result<Reply<v1::TaskEvent>, Fault> {
-        let runner = self.task_runner()?;
+    pub(super) fn assign_task(&self, prepared: &mut Prepared, node: NodeId) {
         let task = &mut prepared.task;
         task.id = hex::encode(clock::random_bytes::<5>());
         task.tenant = prepared.tenant.to_string();
-        task.node = self.node.map_or(0, |node| node.0);
+        task.node = node.0;
         task.created_at_ms = self.store.now().unix_ms;
         task.attempts = 1;
+    }
+
+    async fn start_here(self, mut prepared: Prepared, input: Input) -> Result<Reply<v1::TaskEvent>, Fault> {
+        let runner = self.task_runner()?;
+        self.assign_task(&mut prepared, self.node.unwrap_or(NodeId(0)));
+        let task = &prepared.task;
         let (client, events) = mpsc::channel(BUFFERED_EVENTS);
         let cancel = self.stopping.child_token();
         let session = runner.register(&task.id, Session::new(task.limits, cancel.clone(), client.clone()));
@@ -131,18 +143,9 @@ impl Api {
                 Err(failure) => Err(failure),
             },
         };
-        match result {
-            Ok(()) if task.exit_status.unwrap_or(0) == 0 => task.state = State::Succeeded,
-            Ok(()) => task.state = State::Failed,
-            Err(Failure(message)) => {
-                (task.state, task.message) = session.interruption().unwrap_or((State::Failed, message))
-            }
-        }
-        task.message.truncate(task.message.floor_char_boundary(MESSAGE_BYTES_MAX));
-        task.finished_at_ms = Some(self.store.now().unix_ms);
-        if !task.message.is_empty() {
-            session.append_to_log(format!("error: {}\n", task.message).as_bytes());
-        }
+        let outcome = session.outcome(result, &task);
+        session.log_outcome(&outcome);
+        task.end(outcome, self.store.now().unix_ms);
         tracing::info!(
             task = task.id,
             kind = task.kind.name(),
@@ -187,7 +190,7 @@ impl Api {
     }
 
     /// Stores the final record, waiting for a leader as long as necessary.
-    async fn record_result(&self, task: &Task) {
+    pub(super) async fn record_result(&self, task: &Task) {
         loop {
             match self.store.propose(&task.created_by, Action::ChangeSettings(vec![task.write()])).await {
                 Ok(_) => return,
@@ -209,7 +212,9 @@ impl Api {
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }
             let mut tasks = api.store.view().state.tasks();
-            tasks.retain(|task| Some(task.node()) == api.node && runner.session(&task.id).is_none());
+            tasks.retain(|task| {
+                Some(task.node()) == api.node && !task.is_delegated && runner.session(&task.id).is_none()
+            });
             for Task { id, .. } in tasks {
                 // Read again: a session ends only after its result is in the state.
                 let task = api.store.view().state.task(&id).filter(|task| task.state == State::Running);

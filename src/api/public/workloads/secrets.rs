@@ -209,7 +209,7 @@ impl Api {
         tenant: &TenantName,
         spec: &AppSpec,
     ) -> Result<(), Fault> {
-        let own = spec.processes.values().flat_map(|process| &process.secrets);
+        let own = spec.all_processes().flat_map(|process| &process.secrets);
         for (variable, secret) in spec.secrets.iter().chain(own) {
             let id = SecretId { tenant: tenant.clone(), name: secret.name.clone() };
             let value = self.vault()?.open(state, &id, secret.version).map_err(broken)?;

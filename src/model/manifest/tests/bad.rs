@@ -45,7 +45,7 @@ fn cases() -> Vec<(&'static str, &'static str)> {
             "config = [\"Common\"]",
             "2: \"config\" at the top level has an invalid config set name: config set name \"Common\" has characters other than a-z, 0-9 and hyphen",
         ),
-        ("[[job]]\nname = \"nightly\"", "2: \"job\" at the top level is not supported yet: remove it"),
+        ("[[group]]\nname = \"shops\"", "2: \"group\" at the top level is not supported yet: remove it"),
         (
             "[build]\ndockerfile = \"Dockerfile\"\nstack = \"a\"",
             "4: \"stack\" in [build] cannot be combined with \"dockerfile\"",

@@ -1,0 +1,109 @@
+//! Presents jobs and runs as API messages and as lines for `nodectl why`.
+
+use crate::api::public::tasks::node_name;
+use crate::model::ClusterState;
+use crate::model::app::job::JobSpec;
+use crate::model::app::job::schedule::format_time;
+use crate::model::task::State;
+use crate::model::task::job::{ACTIVE_PREFIX, HISTORY_PREFIX, JobKey, Run, RunTask};
+use crate::model::time::Timestamp;
+use crate::proto::v1;
+use crate::scheduler::explain::Subject;
+
+pub(in crate::api) fn explain(state: &ClusterState, subject: &Subject, now: Timestamp) -> Vec<String> {
+    let Subject::App(app) = subject else { return Vec::new() };
+    let mut lines = Vec::new();
+    for (key, spec) in state.jobs_of(app) {
+        let runs = runs(state, &key);
+        let mut facts = vec![match (state.job_state(&key).next_due_ms, &spec.schedule) {
+            (Some(due), _) => format!("next due at {}", format_time(due, &spec.timezone)),
+            (None, Some(_)) => "not scheduled while the app is stopped".to_owned(),
+            (None, None) => "runs only on request".to_owned(),
+        }];
+        let is_in = |wanted: State| move |run: &&v1::JobRun| run.state == wanted.name();
+        let last_ended = runs.iter().find(|run| run.finished_at_ms.is_some());
+        let running = runs.iter().filter(is_in(State::Running));
+        for run in runs.iter().rfind(is_in(State::Queued)).into_iter().chain(running).chain(last_ended) {
+            let detail = if run.message.is_empty() { String::new() } else { format!(" ({})", run.message) };
+            let verb = if run.finished_at_ms.is_some() { "" } else { "is " };
+            facts.push(format!("run {} {verb}{}{detail}", run.number, run.state.replace('_', " ")));
+        }
+        lines.push(format!("job {}: {}", key.name, facts.join("; ")));
+        let is_explained =
+            last_ended.is_some_and(|run| run.started_at_ms.is_some() && run.state != "cancelled");
+        for problem in state.job_health(&key).problems(&key, now) {
+            if problem.is_late || !is_explained {
+                let verdict = if problem.is_late { "late" } else { "failing" };
+                lines.push(format!("job {} is {verdict}: {}", key.name, problem.message));
+            }
+        }
+    }
+    lines
+}
+
+pub(super) fn job(state: &ClusterState, key: &JobKey, spec: &JobSpec, now: Timestamp) -> v1::Job {
+    let (record, mut active) = (state.job_state(key), state.job_runs(ACTIVE_PREFIX, key));
+    let active_runs = (active.len() + record.queue.len()) as u32;
+    let last_run = active.pop().or_else(|| {
+        let history: Vec<_> = state.settings_under(&format!("{}/", key.setting(HISTORY_PREFIX))).collect();
+        let mut runs = history.iter().rev().filter_map(|(_, record)| record.json::<Run>());
+        runs.find(|run| run.started_at_ms.is_some())
+    });
+    let problems: Vec<_> =
+        state.job_health(key).problems(key, now).into_iter().map(|problem| problem.message).collect();
+    v1::Job {
+        app: key.app.to_string(),
+        name: key.name.to_string(),
+        schedule: spec.schedule.clone().unwrap_or_default(),
+        timezone: spec.timezone.clone(),
+        next_due_at_ms: record.next_due_ms,
+        // Without its tasks, so that a list of thousands fits into one message.
+        last_run: last_run.map(|last| run(state, key, Run { tasks: Vec::new(), ..last })),
+        active_runs,
+        problem: problems.join("; "),
+    }
+}
+
+/// The job's queued, active and finished runs, newest first.
+pub(super) fn runs(state: &ClusterState, key: &JobKey) -> Vec<v1::JobRun> {
+    let record = state.job_state(key);
+    let mut all: Vec<Run> = record.queue.into_iter().map(Run::queued).collect();
+    if let Some(first) = all.first_mut() {
+        first.message = record.blocked;
+    }
+    all.extend(state.job_runs(ACTIVE_PREFIX, key));
+    all.extend(state.job_runs(HISTORY_PREFIX, key));
+    all.sort_by_key(|run| std::cmp::Reverse(run.request.number));
+    all.into_iter().map(|one| run(state, key, one)).collect()
+}
+
+pub(super) fn run(state: &ClusterState, key: &JobKey, run: Run) -> v1::JobRun {
+    v1::JobRun {
+        app: key.app.to_string(),
+        job: key.name.to_string(),
+        number: run.request.number,
+        trigger: run.request.trigger.name().into(),
+        state: run.state.name().into(),
+        due_at_ms: run.request.due_ms,
+        started_at_ms: run.started_at_ms,
+        finished_at_ms: run.finished_at_ms,
+        message: run.message,
+        release: run.release,
+        created_by: run.request.by,
+        tasks: run.tasks.into_iter().map(|one| task(state, one)).collect(),
+    }
+}
+
+fn task(state: &ClusterState, task: RunTask) -> v1::JobTask {
+    v1::JobTask {
+        node: node_name(state, task.node()),
+        id: task.id,
+        action: task.action,
+        attempt: task.attempt,
+        state: task.state.name().into(),
+        started_at_ms: task.start_ms,
+        finished_at_ms: task.end_ms,
+        exit_status: task.status,
+        message: task.message,
+    }
+}

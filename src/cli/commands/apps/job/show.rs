@@ -1,0 +1,168 @@
+//! Prints jobs, runs and tasks as tables or JSON.
+
+use crate::cli::output::{Cell, Out, Table, Tone, units};
+use crate::proto::v1;
+use serde_json::{Value, json};
+
+pub(super) fn jobs(out: &Out, jobs: &[v1::Job]) -> anyhow::Result<()> {
+    if out.is_json() {
+        return out.json(&json!({ "jobs": jobs.iter().map(job_json).collect::<Vec<_>>() }));
+    }
+    if jobs.is_empty() {
+        return out.line("no jobs; add [[job]] to a manifest and deploy it");
+    }
+    let mut table = Table::new(&["APP", "JOB", "SCHEDULE", "TIMEZONE", "NEXT", "LAST RUN", "AGE", "PROBLEM"]);
+    for job in jobs.iter().cloned() {
+        let last = job.last_run.as_ref();
+        let (schedule, timezone) = if job.schedule.is_empty() {
+            ("on request".into(), String::new())
+        } else {
+            (job.schedule, job.timezone)
+        };
+        table.row(vec![
+            job.app.into(),
+            Cell::toned(job.name, Tone::Bold),
+            schedule.into(),
+            timezone.into(),
+            job.next_due_at_ms.map(time).unwrap_or_default().into(),
+            last.map(|run| state(&run.state)).unwrap_or_default(),
+            last.and_then(|run| run.started_at_ms).map(units::age).unwrap_or_default().into(),
+            job.problem.into(),
+        ]);
+    }
+    out.table(&table)
+}
+
+pub(super) fn runs(out: &Out, runs: &[v1::JobRun]) -> anyhow::Result<()> {
+    if out.is_json() {
+        return out.json(&json!({ "runs": runs.iter().map(run_json).collect::<Vec<_>>() }));
+    }
+    if runs.is_empty() {
+        return out.line("nothing has run yet");
+    }
+    let mut table = Table::new(&["JOB", "RUN", "STATE", "TRIGGER", "DUE", "TOOK", "RELEASE", "DETAIL"]);
+    for run in runs.iter().cloned() {
+        table.row(vec![
+            run.job.into(),
+            Cell::toned(run.number.to_string(), Tone::Bold),
+            state(&run.state),
+            run.trigger.into(),
+            time(run.due_at_ms).into(),
+            took(run.started_at_ms, run.finished_at_ms),
+            if run.release == 0 { Cell::default() } else { format!("v{}", run.release).into() },
+            run.message.into(),
+        ]);
+    }
+    out.table(&table)
+}
+
+/// One run, followed by its tasks.
+pub(super) fn tasks(out: &Out, run: &v1::JobRun) -> anyhow::Result<()> {
+    runs(out, std::slice::from_ref(run))?;
+    if out.is_json() || run.tasks.is_empty() {
+        return Ok(());
+    }
+    let mut table = Table::new(&["ACTION", "NODE", "ATTEMPT", "STATE", "EXIT", "STARTED", "TOOK", "DETAIL"]);
+    for task in run.tasks.iter().cloned() {
+        table.row(vec![
+            Cell::toned(task.action, Tone::Bold),
+            task.node.into(),
+            task.attempt.to_string().into(),
+            state(&task.state),
+            task.exit_status.map(|status| status.to_string()).unwrap_or_default().into(),
+            time(task.started_at_ms).into(),
+            took(Some(task.started_at_ms), task.finished_at_ms),
+            task.message.into(),
+        ]);
+    }
+    out.line("")?;
+    out.table(&table)
+}
+
+pub(super) fn stopped(out: &Out, stopped: &[v1::JobRun]) -> anyhow::Result<()> {
+    match stopped {
+        _ if out.is_json() => runs(out, stopped),
+        [] => out.line("no run is queued or running"),
+        [run] => out.line(format!("cancelling run {}", run.number)),
+        _ => out.line(format!("cancelling {} runs", stopped.len())),
+    }
+}
+
+pub(super) fn backfill(out: &Out, queued: &[v1::JobRun], is_dry_run: bool) -> anyhow::Result<()> {
+    if out.is_json() {
+        return runs(out, queued);
+    }
+    if queued.is_empty() {
+        return out.line("every due time in that period is already queued or running");
+    }
+    let verb = if is_dry_run { "would queue" } else { "queued" };
+    queued
+        .iter()
+        .try_for_each(|run| out.line(format!("{verb} run {} for {}", run.number, time(run.due_at_ms))))
+}
+
+pub(super) fn run_json(run: &v1::JobRun) -> Value {
+    let task = |task: &v1::JobTask| {
+        json!({
+            "id": task.id,
+            "action": task.action,
+            "node": task.node,
+            "attempt": task.attempt,
+            "state": task.state,
+            "started_at": units::rfc3339(task.started_at_ms),
+            "finished_at": task.finished_at_ms.map(units::rfc3339),
+            "exit_status": task.exit_status,
+            "message": task.message,
+        })
+    };
+    json!({
+        "app": run.app,
+        "job": run.job,
+        "number": run.number,
+        "trigger": run.trigger,
+        "state": run.state,
+        "due_at": units::rfc3339(run.due_at_ms),
+        "started_at": run.started_at_ms.map(units::rfc3339),
+        "finished_at": run.finished_at_ms.map(units::rfc3339),
+        "message": run.message,
+        "release": (run.release != 0).then_some(run.release),
+        "created_by": run.created_by,
+        "tasks": run.tasks.iter().map(task).collect::<Vec<_>>(),
+    })
+}
+
+fn job_json(job: &v1::Job) -> Value {
+    json!({
+        "app": job.app,
+        "name": job.name,
+        "schedule": (!job.schedule.is_empty()).then_some(&job.schedule),
+        "timezone": job.timezone,
+        "next_due_at": job.next_due_at_ms.map(units::rfc3339),
+        "last_run": job.last_run.as_ref().map(run_json),
+        "active_runs": job.active_runs,
+        "problem": job.problem,
+    })
+}
+
+fn state(name: &str) -> Cell {
+    let tone = match name {
+        "succeeded" => Tone::Good,
+        "failed" | "timed_out" | "lost" => Tone::Bad,
+        "skipped" | "cancelled" => Tone::Dim,
+        _ => Tone::Plain,
+    };
+    Cell::toned(name, tone)
+}
+
+/// RFC 3339 in whole seconds.
+fn time(at_ms: u64) -> String {
+    units::rfc3339(at_ms - at_ms % 1000).replace(".000Z", "Z")
+}
+
+fn took(start_ms: Option<u64>, end_ms: Option<u64>) -> Cell {
+    start_ms
+        .zip(end_ms)
+        .map(|(start, end)| units::duration(end.saturating_sub(start)))
+        .unwrap_or_default()
+        .into()
+}

@@ -1,0 +1,240 @@
+//! The replicated records of jobs and their runs. `scheduler::jobs` decides their changes.
+//!
+//! | Setting | Value |
+//! |---|---|
+//! | `job/state/JOB` | [`JobState`]. Every change to the job rewrites it, conditional on its version. |
+//! | `job/active/JOB/NUMBER` | A [`Run`] that has started. |
+//! | `job/history/JOB/NUMBER` | A [`Run`] that has ended. |
+//! | `job/health/JOB` | [`Health`], present only while the job is failing or may become late. |
+
+use super::{Outcome, State};
+use crate::model::ClusterState;
+use crate::model::app::Release;
+use crate::model::app::job::JobSpec;
+use crate::model::ids::{AppKey, AppName, NodeId, ProcessName, ReleaseNumber, TenantName};
+use crate::model::time::Timestamp;
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+
+pub(crate) const STATE_PREFIX: &str = "job/state/";
+pub(crate) const ACTIVE_PREFIX: &str = "job/active/";
+pub(crate) const HISTORY_PREFIX: &str = "job/history/";
+pub(crate) const HEALTH_PREFIX: &str = "job/health/";
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct JobKey {
+    pub app: AppKey,
+    pub name: ProcessName,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct JobState {
+    /// The expression and zone that `next_due_ms` comes from; empty while nothing is scheduled.
+    pub schedule: String,
+    /// The first due time that has no run yet.
+    pub next_due_ms: Option<u64>,
+    pub last_number: u64,
+    /// Runs that have not started, oldest first.
+    pub queue: Vec<RunRequest>,
+    /// The reason that the first queued run has no node.
+    pub blocked: String,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct RunRequest {
+    pub number: u64,
+    pub trigger: Trigger,
+    pub due_ms: u64,
+    pub by: String,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Trigger {
+    #[default]
+    Schedule,
+    Manual,
+    Backfill,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Run {
+    pub request: RunRequest,
+    pub state: State,
+    pub message: String,
+    /// The release that served when the run started.
+    pub release: u64,
+    pub started_at_ms: Option<u64>,
+    pub finished_at_ms: Option<u64>,
+    /// For a job on every node, the nodes that qualified at the start.
+    pub nodes: Vec<u128>,
+    /// The final state of a run whose tasks are being cancelled.
+    pub stopping: Option<State>,
+    /// In the order of their starts.
+    pub tasks: Vec<RunTask>,
+}
+
+/// One attempt at one action on one node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct RunTask {
+    /// Empty if the attempt failed before it was given to its node.
+    pub id: String,
+    pub action: String,
+    pub node: u128,
+    pub attempt: u32,
+    pub state: State,
+    pub start_ms: u64,
+    pub end_ms: Option<u64>,
+    pub status: Option<i32>,
+    pub message: String,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Health {
+    /// Describes the last run that ended by itself, unless it succeeded.
+    pub failure: Option<String>,
+    /// The time from which the job is late, and the reason.
+    pub late: Option<(u64, String)>,
+}
+
+/// A job that needs attention.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct JobProblem {
+    pub app: AppKey,
+    pub job: String,
+    /// The job is late; otherwise its last run failed or was lost.
+    pub is_late: bool,
+    pub message: String,
+}
+
+impl JobKey {
+    /// The job's setting under one of the prefixes.
+    pub fn setting(&self, prefix: &str) -> String {
+        format!("{prefix}{}/{}/{}", self.app.tenant, self.app.app, self.name)
+    }
+
+    /// Padded, so that key order is run order.
+    pub fn run_setting(&self, prefix: &str, number: u64) -> String {
+        format!("{}/{number:012}", self.setting(prefix))
+    }
+
+    /// Reads a setting's key without its prefix.
+    pub fn parse(path: &str) -> Option<Self> {
+        let mut parts = path.split('/');
+        let app =
+            AppKey { tenant: TenantName::new(parts.next()?).ok()?, app: AppName::new(parts.next()?).ok()? };
+        Some(Self { app, name: ProcessName::new(parts.next()?).ok()? })
+    }
+}
+
+impl std::fmt::Display for JobKey {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}/{}", self.app, self.name)
+    }
+}
+
+impl Trigger {
+    pub fn name(self) -> &'static str {
+        match self {
+            Trigger::Schedule => "schedule",
+            Trigger::Manual => "manual",
+            Trigger::Backfill => "backfill",
+        }
+    }
+}
+
+impl Run {
+    pub fn queued(request: RunRequest) -> Self {
+        Self { request, state: State::Queued, ..Self::default() }
+    }
+
+    pub fn running_tasks(&self) -> impl Iterator<Item = &RunTask> {
+        self.tasks.iter().filter(|task| task.state == State::Running)
+    }
+}
+
+impl RunTask {
+    pub fn node(&self) -> NodeId {
+        NodeId(self.node)
+    }
+
+    pub fn end(&mut self, outcome: Outcome, now_ms: u64) {
+        (self.state, self.status, self.message) = (outcome.state, outcome.exit_status, outcome.message);
+        self.end_ms = Some(now_ms);
+    }
+}
+
+impl Health {
+    pub fn problems(self, key: &JobKey, now: Timestamp) -> Vec<JobProblem> {
+        let late =
+            self.late.filter(|(from_ms, _)| now.unix_ms >= *from_ms).map(|(_, message)| (true, message));
+        let problems = self.failure.map(|message| (false, message)).into_iter().chain(late);
+        let job = key.name.to_string();
+        problems
+            .map(|(is_late, message)| JobProblem { app: key.app.clone(), job: job.clone(), is_late, message })
+            .collect()
+    }
+}
+
+impl ClusterState {
+    /// The jobs that are failing or late. Healthy jobs cost nothing.
+    pub(crate) fn job_problems(&self, now: Timestamp) -> Vec<JobProblem> {
+        let problems = self
+            .settings_under(HEALTH_PREFIX)
+            .filter_map(|(path, record)| Some(record.json::<Health>()?.problems(&JobKey::parse(path)?, now)));
+        problems.flatten().collect()
+    }
+
+    /// The jobs of the release that serves.
+    pub(crate) fn jobs_of(&self, app: &AppKey) -> impl Iterator<Item = (JobKey, &JobSpec)> + use<'_> {
+        let number = self.app(app).filter(|app| !app.removing).and_then(|app| app.serving);
+        let release = number.and_then(|number| self.release(app, number));
+        let app = app.clone();
+        let jobs = release.into_iter().flat_map(|release| &release.spec.jobs);
+        jobs.map(move |job| (JobKey { app: app.clone(), name: job.name.clone() }, job))
+    }
+
+    /// The job as the release that serves defines it.
+    pub(crate) fn job(&self, key: &JobKey) -> Option<(&Arc<Release>, &JobSpec)> {
+        self.job_in_release(key, self.app(&key.app).filter(|app| !app.removing)?.serving?.0)
+    }
+
+    pub(crate) fn job_in_release(&self, key: &JobKey, number: u64) -> Option<(&Arc<Release>, &JobSpec)> {
+        let release = self.release(&key.app, ReleaseNumber(number))?;
+        Some((release, release.spec.jobs.iter().find(|job| job.name == key.name)?))
+    }
+
+    pub(crate) fn job_state(&self, key: &JobKey) -> JobState {
+        self.setting(&key.setting(STATE_PREFIX)).and_then(|record| record.json()).unwrap_or_default()
+    }
+
+    pub(crate) fn job_health(&self, key: &JobKey) -> Health {
+        self.setting(&key.setting(HEALTH_PREFIX)).and_then(|record| record.json()).unwrap_or_default()
+    }
+
+    /// A job's active or finished runs, oldest first.
+    pub(crate) fn job_runs(&self, prefix: &str, key: &JobKey) -> Vec<Run> {
+        self.settings_under(&format!("{}/", key.setting(prefix)))
+            .filter_map(|(_, record)| record.json())
+            .collect()
+    }
+
+    /// The active or finished runs of all jobs.
+    pub(crate) fn all_job_runs(&self, prefix: &str) -> impl Iterator<Item = (JobKey, Run)> + use<'_> {
+        self.settings_under(prefix).filter_map(|(path, record)| Some((JobKey::parse(path)?, record.json()?)))
+    }
+
+    pub(crate) fn job_task(&self, id: &str) -> Option<(JobKey, RunTask)> {
+        let records = self.settings_under(ACTIVE_PREFIX).chain(self.settings_under(HISTORY_PREFIX));
+        records.filter(|(_, record)| !id.is_empty() && record.value.contains(id)).find_map(
+            |(path, record)| {
+                let task = record.json::<Run>()?.tasks.into_iter().find(|task| task.id == id)?;
+                Some((JobKey::parse(path)?, task))
+            },
+        )
+    }
+}

@@ -1,0 +1,239 @@
+//! A working copy of one job's records, and the conditional command that stores its changes.
+
+use crate::model::ClusterState;
+use crate::model::app::job::JobSpec;
+use crate::model::app::job::schedule::format_time;
+use crate::model::app::secret::VALUE_BYTES_MAX;
+use crate::model::cluster::settings::SettingChange;
+use crate::model::command::Action;
+use crate::model::event::{EventKind, Notice};
+use crate::model::ids::NodeId;
+use crate::model::syntax::quantity::Span;
+use crate::model::task::State;
+use crate::model::task::job::{
+    ACTIVE_PREFIX, HEALTH_PREFIX, HISTORY_PREFIX, Health, JobKey, JobState, Run, RunRequest, STATE_PREFIX,
+    Trigger,
+};
+use crate::model::time::Timestamp;
+use std::collections::BTreeSet;
+
+/// A year of daily runs. The queue must fit into one setting.
+pub(crate) const QUEUE_MAX: usize = 400;
+const AUTHOR_BYTES_MAX: usize = 40;
+/// A run that is still queued this long after its time is reported as late.
+const LATE_AFTER_MS: u64 = 60_000;
+
+pub(crate) struct Draft<'a> {
+    pub(super) state: &'a ClusterState,
+    pub(super) key: &'a JobKey,
+    pub(super) now_ms: u64,
+    /// `None` once the release that serves lacks the job.
+    pub(super) spec: Option<&'a JobSpec>,
+    pub record: JobState,
+    pub(super) active: Vec<Run>,
+    pub(super) wake_ms: Option<u64>,
+    pub(super) new_nodes: BTreeSet<NodeId>,
+    health: Health,
+    finished: Vec<Run>,
+    notices: Vec<Notice>,
+    stored: (JobState, Vec<Run>, Health),
+}
+
+impl<'a> Draft<'a> {
+    pub fn load(state: &'a ClusterState, key: &'a JobKey, now: Timestamp) -> Self {
+        let stored = (state.job_state(key), state.job_runs(ACTIVE_PREFIX, key), state.job_health(key));
+        let (record, active, health) = stored.clone();
+        Self {
+            state,
+            key,
+            now_ms: now.unix_ms,
+            spec: state.job(key).map(|(_, spec)| spec),
+            record,
+            active,
+            wake_ms: None,
+            new_nodes: BTreeSet::new(),
+            health,
+            finished: Vec::new(),
+            notices: Vec::new(),
+            stored,
+        }
+    }
+
+    /// Queues a run for each due time, except backfill times that have an unfinished run.
+    ///
+    /// # Errors
+    /// The app is stopped, or the queue is full.
+    pub fn request(&mut self, trigger: Trigger, times: &[u64], by: &str) -> Result<Vec<Run>, String> {
+        if let Some(reason) = self.suspension() {
+            return Err(format!("{reason}; start it with `nodectl start {}`", self.key.app));
+        }
+        let unfinished: BTreeSet<u64> = self.unfinished().map(|request| request.due_ms).collect();
+        let mut times = times.to_vec();
+        times.retain(|due| trigger != Trigger::Backfill || !unfinished.contains(due));
+        if self.record.queue.len() + times.len() > QUEUE_MAX {
+            return Err(format!(
+                "job {} would have more than {QUEUE_MAX} queued runs; request fewer, or wait for the queue to drain",
+                self.key
+            ));
+        }
+        let runs: Vec<Run> =
+            times.iter().map(|due| Run::queued(self.new_request(trigger, *due, by))).collect();
+        self.record.queue.extend(runs.iter().map(|run| run.request.clone()));
+        match &runs[..] {
+            [] => {}
+            [run] => self.notify(None, format!("run {} requested by {by}", run.request.number)),
+            [first, .., last] => self.notify(
+                None,
+                format!("runs {} to {} requested by {by}", first.request.number, last.request.number),
+            ),
+        }
+        Ok(runs)
+    }
+
+    /// Cancels one run, or all queued and active ones. Returns the runs that this affects.
+    pub fn cancel(&mut self, number: Option<u64>, reason: &str) -> Vec<Run> {
+        let is_chosen = |request: &RunRequest| number.is_none_or(|number| number == request.number);
+        let mut cancelled = Vec::new();
+        for run in self.active.iter_mut().filter(|run| is_chosen(&run.request)) {
+            if run.stopping.is_none() {
+                (run.stopping, run.message) = (Some(State::Cancelled), reason.to_owned());
+            }
+            cancelled.push(run.clone());
+        }
+        let queued: Vec<_> = self.record.queue.extract_if(.., |request| is_chosen(request)).collect();
+        for request in queued {
+            let run = Run { state: State::Cancelled, message: reason.to_owned(), ..Run::queued(request) };
+            cancelled.push(run.clone());
+            self.finish(run);
+        }
+        cancelled
+    }
+
+    /// The command that stores the changes, if there are any. It keeps at most `history_max` finished runs.
+    pub fn into_action(mut self, history_max: usize) -> Option<Action> {
+        let key = self.key;
+        self.health.late = self.lateness();
+        if self.suspension().is_some() {
+            self.health = Health::default();
+        }
+        let is_deleted = self.spec.is_none() && self.active.is_empty();
+        let length = self.spec.map_or(history_max, |spec| history_max.min(spec.history as usize));
+        let mut changes = self.history_changes(if is_deleted { 0 } else { length });
+        let (old_record, old_active, old_health) = &self.stored;
+        for run in self.active.iter().filter(|run| !old_active.contains(run)) {
+            changes.push(write_run(key, ACTIVE_PREFIX, run));
+        }
+        for number in old_active.iter().map(|run| run.request.number) {
+            if !self.active.iter().any(|run| run.request.number == number) {
+                changes.push(SettingChange::remove(key.run_setting(ACTIVE_PREFIX, number)));
+            }
+        }
+        if self.health != *old_health {
+            changes.push(match self.health == Health::default() {
+                true => SettingChange::remove(key.setting(HEALTH_PREFIX)),
+                false => SettingChange::json(key.setting(HEALTH_PREFIX), &self.health),
+            });
+        }
+        let path = key.setting(STATE_PREFIX);
+        let version = self.state.setting_version(&path);
+        let guard = match is_deleted {
+            true if version == 0 => return None,
+            true => SettingChange::remove(path),
+            false if changes.is_empty() && self.record == *old_record => return None,
+            false => SettingChange::json(path, &self.record),
+        };
+        changes.push(guard.if_version(version));
+        Some(Action::Record { changes, notices: self.notices })
+    }
+
+    /// The reason that no run may start.
+    pub(super) fn suspension(&self) -> Option<&'static str> {
+        match self.state.app(&self.key.app) {
+            Some(app) if app.removing => Some("the app was removed"),
+            Some(app) if app.stopped => Some("the app is stopped"),
+            Some(_) if self.spec.is_none() => Some("the job was removed"),
+            Some(_) => None,
+            None => Some("the app was removed"),
+        }
+    }
+
+    /// The requests of the active and queued runs.
+    pub(super) fn unfinished(&self) -> impl Iterator<Item = &RunRequest> {
+        self.active.iter().map(|run| &run.request).chain(&self.record.queue)
+    }
+
+    pub(super) fn new_request(&mut self, trigger: Trigger, due_ms: u64, by: &str) -> RunRequest {
+        self.record.last_number += 1;
+        let by = by[..by.floor_char_boundary(AUTHOR_BYTES_MAX)].to_owned();
+        RunRequest { number: self.record.last_number, trigger, due_ms, by }
+    }
+
+    /// Moves a run in a final state to the history.
+    pub(super) fn finish(&mut self, mut run: Run) {
+        (run.finished_at_ms, run.stopping) = (Some(self.now_ms), None);
+        let verdict = run.state.name().replace('_', " ");
+        let separator = if run.message.is_empty() { "" } else { ": " };
+        let summary = format!("run {} {verdict}{separator}{}", run.request.number, run.message);
+        match run.state {
+            State::Succeeded => self.health.failure = None,
+            State::Failed | State::TimedOut | State::Lost => self.health.failure = Some(summary.clone()),
+            _ => {}
+        }
+        self.notify(None, summary);
+        self.finished.push(run);
+    }
+
+    pub(super) fn notify(&mut self, node: Option<NodeId>, message: String) {
+        let (app, target) = (Some(self.key.app.clone()), self.key.to_string());
+        self.notices.push(Notice { kind: EventKind::Job, app, target, node, message });
+    }
+
+    pub(super) fn wake_by(&mut self, at_ms: u64) {
+        self.wake_ms = Some(self.wake_ms.map_or(at_ms, |old| old.min(at_ms)));
+    }
+
+    fn lateness(&self) -> Option<(u64, String)> {
+        let spec = self.spec?;
+        let waiting = self.record.queue.iter().find(|request| request.trigger != Trigger::Backfill);
+        let waiting = waiting.map(|request| {
+            let cause =
+                if self.record.blocked.is_empty() { "earlier runs are active" } else { &self.record.blocked };
+            let due = format_time(request.due_ms, "UTC");
+            let from_ms = request.due_ms + spec.jitter.as_millis() as u64 + LATE_AFTER_MS;
+            (from_ms, format!("run {}, due at {due}, has not started: {cause}", request.number))
+        });
+        let slow = self.active.first().zip(spec.expected_runtime).map(|(run, expected)| {
+            let from_ms = run.started_at_ms.unwrap_or(0) + expected.as_millis() as u64;
+            (
+                from_ms,
+                format!("run {} has exceeded its expected runtime of {}", run.request.number, Span(expected)),
+            )
+        });
+        waiting.into_iter().chain(slow).min()
+    }
+
+    /// Adds the finished runs and drops those that ended first. Run order would drop a long run at once.
+    fn history_changes(&self, length: usize) -> Vec<SettingChange> {
+        let prefix = format!("{}/", self.key.setting(HISTORY_PREFIX));
+        let new = &self.finished[self.finished.len().saturating_sub(length)..];
+        let mut old: Vec<_> =
+            self.state.settings_under(&prefix).map(|(number, run)| (run.version, number)).collect();
+        old.sort_unstable();
+        old.truncate((old.len() + new.len()).saturating_sub(length));
+        let removed = old.iter().map(|(_, number)| SettingChange::remove(format!("{prefix}{number}")));
+        removed.chain(new.iter().map(|run| write_run(self.key, HISTORY_PREFIX, run))).collect()
+    }
+}
+
+/// A run with very many tasks loses their messages if it would not fit otherwise. Their logs have them.
+fn write_run(key: &JobKey, prefix: &str, run: &Run) -> SettingChange {
+    let path = key.run_setting(prefix, run.request.number);
+    match serde_json::to_string(run) {
+        Ok(text) if text.len() <= VALUE_BYTES_MAX => SettingChange::set(path, text),
+        _ => {
+            let mut run = run.clone();
+            run.tasks.iter_mut().for_each(|task| task.message.clear());
+            SettingChange::json(path, &run)
+        }
+    }
+}
