@@ -89,6 +89,7 @@ impl ClusterState {
             }
             ChangeKind::Forget { instance, reason } => self.forget(fx, *instance, reason),
             ChangeKind::EndDeployment { app, deployment, status, message } => {
+                self.record_deploy_outcome(app, *deployment, *status);
                 self.end_deployment(fx, app, *deployment, *status, message.clone());
             }
             ChangeKind::ForgetApp { app } => self.forget_app(fx, app),
@@ -170,6 +171,7 @@ impl ClusterState {
             fx.refused += 1;
             return;
         }
+        self.forget_failed_deploys(key);
         self.configs.remove(&ConfigKey::of_app(key));
         if let Some(app) = self.apps.remove(key) {
             self.forget_volumes(fx, &app);

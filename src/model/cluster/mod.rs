@@ -2,6 +2,7 @@
 //! that change them. Start with [`Maintenance`].
 
 pub mod condition;
+mod deploy_failures;
 pub(crate) mod features;
 mod identity;
 pub mod members;

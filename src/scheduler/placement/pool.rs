@@ -94,6 +94,16 @@ impl<'a> Pool<'a> {
         (0..self.nodes.len()).any(|at| self.welcomes(ask, at))
     }
 
+    /// Adds `nodes` to the avoided ones, from the last, as long as another node would take it.
+    pub fn avoid_if_possible(&self, ask: &mut PlacementRequirements<'_>, nodes: &[NodeId]) {
+        for node in nodes.iter().rev() {
+            let is_other = |at: usize| self.nodes[at].node.id != *node && self.welcomes(ask, at);
+            if (0..self.nodes.len()).any(is_other) {
+                ask.avoided.entry(*node).or_insert(false);
+            }
+        }
+    }
+
     /// Whether the node would take it, and is not avoided.
     pub fn welcomes(&self, ask: &PlacementRequirements<'_>, at: usize) -> bool {
         !ask.avoided.contains_key(&self.nodes[at].node.id) && self.accepts(ask, at)

@@ -249,7 +249,10 @@ impl<'a> Planner<'_, 'a> {
             return;
         }
         let pool = self.pool.get_or_insert_with(|| Pool::of(state));
-        let Some(ask) = process.ask(ctx, &step.current, &pool.placed) else { return };
+        let Some(mut ask) = process.ask(ctx, &step.current, &pool.placed) else { return };
+        if goal.deployment.is_some() && step.current.is_empty() && starts.count == 1 {
+            pool.avoid_if_possible(&mut ask, &state.nodes_of_failed_deploys(process.app));
+        }
         let number = release.number;
         if process.is_bound() {
             self.place_bound(goal, process, &step, &mut starts, (number, stuck), ask);
