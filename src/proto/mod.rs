@@ -2,6 +2,7 @@
 
 pub mod convert; // model values <-> messages
 pub(crate) mod levels;
+pub(crate) mod raw;
 
 /// `nodectl.v1`: the public API, and the records of the store.
 #[allow(clippy::all, missing_docs)]

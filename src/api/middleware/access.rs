@@ -2,12 +2,15 @@
 
 use crate::mesh::Caller;
 use crate::pki::Role;
+use crate::proto::raw::STALE_KEY;
 use http::{Request, Response};
+use std::convert::Infallible;
 use std::future::Future;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use tonic::Status;
 use tonic::body::Body;
+use tonic::service::Routes;
 use tower::{Layer, Service};
 
 /// A kind of caller, as the table tells them apart.
@@ -91,6 +94,22 @@ pub fn allowed(service: &str, method: &str) -> &'static [CallerKind] {
     }
 }
 
+/// Whether a public method changes nothing, so that it may read stale state and be called with GET.
+pub(in crate::api) fn is_read_only(method: &str) -> bool {
+    const READS: &str = "AccessLog Compare Current Explain Get GetOptions History Inspect Logs Metrics \
+        Releases Show Simulate Status Watch WatchDeployment Why";
+    method.starts_with("List") || READS.split(' ').any(|read| read == method)
+}
+
+tokio::task_local! {
+    static ALLOWS_STALE: bool;
+}
+
+/// Whether the call that is being answered is a read that accepts this node's own state.
+pub(in crate::api) fn allows_stale() -> bool {
+    ALLOWS_STALE.try_with(|allows| *allows).unwrap_or(false)
+}
+
 /// In the answer to a stranger, and in no other refusal: who showed a certificate learns by it that it is of the
 /// cluster no more. One that has expired by this server's clock, which may be wrong, does not say that.
 const STRANGER: &str = "nodectl-stranger";
@@ -126,27 +145,24 @@ impl<S> Layer<S> for AccessLayer {
     }
 }
 
-impl<S, B> Service<Request<B>> for Access<S>
-where
-    S: Service<Request<B>, Response = Response<Body>> + Send,
-    S::Future: Send + 'static,
-    B: Send + 'static,
-{
+impl Service<Request<Body>> for Access<Routes> {
     type Response = Response<Body>;
-    type Error = S::Error;
+    type Error = Infallible;
     type Future = Pin<Box<dyn Future<Output = Result<Self::Response, Self::Error>> + Send>>;
 
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
-        self.inner.poll_ready(cx)
+        Service::<Request<Body>>::poll_ready(&mut self.inner, cx)
     }
 
-    fn call(&mut self, mut request: Request<B>) -> Self::Future {
+    fn call(&mut self, mut request: Request<Body>) -> Self::Future {
         let caller = self.everyone.or_else(|| request.extensions().get::<Caller>().copied());
         // A connection without a caller is a fault of ours: it may do nothing.
         let caller = caller.unwrap_or(Caller::Stranger);
         let path = request.uri().path();
         // Not gRPC: it has an answer of its own for those who may not.
         if crate::api::http::is_mounted(path) {
+            // The JSON API and the dashboard call the services, some of which are added after them.
+            request.extensions_mut().insert(self.inner.clone());
             request.extensions_mut().insert(caller);
             return Box::pin(crate::api::CALLER.scope(caller, self.inner.call(request)));
         }
@@ -162,7 +178,9 @@ where
             };
             return Box::pin(async move { Ok(status.into_http()) });
         }
+        let is_stale =
+            request.headers().get(STALE_KEY).is_some_and(|value| value == "true") && is_read_only(method);
         request.extensions_mut().insert(caller);
-        Box::pin(crate::api::CALLER.scope(caller, self.inner.call(request)))
+        Box::pin(crate::api::CALLER.scope(caller, ALLOWS_STALE.scope(is_stale, self.inner.call(request))))
     }
 }

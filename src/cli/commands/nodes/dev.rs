@@ -28,6 +28,7 @@ pub async fn is_up(
             eprintln!("the node is still running; press Ctrl-C to stop it");
         }
     }
+    println!("web dashboard: nodectl dashboard --addr {}", shlex::try_quote(&address)?);
     println!("ready: apps answer at http://APP.localhost:{}/, Ctrl-C stops the node", http.port());
     let default = crate::cli::client::address::default_data_dir().map(|dir| dir.join("api.sock"));
     if default.ok().as_deref() != Some(socket.as_path()) {

@@ -129,7 +129,7 @@ pub async fn is_up(up: StageUp, site: Option<PathBuf>) -> anyhow::Result<()> {
     out.table(&table)?;
     out.line(format!(
         "in another terminal: export NODECTL_ADDR={address}\n  \
-         nodectl cluster status\n  nodectl chaos kill leader      also pause, partition, restart, heal: \
+         nodectl dashboard\n  nodectl cluster status\n  nodectl chaos kill leader      also pause, partition, restart, heal: \
          nodectl help chaos"
     ))?;
     out.line(format!(

@@ -3,19 +3,30 @@
 //! To add one, list its prefix in [`PREFIXES`] and [`mount`] a handler. The gRPC access table does
 //! not apply below those prefixes, so a handler starts with [`Api::authenticate`].
 
+mod json;
+mod web;
+
+pub(super) use web::with_web;
+
 use super::Api;
 use crate::mesh::Caller;
 use crate::model::ClusterState;
-use crate::model::cluster::members::TokenKind;
+use crate::model::cluster::members::{self, TokenKind};
 use crate::pki::{Role, Token};
 use http::request::Parts;
 use http::{Request, Response, header};
 use std::convert::Infallible;
+use std::sync::Arc;
 use tonic::body::Body;
 use tonic::service::Routes;
 
-const PREFIXES: &[&str] =
-    &[super::public::cluster::metrics::PATH, super::public::distribution::PREFIX, super::public::git::PREFIX];
+const PREFIXES: &[&str] = &[
+    super::public::cluster::metrics::PATH,
+    super::public::distribution::PREFIX,
+    super::public::git::PREFIX,
+    json::PREFIX,
+    crate::dashboard::PREFIX,
+];
 
 /// The `WWW-Authenticate` value that makes docker and git send their credentials.
 pub(super) const BASIC_CHALLENGE: &str = "Basic realm=\"nodectl\"";
@@ -71,6 +82,11 @@ impl Api {
             return Some(self.by());
         }
         let token = presented_token(header_text(request, header::AUTHORIZATION)?)?;
+        self.verify_token(&token, kind).await.map(|known| format!("token {}", known.id))
+    }
+
+    /// The cluster's record of `token`, if it is a valid token of `kind`.
+    async fn verify_token(&self, token: &Token, kind: TokenKind) -> Option<Arc<members::Token>> {
         let find = |state: ClusterState| state.tokens.get(&token.id).cloned();
         let known = match find(self.store.view().state) {
             Some(known) => known,
@@ -84,7 +100,7 @@ impl Api {
             && token.kind.as_str() == kind.as_str()
             && known.secret_hash == token.secret_hash()
             && known.expires_at.is_none_or(|at| at > self.store.now());
-        is_valid.then(|| format!("token {}", token.id))
+        is_valid.then_some(known)
     }
 }
 

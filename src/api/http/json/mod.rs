@@ -1,0 +1,121 @@
+//! JSON over HTTP: `/api/v1/SERVICE/METHOD` for every public RPC, translated with the proto descriptors.
+
+mod openapi;
+mod request;
+mod response;
+
+use super::web::Principal;
+use super::{header_text, mount, presented_token};
+use crate::api::middleware::access::is_read_only;
+use crate::api::{Api, PUBLIC_SERVICES};
+use crate::mesh::Caller;
+use crate::proto::raw::STALE_KEY;
+use http::request::Parts;
+use http::{Method, Response, StatusCode, header};
+use prost::Message;
+use prost_reflect::{DescriptorPool, MethodDescriptor, ServiceDescriptor};
+use response::{Error, Framing};
+use std::sync::LazyLock;
+use tonic::body::Body;
+use tonic::service::Routes;
+use tonic::{Code, Status};
+
+pub(super) const PREFIX: &str = "/api";
+const BASE: &str = "/api/v1/";
+
+static POOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
+    DescriptorPool::decode(crate::proto::DESCRIPTORS).expect("the build has checked the descriptors")
+});
+
+/// `routes`, plus `/api/…`.
+pub(super) fn with_json(routes: Routes, api: Api) -> Routes {
+    mount(routes, PREFIX, move |request, body| {
+        let api = api.clone();
+        async move { api.handle_json(request, body).await.unwrap_or_else(Error::into_response) }
+    })
+}
+
+impl Api {
+    async fn handle_json(&self, request: Parts, body: Body) -> Result<Response<Body>, Error> {
+        let path = request.uri.path().strip_prefix(BASE).unwrap_or_default();
+        if path == "openapi.json" && request.method == Method::GET {
+            static DOCUMENT: LazyLock<String> = LazyLock::new(|| openapi::document().to_string());
+            return Ok(response::json(StatusCode::OK, DOCUMENT.clone()));
+        }
+        let principal = self.principal(&request).await?;
+        let method = find_method(path)?;
+        let mut messages = match request.method {
+            Method::POST if request.uri.query().is_some_and(|query| !query.is_empty()) => {
+                return Err(Error::invalid("a POST takes its fields from the JSON body, not from the query"));
+            }
+            Method::POST => request::from_body(&method, &request::read_body(body).await?)?,
+            Method::GET if is_read_only(method.name()) => {
+                vec![request::from_query(&method.input(), request.uri.query().unwrap_or_default())?]
+            }
+            _ => return Err(Error::method_not_allowed(is_read_only(method.name()))),
+        };
+        if let Some(id) = request.headers.get("last-event-id") {
+            request::resume(&mut messages[0], id.to_str().unwrap_or("?"))?;
+        }
+        let follows =
+            messages[0].get_field_by_name("follow").is_some_and(|value| value.as_bool() == Some(true));
+        let framing = Framing::choose(header_text(&request, header::ACCEPT).unwrap_or_default(), follows);
+        let is_stale = request.headers.get(STALE_KEY).is_some_and(|value| value == "true");
+        let encoded = messages.iter().map(|message| message.encode_to_vec().into()).collect();
+        let name = format!("{}/{}", method.parent_service().name(), method.name());
+        let mut replies = self.client_for(principal, &request).call(&name, encoded, is_stale).await?;
+        if method.is_server_streaming() {
+            return Ok(response::stream(method.output(), replies, framing));
+        }
+        let reply = replies.message().await?.ok_or_else(|| Status::internal("the service sent no reply"))?;
+        Ok(response::json(StatusCode::OK, response::render(&method.output(), reply)?.json + "\n"))
+    }
+
+    async fn principal(&self, request: &Parts) -> Result<Principal, Status> {
+        if let Some(authorization) = header_text(request, header::AUTHORIZATION) {
+            // Browsers remember basic credentials and add them to other sites' requests.
+            let is_bearer = authorization.to_ascii_lowercase().starts_with("bearer ");
+            if !is_bearer {
+                return Err(Status::unauthenticated("send the token as `Authorization: Bearer TOKEN`"));
+            }
+            let token = self.operator_token(presented_token(authorization)).await;
+            return token.map(Principal::Token).map_err(Status::unauthenticated);
+        }
+        let is_browser =
+            request.headers.contains_key(header::ORIGIN) || request.headers.contains_key("sec-fetch-site");
+        match request.extensions.get::<Caller>() {
+            None | Some(Caller::Stranger) => Err(Status::unauthenticated(
+                "a token is required: create one with `nodectl token create --kind operator`, and send it as \
+                 `Authorization: Bearer TOKEN`",
+            )),
+            // Any page can make a browser present its client certificate.
+            Some(_) if is_browser => {
+                Err(Status::permission_denied("a request from a browser needs a bearer token"))
+            }
+            Some(caller) => Ok(Principal::Connection(*caller)),
+        }
+    }
+}
+
+fn public_services() -> impl Iterator<Item = ServiceDescriptor> {
+    PUBLIC_SERVICES.iter().filter_map(|name| POOL.get_service_by_name(name))
+}
+
+/// Resolves `Apps/List`, in any case and with or without the package name.
+fn find_method(path: &str) -> Result<MethodDescriptor, Error> {
+    let not_found = |message: String| Error::from(Status::new(Code::NotFound, message));
+    let (service, method) = path.split_once('/').unwrap_or((path, ""));
+    let service = service.strip_prefix("nodectl.v1.").unwrap_or(service);
+    let Some(service) = public_services().find(|known| known.name().eq_ignore_ascii_case(service)) else {
+        let names: Vec<_> = public_services().map(|known| known.name().to_owned()).collect();
+        return Err(not_found(format!(
+            "unknown service: use {BASE}SERVICE/METHOD with one of {}",
+            names.join(", ")
+        )));
+    };
+    let found = service.methods().find(|known| known.name().eq_ignore_ascii_case(method));
+    found.ok_or_else(|| {
+        let names: Vec<_> = service.methods().map(|known| known.name().to_owned()).collect();
+        not_found(format!("unknown method: {} has {}", service.name(), names.join(", ")))
+    })
+}

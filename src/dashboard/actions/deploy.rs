@@ -1,0 +1,136 @@
+//! Plans and deploys an image, a repository or a manifest, and rolls back.
+
+use super::dialogs::{checkbox, dialog};
+use super::{Outcome, is_checked, number};
+use crate::dashboard::Repository;
+use crate::dashboard::pages::Context;
+use crate::dashboard::widgets::{self, plural, quote};
+use crate::proto::v1::{self, deploy_request::Source};
+use data_encoding::BASE64URL_NOPAD;
+use maud::{Markup, html};
+use prost::Message;
+use std::collections::BTreeMap;
+use tonic::Status;
+
+/// Shows the plan. The dialog carries the exact request, so that confirming deploys what was planned.
+pub(super) async fn plan(context: &Context) -> Result<Outcome, Status> {
+    let env = variables(context.field("env"))?;
+    let (mut request, mut command) = source(context).await?;
+    command.extend(env.iter().map(|(name, value)| format!(" -e {}", quote(&format!("{name}={value}")))));
+    request.env = env;
+    let plan: v1::PlanReply =
+        context.feed.client.write("Apps/Plan", v1::DeployRequest { values: true, ..request.clone() }).await?;
+    let body = html! {
+        (describe(&plan))
+        input type="hidden" name="request" value=(BASE64URL_NOPAD.encode(&request.encode_to_vec()));
+        @if plan.compared_with.is_some() { (checkbox("force", "Supersede a rollout in progress (--force)", false)) }
+    };
+    let title = format!("Plan for {} v{}", plan.app, plan.release);
+    Ok(Outcome::Dialog(dialog(
+        &title,
+        "/ui/do/deploy",
+        body,
+        &command,
+        "Deploy",
+        plan.compared_with.is_some(),
+    )))
+}
+
+/// The request for the form's source, and the equivalent command.
+async fn source(context: &Context) -> Result<(v1::DeployRequest, String), Status> {
+    let field = |name: &str| context.field(name).trim().to_owned();
+    let port = Some(field("port"))
+        .filter(|text| !text.is_empty())
+        .map(|text| number("the port", &text))
+        .transpose()?;
+    let mut command = "deploy".to_owned();
+    for (name, flag) in
+        [("image", "image"), ("url", "repo"), ("ref", "ref"), ("app", "name"), ("port", "port")]
+    {
+        if !field(name).is_empty() {
+            command += &format!(" --{flag} {}", quote(&field(name)));
+        }
+    }
+    let source = match context.field("from") {
+        "repository" => {
+            let build = context.builder.as_ref().ok_or_else(|| {
+                Status::failed_precondition("servers do not clone repositories: use `nodectl dashboard`")
+            })?;
+            let repository =
+                Repository { url: field("url"), reference: field("ref"), app: field("app"), port };
+            return Ok((build(repository).await.map_err(Status::invalid_argument)?, command));
+        }
+        "manifest" => {
+            command += " -f nodectl.toml";
+            let text = context.field("manifest").to_owned();
+            Source::Manifest(v1::ManifestSource { file_name: "nodectl.toml".to_owned(), text })
+        }
+        _ => Source::Image(v1::ImageSource { image: field("image"), app: field("app"), port }),
+    };
+    Ok((v1::DeployRequest { source: Some(source), ..Default::default() }, command))
+}
+
+fn variables(text: &str) -> Result<BTreeMap<String, String>, Status> {
+    let lines = text
+        .lines()
+        .map(str::trim)
+        .enumerate()
+        .filter(|(_, line)| !line.is_empty() && !line.starts_with('#'));
+    let pair = |(index, line): (usize, &str)| match line.split_once('=') {
+        Some((name, value)) => Ok((name.trim().to_owned(), value.trim().to_owned())),
+        None => {
+            Err(Status::invalid_argument(format!("line {} of the variables must be KEY=value", index + 1)))
+        }
+    };
+    lines.map(pair).collect()
+}
+
+fn describe(plan: &v1::PlanReply) -> Markup {
+    let mut by_node: BTreeMap<&str, usize> = BTreeMap::new();
+    for place in &plan.places {
+        *by_node.entry(&place.node).or_default() += 1;
+    }
+    let places: Vec<String> =
+        by_node.iter().take(20).map(|(node, count)| format!("{count} on {node}")).collect();
+    html! {
+        @if let Some(release) = plan.compared_with {
+            p class="banner" { (plan.app) " already exists. This replaces v" (release) " and stops " (plural(plan.stopped as usize, "instance")) "." }
+        }
+        (widgets::differences(&plan.differences))
+        @if !places.is_empty() {
+            p { (plural(plan.places.len(), "instance")) ": " (places.join(", ")) @if by_node.len() > places.len() { ", …" } }
+        }
+        @if !plan.moves.is_empty() { p { (plural(plan.moves.len(), "instance")) " of other apps would move." } }
+        @if !plan.unplaced.is_empty() { div class="banner" { "These cannot be placed yet:" (widgets::list(&plan.unplaced)) } }
+        div class="dim" { (widgets::list(&plan.notes)) }
+    }
+}
+
+pub(super) async fn deploy(context: &Context) -> Result<Outcome, Status> {
+    let encoded = BASE64URL_NOPAD.decode(context.field("request").as_bytes()).ok();
+    let request = encoded.and_then(|bytes| v1::DeployRequest::decode(bytes.as_slice()).ok());
+    let request = request.ok_or_else(|| Status::invalid_argument("the plan is damaged: create it again"))?;
+    let request = v1::DeployRequest { force: is_checked(context, "force"), ..request };
+    Ok(started(context, context.feed.client.write("Apps/Deploy", request).await?).await)
+}
+
+pub(super) async fn roll_back(context: &Context) -> Result<Outcome, Status> {
+    let request = v1::RollbackRequest {
+        tenant: String::new(),
+        app: context.field("app").to_owned(),
+        release: Some(number("the release", context.field("release"))?.into()),
+        force: is_checked(context, "force"),
+    };
+    Ok(started(context, context.feed.client.write("Apps/Rollback", request).await?).await)
+}
+
+/// Opens the app's page, once the feed has the app.
+async fn started(context: &Context, reply: v1::DeployReply) -> Outcome {
+    let mut changes = context.feed.snapshot.subscribe();
+    let is_listed = changes.wait_for(|snapshot| {
+        let mut apps = snapshot.status.iter().flat_map(|status| &status.apps);
+        apps.any(|app| crate::dashboard::states::app_name(app) == reply.app)
+    });
+    let _ = tokio::time::timeout(std::time::Duration::from_secs(2), is_listed).await;
+    Outcome::Moved(format!("Deploying {} v{}.", reply.app, reply.release), format!("/ui/apps/{}", reply.app))
+}

@@ -1,0 +1,200 @@
+//! The dialog of each action: its effect, its fields and the equivalent command.
+
+use super::{config_key, number, unknown_action};
+use crate::dashboard::pages::Context;
+use crate::dashboard::widgets::{self, quote};
+use crate::proto::v1;
+use maud::{Markup, html};
+use tonic::Status;
+
+/// An action that only needs confirming. `{}` stands for the value of `field`.
+struct Confirmation {
+    action: &'static str,
+    field: &'static str,
+    title: &'static str,
+    effect: &'static str,
+    command: &'static str,
+}
+
+#[rustfmt::skip]
+const CONFIRMATIONS: &[Confirmation] = &[
+    Confirmation { action: "restart", field: "target", title: "Restart {}", command: "restart {}",
+        effect: "Its instances are replaced by new ones of the same release." },
+    Confirmation { action: "stop", field: "app", title: "Stop {}", command: "stop {}",
+        effect: "All its instances stop, and it serves no requests until it is started." },
+    Confirmation { action: "start", field: "app", title: "Start {}", command: "start {}",
+        effect: "Its instances start again." },
+    Confirmation { action: "promote", field: "app", title: "Promote {}", command: "promote {}",
+        effect: "The new release receives all traffic, and the old one is retired." },
+    Confirmation { action: "abort", field: "app", title: "Abort the rollout of {}", command: "abort {}",
+        effect: "The app returns to the release that served before." },
+    Confirmation { action: "pause", field: "app", title: "Pause the rollout of {}", command: "pause {}",
+        effect: "The rollout and its deadline wait until you resume it." },
+    Confirmation { action: "resume", field: "app", title: "Resume the rollout of {}", command: "resume {}",
+        effect: "The rollout continues." },
+    Confirmation { action: "cordon", field: "node", title: "Cordon {}", command: "node cordon {}",
+        effect: "It keeps its instances, but receives no new ones." },
+    Confirmation { action: "uncordon", field: "node", title: "Uncordon {}", command: "node uncordon {}",
+        effect: "It accepts instances again, and a drain ends." },
+    Confirmation { action: "drain", field: "node", title: "Drain {}", command: "node drain {}",
+        effect: "Its instances move to other nodes, and it receives no new ones." },
+    Confirmation { action: "token-revoke", field: "id", title: "Revoke token {}", command: "token revoke {}",
+        effect: "The token and all logins made with it stop working, which may include yours." },
+    Confirmation { action: "task-cancel", field: "id", title: "Cancel task {}", command: "task cancel {}",
+        effect: "Its container is stopped." },
+    Confirmation { action: "uptest-run", field: "target", title: "Run the uptests of {}", command: "uptest {}",
+        effect: "The tests run against each instance now." },
+    Confirmation { action: "unsilence", field: "id", title: "End silence {}", command: "alert unsilence {}",
+        effect: "Matching alerts are sent again." },
+];
+
+/// Their dialogs start with the focus on Cancel.
+const DESTRUCTIVE: [&str; 9] = [
+    "restart",
+    "stop",
+    "abort",
+    "drain",
+    "remove",
+    "rollback",
+    "config-unset",
+    "token-revoke",
+    "task-cancel",
+];
+
+pub(super) async fn render(action: &str, context: &Context) -> Result<Markup, Status> {
+    let (app, name) = (context.field("app"), context.field("name"));
+    let of_app = format!("-a {}", quote(app));
+    let (title, command, body) = match action {
+        "scale" => scale(context)?,
+        "rollback" => rollback(context).await?,
+        "config-set" => {
+            let command = format!(
+                "config set {}=VALUE {of_app}",
+                if name.is_empty() { "KEY".to_owned() } else { quote(name) }
+            );
+            (format!("Set a variable of {app}"), command, variable(context).await?)
+        }
+        "config-unset" => (
+            format!("Unset {name}"),
+            format!("config unset {} {of_app}", quote(name)),
+            checkbox("deploy", "Deploy the change now", true),
+        ),
+        "secret-set" => {
+            let body = html! {
+                (name_field(name))
+                label { "Value" textarea class="secret" name="value" rows="3" required spellcheck="false" autocomplete="off" {} }
+                p class="dim" { "The value is stored encrypted, and is never shown again." }
+                (checkbox("deploy", "Deploy the apps that use it", false))
+            };
+            let command =
+                format!("secret set {}", if name.is_empty() { "NAME".to_owned() } else { quote(name) });
+            ("Set a secret".to_owned(), command, body)
+        }
+        "remove" => {
+            let body = html! {
+                p { "Its instances stop, and its releases and routes are deleted. This cannot be undone." }
+                label { "Type the app's name to confirm" input name="confirm" required autocomplete="off" autocapitalize="off"; }
+                (checkbox("volumes", "Also delete its volumes and their data", false))
+            };
+            (format!("Remove {app}"), format!("app rm {}", quote(app)), body)
+        }
+        "job-run" => {
+            let job = context.field("job");
+            (
+                format!("Run {job}"),
+                format!("job run {} {of_app}", quote(job)),
+                html! { p { "One run is queued now, outside the schedule." } },
+            )
+        }
+        "silence" => {
+            let body = html! {
+                label { "Hours" input name="hours" type="number" min="1" value="1" required; }
+                label { "Reason" input name="reason"; }
+            };
+            ("Silence the alert".to_owned(), format!("alert silence {}", quote(context.field("id"))), body)
+        }
+        _ => {
+            let known = CONFIRMATIONS.iter().find(|it| it.action == action).ok_or_else(unknown_action)?;
+            let subject = context.field(known.field);
+            (
+                known.title.replace("{}", subject),
+                known.command.replace("{}", &quote(subject)),
+                html! { p { (known.effect) } },
+            )
+        }
+    };
+    let parameters: Vec<_> =
+        context.fields.0.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
+    let verb = if action == "rollback" { "Roll back" } else { title.split(' ').next().unwrap_or_default() };
+    let url = widgets::url(&context.path, &parameters);
+    Ok(dialog(&title, &url, body, &command, verb, DESTRUCTIVE.contains(&action)))
+}
+
+pub(super) fn dialog(
+    title: &str,
+    url: &str,
+    body: Markup,
+    command: &str,
+    verb: &str,
+    is_destructive: bool,
+) -> Markup {
+    html! { form class="fields" method="post" action=(url) {
+        h2 id="dialog-title" { (title) }
+        (body)
+        (widgets::command(&format!("nodectl {command}")))
+        p class="error" role="alert" {}
+        div class="actions" {
+            button type="button" data-close data-focus[is_destructive] { "Cancel" }
+            button type="submit" class=(if is_destructive { "danger" } else { "primary" }) data-busy="Working…" { (verb) }
+        }
+    } }
+}
+
+pub(super) fn checkbox(name: &str, label: &str, is_checked: bool) -> Markup {
+    html! { label class="check" { input type="checkbox" name=(name) checked[is_checked]; (label) } }
+}
+
+fn name_field(name: &str) -> Markup {
+    html! { label { "Name" input name="name" value=(name) readonly[!name.is_empty()] required spellcheck="false" autocomplete="off" autocapitalize="off"; } }
+}
+
+fn scale(context: &Context) -> Result<(String, String, Markup), Status> {
+    let app = context.field("app");
+    let status = context.app(app).ok_or_else(|| Status::not_found(format!("there is no app {app}")))?;
+    let counts: Vec<_> = status.processes.iter().map(|it| format!("{}={}", it.process, it.wanted)).collect();
+    let body = html! {
+        @for it in &status.processes {
+            label { (it.process) input type="number" name={ "count." (it.process) } min="0" value=(it.wanted) required; }
+            input type="hidden" name={ "was." (it.process) } value=(it.wanted);
+        }
+        (checkbox("waits", "Leave instances pending if they do not fit (--yes)", false))
+    };
+    Ok((format!("Scale {app}"), format!("scale {} -a {app}", counts.join(" ")), body))
+}
+
+async fn rollback(context: &Context) -> Result<(String, String, Markup), Status> {
+    let (app, release) = (context.field("app"), number("the release", context.field("release"))?);
+    let request =
+        v1::CompareRequest { app: app.to_owned(), to: release.into(), values: true, ..Default::default() };
+    let body = html! {
+        @match context.read::<v1::CompareReply>("Apps/Compare", request).await {
+            Ok(reply) => { (widgets::differences(&reply.differences)) }
+            Err(error) => { (widgets::unavailable(&error)) }
+        }
+        (checkbox("force", "Supersede a rollout in progress (--force)", false))
+    };
+    Ok((format!("Roll {app} back to v{release}"), format!("rollback v{release} -a {}", quote(app)), body))
+}
+
+async fn variable(context: &Context) -> Result<Markup, Status> {
+    let name = context.field("name");
+    let config: v1::ShowConfigReply =
+        context.read("Config/Show", v1::ShowConfigRequest { key: config_key(context) }).await?;
+    let current = config.values.iter().find(|it| it.variable == name && !it.is_secret);
+    Ok(html! {
+        (name_field(name))
+        // HTML drops the first newline of a textarea, which must not be the value's own.
+        label { "Value" textarea name="value" rows="3" spellcheck="false" { "\n" (current.map_or("", |it| it.value.as_str())) } }
+        (checkbox("deploy", "Deploy the change now", true))
+    })
+}

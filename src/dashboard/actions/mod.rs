@@ -1,0 +1,236 @@
+//! Changes at `/ui/do/ACTION`. GET returns the dialog that asks first, and POST calls the API.
+//!
+//! Replies are JSON: `html` is a dialog to show, `message` and `location` report success, and
+//! `error` a failure.
+
+mod deploy;
+mod dialogs;
+
+use super::http;
+use super::pages::Context;
+use super::widgets;
+use crate::proto::v1::{self, rolled_app::What};
+use ::http::{Response, StatusCode};
+use maud::Markup;
+use serde_json::json;
+use std::collections::BTreeMap;
+use tonic::body::Body;
+use tonic::{Code, Status};
+
+enum Outcome {
+    Dialog(Markup),
+    Done(String),
+    /// A message, and the page to open.
+    Moved(String, String),
+}
+
+pub(super) async fn ask(action: &str, context: &Context) -> Response<Body> {
+    respond(dialogs::render(action, context).await.map(Outcome::Dialog))
+}
+
+pub(super) async fn perform(action: &str, context: &Context) -> Response<Body> {
+    respond(match action {
+        "plan" => deploy::plan(context).await,
+        "deploy" => deploy::deploy(context).await,
+        "rollback" => deploy::roll_back(context).await,
+        "scale" => scale(context).await,
+        "remove" => remove(context).await,
+        "config-set" | "config-unset" => change_config(context, action == "config-set").await,
+        "secret-set" => set_secret(context).await,
+        "cordon" | "uncordon" | "drain" => set_node_mode(context, action).await,
+        _ => call(action, context).await.map(Outcome::Done),
+    })
+}
+
+fn respond(result: Result<Outcome, Status>) -> Response<Body> {
+    match result {
+        Ok(Outcome::Dialog(html)) => http::json(&json!({"html": html.into_string()})),
+        Ok(Outcome::Done(message)) => http::json(&json!({"message": message})),
+        Ok(Outcome::Moved(message, location)) => {
+            http::json(&json!({"message": message, "location": location}))
+        }
+        Err(error) => {
+            let status = match error.code() {
+                Code::Unauthenticated => StatusCode::UNAUTHORIZED,
+                Code::PermissionDenied => StatusCode::FORBIDDEN,
+                Code::NotFound => StatusCode::NOT_FOUND,
+                Code::InvalidArgument | Code::ResourceExhausted => StatusCode::BAD_REQUEST,
+                Code::FailedPrecondition => StatusCode::CONFLICT,
+                _ => StatusCode::SERVICE_UNAVAILABLE,
+            };
+            http::error(status, error.message())
+        }
+    }
+}
+
+fn unknown_action() -> Status {
+    Status::not_found("there is no such action")
+}
+
+/// The actions that are one call with the fields as they are. Returns the message for the user.
+async fn call(action: &str, context: &Context) -> Result<String, Status> {
+    let (client, field) = (&context.feed.client, |name: &str| context.field(name).to_owned());
+    let (method, done) = match action {
+        "stop" => ("Apps/Stop", "Stopping"),
+        "start" => ("Apps/Start", "Starting"),
+        "promote" => ("Apps/Promote", "Promoting the new release of"),
+        "abort" => ("Apps/CancelDeployment", "Aborted the rollout of"),
+        "pause" => ("Apps/Pause", "Paused the rollout of"),
+        "resume" => ("Apps/Resume", "Resumed the rollout of"),
+        "restart" => {
+            let request = v1::RestartRequest { target: field("target"), ..Default::default() };
+            return Ok(report(
+                client.write("Apps/Restart", request).await?,
+                format!("Restarting {}.", field("target")),
+            ));
+        }
+        "token-revoke" => {
+            client.write::<()>("Tokens/Revoke", v1::RevokeTokenRequest { id: field("id") }).await?;
+            return Ok("Revoked the token.".to_owned());
+        }
+        "task-cancel" => {
+            client
+                .write::<()>("Tasks/Cancel", v1::TaskRequest { id: field("id"), ..Default::default() })
+                .await?;
+            return Ok("Cancelled the task.".to_owned());
+        }
+        "job-run" => {
+            let request = v1::RunJobRequest { app: field("app"), job: field("job"), ..Default::default() };
+            client.write::<()>("Jobs/Run", request).await?;
+            return Ok(format!("Queued a run of {}.", field("job")));
+        }
+        "uptest-run" => {
+            let request = v1::UptestRequest { target: field("target"), ..Default::default() };
+            let runs = client.write::<v1::UptestReport>("Uptests/Run", request).await?.runs;
+            let passed = runs.iter().filter(|run| run.passed).count();
+            return Ok(format!("{passed} of {} passed.", widgets::plural(runs.len(), "instance")));
+        }
+        "silence" => {
+            let duration_ms = u64::from(number("the duration", context.field("hours"))?) * 3_600_000;
+            let request = v1::SilenceAlertsRequest {
+                alert_id: field("id"),
+                duration_ms,
+                reason: field("reason"),
+                ..Default::default()
+            };
+            client.write::<()>("Alerts/Silence", request).await?;
+            return Ok("Silenced the alert.".to_owned());
+        }
+        "unsilence" => {
+            client.write::<()>("Alerts/Unsilence", v1::UnsilenceAlertsRequest { id: field("id") }).await?;
+            return Ok("Ended the silence.".to_owned());
+        }
+        _ => return Err(unknown_action()),
+    };
+    let request = v1::AppRequest { app: field("app"), ..Default::default() };
+    Ok(report(client.write(method, request).await?, format!("{done} {}.", field("app"))))
+}
+
+fn report(reply: v1::ChangeReply, done: String) -> String {
+    let headline = if reply.changed { done } else { "Nothing changed.".to_owned() };
+    [vec![headline], reply.notes].concat().join("\n")
+}
+
+fn number(name: &str, text: &str) -> Result<u32, Status> {
+    text.trim()
+        .parse()
+        .map_err(|_| Status::invalid_argument(format!("{name} must be a whole number, not {text:?}")))
+}
+
+fn is_checked(context: &Context, name: &str) -> bool {
+    !context.field(name).is_empty()
+}
+
+async fn scale(context: &Context) -> Result<Outcome, Status> {
+    let mut counts = BTreeMap::new();
+    for (name, value) in &context.fields.0 {
+        // A count that was left alone keeps following the manifest.
+        if let Some(process) = name.strip_prefix("count.")
+            && value != context.field(&format!("was.{process}"))
+        {
+            counts.insert(process.to_owned(), number("the count", value)?);
+        }
+    }
+    if counts.is_empty() {
+        return Ok(Outcome::Done("Nothing changed.".to_owned()));
+    }
+    let app = context.field("app");
+    let request = v1::ScaleRequest {
+        app: app.to_owned(),
+        counts,
+        waits: is_checked(context, "waits"),
+        ..Default::default()
+    };
+    Ok(Outcome::Done(report(
+        context.feed.client.write("Apps/Scale", request).await?,
+        format!("Scaling {app}."),
+    )))
+}
+
+async fn remove(context: &Context) -> Result<Outcome, Status> {
+    let app = context.field("app");
+    if context.field("confirm").trim() != app {
+        return Err(Status::invalid_argument(format!("type {app} to confirm")));
+    }
+    let request =
+        v1::AppRequest { app: app.to_owned(), volumes: is_checked(context, "volumes"), ..Default::default() };
+    context.feed.client.write::<()>("Apps/Remove", request).await?;
+    Ok(Outcome::Moved(format!("Removing {app}."), widgets::url("apps", &[])))
+}
+
+fn config_key(context: &Context) -> Option<v1::ConfigKey> {
+    Some(v1::ConfigKey {
+        tenant: String::new(),
+        owner: Some(v1::config_key::Owner::App(context.field("app").to_owned())),
+    })
+}
+
+fn roll(context: &Context) -> Option<v1::RollRequest> {
+    Some(v1::RollRequest { deploy: is_checked(context, "deploy"), ..Default::default() })
+}
+
+async fn change_config(context: &Context, is_set: bool) -> Result<Outcome, Status> {
+    let name = context.field("name").trim().to_owned();
+    let mut request =
+        v1::ChangeConfigRequest { key: config_key(context), roll: roll(context), ..Default::default() };
+    if is_set {
+        request.set.insert(name.clone(), context.field("value").to_owned());
+    } else {
+        request.unset.push(name.clone());
+    }
+    let reply: v1::ChangeConfigReply = context.feed.client.write("Config/Change", request).await?;
+    let headline = if reply.changed { format!("Changed {name}.") } else { format!("{name} is unchanged.") };
+    Ok(Outcome::Done([vec![headline], rolled(&reply.apps), reply.notes].concat().join("\n")))
+}
+
+async fn set_secret(context: &Context) -> Result<Outcome, Status> {
+    let (name, value) = (context.field("name").trim(), context.field("value"));
+    // As in the CLI, one trailing newline is not part of the value.
+    let value = value.strip_suffix('\n').unwrap_or(value).as_bytes().to_vec();
+    let request =
+        v1::SetSecretRequest { tenant: String::new(), name: name.to_owned(), value, roll: roll(context) };
+    let reply: v1::SetSecretReply = context.feed.client.write("Secrets/Set", request).await?;
+    let headline = format!("Secret {name} is at version {}.", reply.version);
+    Ok(Outcome::Done([vec![headline], rolled(&reply.apps)].concat().join("\n")))
+}
+
+fn rolled(apps: &[v1::RolledApp]) -> Vec<String> {
+    let line = |it: &v1::RolledApp| match &it.what {
+        Some(What::Started(started)) => format!("Deploying {} v{}.", it.app, started.release),
+        Some(What::Skipped(reason) | What::Refused(reason)) => format!("Not deployed: {} {reason}", it.app),
+        Some(What::Pending(_)) | None => format!("{} gets it with its next deploy.", it.app),
+    };
+    apps.iter().map(line).collect()
+}
+
+async fn set_node_mode(context: &Context, action: &str) -> Result<Outcome, Status> {
+    let node = context.field("node");
+    let (cordoned, draining, done) = match action {
+        "cordon" => (Some(true), None, "Cordoned"),
+        "drain" => (Some(true), Some(true), "Draining"),
+        _ => (Some(false), Some(false), "Uncordoned"),
+    };
+    let request = v1::SetNodeModeRequest { node: node.to_owned(), cordoned, draining, ..Default::default() };
+    let reply: v1::SetNodeModeReply = context.feed.client.write("Nodes/SetMode", request).await?;
+    Ok(Outcome::Done([vec![format!("{done} {node}.")], reply.staying].concat().join("\n")))
+}

@@ -1,0 +1,89 @@
+// Opens dialogs and submits forms. The server replies with `html`, `message`, `location` or `error`.
+
+import { parse } from "./patch.js";
+
+const dialog = document.getElementById("dialog");
+
+async function request(url, options) {
+  let response;
+  try {
+    response = await fetch(url, options);
+  } catch {
+    return { error: "The connection was lost. If you made a change, check whether it took effect." };
+  }
+  const fallback = response.status === 401 ? "Your session has ended: log in again." : `The server answered ${response.status}.`;
+  return response.json().catch(() => ({ error: fallback }));
+}
+
+function open(html) {
+  dialog.replaceChildren(parse(html));
+  if (!dialog.open) dialog.showModal();
+  const first = ["[data-focus]", "input:not([type=hidden], [type=checkbox], [readonly]), textarea", "[type=submit]"];
+  first.map((selector) => dialog.querySelector(selector)).find(Boolean).focus({ preventScroll: true });
+}
+
+export async function submit(form, body = new URLSearchParams(new FormData(form))) {
+  if (form.ariaBusy === "true") return;
+  const button = form.querySelector("[data-busy]");
+  const error = form.querySelector(".error");
+  const label = button?.textContent;
+  form.ariaBusy = "true";
+  if (button) button.textContent = button.dataset.busy;
+  if (error) error.textContent = "";
+  const reply = await request(form.action, { method: "POST", body });
+  form.ariaBusy = null;
+  if (button) button.textContent = label;
+
+  if (reply.error) {
+    if (error?.isConnected) error.textContent = reply.error;
+    else toast(reply.error);
+  } else if (reply.html) {
+    open(reply.html);
+  } else if (reply.location) {
+    if (reply.message) sessionStorage.setItem("toast", reply.message);
+    // The login form stands in for the page that was asked for.
+    if (form.id === "login" && !location.pathname.startsWith("/ui/login")) location.reload();
+    else location.assign(reply.location);
+  } else {
+    if (dialog.contains(form)) dialog.close();
+    toast(reply.message);
+  }
+}
+
+let hiding;
+export function toast(text) {
+  const box = document.getElementById("toast");
+  if (!box) return;
+  box.textContent = text;
+  clearTimeout(hiding);
+  hiding = setTimeout(() => box.replaceChildren(), 4000 + 60 * text.length);
+}
+
+document.addEventListener("submit", (event) => {
+  event.preventDefault();
+  submit(event.target);
+});
+
+document.addEventListener("click", async ({ target }) => {
+  if (target.matches("[data-close]")) dialog.close();
+  if (!target.matches("[data-dialog]")) return;
+  const reply = await request(target.dataset.dialog);
+  if (reply.html) open(reply.html);
+  else toast(reply.error);
+});
+
+// Keeps the scale dialog's command in step with its counts.
+dialog?.addEventListener("input", ({ target }) => {
+  if (!target.name.startsWith("count.")) return;
+  const command = dialog.querySelector(".command code");
+  const prefix = `${target.name.slice("count.".length)}=`;
+  const words = command.textContent.split(" ");
+  command.textContent = words.map((word) => (word.startsWith(prefix) ? prefix + target.value : word)).join(" ");
+});
+
+// A secret that was typed must not stay in the document.
+dialog?.addEventListener("close", () => dialog.open || dialog.replaceChildren());
+
+const carried = sessionStorage.getItem("toast");
+sessionStorage.removeItem("toast");
+if (carried) toast(carried);

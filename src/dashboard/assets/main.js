@@ -1,0 +1,59 @@
+// The entry point: login, the filter box, ages and keyboard shortcuts.
+
+import { submit, toast } from "./actions.js";
+import { connect } from "./live.js";
+import { search } from "./logs.js";
+import { showAges } from "./patch.js";
+
+const login = document.getElementById("login");
+
+// The code leaves the address bar and the history before it is used.
+function useCode() {
+  const code = new URLSearchParams(location.hash.slice(1)).get("code");
+  if (!code) return;
+  history.replaceState(null, "", location.pathname);
+  submit(login, new URLSearchParams({ code }));
+}
+
+if (login) {
+  useCode();
+  addEventListener("hashchange", useCode);
+} else {
+  connect();
+  showAges(document);
+  setInterval(() => document.hidden || showAges(document), 1000);
+  document.addEventListener("visibilitychange", connect);
+}
+
+let typing;
+document.addEventListener("input", ({ target }) => {
+  if (target.id !== "filter") return;
+  clearTimeout(typing);
+  typing = setTimeout(() => {
+    const url = new URL(location);
+    if (target.value) url.searchParams.set("q", target.value);
+    else url.searchParams.delete("q");
+    history.replaceState(null, "", url);
+    if (document.getElementById("logs")) search();
+    else connect();
+  }, 120);
+});
+
+document.addEventListener("keydown", (event) => {
+  const filter = document.getElementById("filter");
+  if (event.key === "/" && filter && !event.target.closest("input, textarea, dialog")) {
+    event.preventDefault();
+    filter.focus();
+  }
+});
+
+document.addEventListener("click", async ({ target }) => {
+  if (target.matches(".marks > i")) location.href = `/ui/apps/${target.title.split(" ")[0]}`;
+  // Leaving the page would discard a build's plan.
+  if (target.matches("[data-new-tab] a")) target.target = "_blank";
+  if (target.matches("[data-copy]")) {
+    const command = target.previousElementSibling;
+    getSelection().selectAllChildren(command);
+    await navigator.clipboard?.writeText(command.textContent).then(() => toast("Copied."), () => {});
+  }
+});

@@ -1,0 +1,313 @@
+//! Follows the cluster through the API, once for all tabs that use the same credentials.
+//!
+//! Pages render the latest [`Snapshot`], so a dead node or a lost quorum never makes them wait.
+
+use super::client::{Client, READ_TIMEOUT, decode, encode};
+use super::{Viewer, states};
+use crate::clock;
+use crate::proto::v1;
+use bytes::Bytes;
+use futures_util::{FutureExt, StreamExt};
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
+use tonic::{Code, Status};
+
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// Bounds the work that a burst of changes causes on the server.
+const STATUS_INTERVAL: Duration = Duration::from_millis(100);
+/// A feed outlives its last tab, so that moving between pages does not restart it.
+const LINGER: Duration = Duration::from_secs(30);
+const STALE_AFTER_MS: u64 = 10_000;
+const EVENTS_MAX: usize = 2000;
+const DEPLOYS_MAX: usize = 500;
+
+#[derive(Clone, Default)]
+pub(super) struct Snapshot {
+    /// All apps and nodes. `None` until the first reply.
+    pub status: Option<Arc<v1::StatusReply>>,
+    /// `status` as the server sent it.
+    recorded: Option<Arc<v1::StatusReply>>,
+    pub nodes: Arc<Vec<v1::NodeView>>,
+    pub cluster: Option<Arc<v1::ClusterStatusReply>>,
+    /// Oldest first.
+    pub events: imbl::Vector<Arc<v1::Event>>,
+    /// Kept apart from `events`, where a large rollout would displace them.
+    pub deploys: imbl::Vector<Arc<v1::Event>>,
+    /// When the leader last confirmed the answering server's state.
+    pub confirmed_at_ms: Option<u64>,
+    unconfirmed: Option<String>,
+    disconnected: Option<String>,
+    pub is_denied: bool,
+}
+
+impl Snapshot {
+    /// The reason that no server can be asked.
+    pub fn disconnection(&self) -> Option<&str> {
+        self.disconnected.as_deref()
+    }
+
+    /// The reason that this may be out of date.
+    pub fn staleness(&self, now_ms: u64) -> Option<&str> {
+        let is_old = self.confirmed_at_ms.is_none_or(|at| now_ms.saturating_sub(at) > STALE_AFTER_MS);
+        let reason = self.disconnection().or(self.unconfirmed.as_deref());
+        reason.or(is_old.then_some("the leader has not confirmed it"))
+    }
+
+    /// Without a quorum the state cannot record that a node is down, but `Nodes/List` reports it.
+    fn derive_status(&mut self) {
+        self.status.clone_from(&self.recorded);
+        if let Some(status) = self.status.as_mut().filter(|_| self.unconfirmed.is_some()) {
+            let nodes = self.nodes.iter().filter_map(|view| view.node.as_ref());
+            let down =
+                nodes.filter(|node| node.status() == v1::NodeStatus::Down).map(|node| node.id.as_str());
+            states::mark_down(Arc::make_mut(status), &down.collect());
+        }
+    }
+
+    /// Changes when the cluster's conditions are likely to.
+    fn health(&self) -> (bool, Vec<states::State>) {
+        (
+            self.unconfirmed.is_some(),
+            self.status.iter().flat_map(|status| &status.nodes).map(states::node).collect(),
+        )
+    }
+}
+
+/// The running feeds, by the name of their viewer.
+#[derive(Clone)]
+pub(super) struct Feeds {
+    running: Arc<Mutex<BTreeMap<String, Arc<Feed>>>>,
+    stopping: CancellationToken,
+}
+
+impl Feeds {
+    pub fn new(stopping: CancellationToken) -> Self {
+        Self { running: Arc::default(), stopping }
+    }
+
+    pub fn of(&self, viewer: Viewer) -> Arc<Feed> {
+        let mut running = lock(&self.running);
+        let feed = running.entry(viewer.name.clone()).or_insert_with(|| {
+            let feed = Arc::new(Feed {
+                name: viewer.name,
+                client: Client(viewer.client),
+                snapshot: watch::Sender::new(Snapshot::default()),
+                started_at: Instant::now(),
+                used_at: Mutex::new(Instant::now()),
+                samples: Mutex::default(),
+            });
+            tokio::spawn(self.clone().run(feed.clone()));
+            feed
+        });
+        *lock(&feed.used_at) = Instant::now();
+        feed.clone()
+    }
+
+    async fn run(self, feed: Arc<Feed>) {
+        tokio::select! {
+            () = feed.follow_status() => {}
+            () = feed.follow_events() => {}
+            () = feed.poll_nodes() => {}
+            () = feed.poll_cluster() => {}
+            () = self.stopping.cancelled() => {}
+            () = self.remove_when_unused(&feed) => return,
+        }
+        lock(&self.running).remove(&feed.name);
+    }
+
+    async fn remove_when_unused(&self, feed: &Arc<Feed>) {
+        loop {
+            sleep(LINGER).await;
+            let mut running = lock(&self.running);
+            if feed.snapshot.receiver_count() == 0 && lock(&feed.used_at).elapsed() >= LINGER {
+                running.remove(&feed.name);
+                return;
+            }
+            lock(&feed.samples).retain(|_, sample| sample.requested_at.elapsed() < LINGER);
+        }
+    }
+}
+
+pub(super) struct Feed {
+    pub name: String,
+    pub client: Client,
+    pub snapshot: watch::Sender<Snapshot>,
+    started_at: Instant,
+    used_at: Mutex<Instant>,
+    samples: Mutex<BTreeMap<(&'static str, Bytes), Sample>>,
+}
+
+struct Sample {
+    requested_at: Instant,
+    is_pending: bool,
+    reply: watch::Sender<Option<Result<Bytes, Status>>>,
+}
+
+impl Feed {
+    /// The snapshot, after a short wait if the feed has only just started.
+    pub async fn loaded(&self) -> Snapshot {
+        let mut changes = self.snapshot.subscribe();
+        let is_loaded = |it: &Snapshot| {
+            it.is_denied
+                || it.disconnected.is_some()
+                || (it.status.is_some() && it.cluster.is_some() && !it.nodes.is_empty())
+        };
+        let _ = tokio::time::timeout_at(self.started_at + POLL_INTERVAL, changes.wait_for(is_loaded)).await;
+        self.snapshot.borrow().clone()
+    }
+
+    /// The latest reply to a read that may be slow, refreshed in the background every few seconds.
+    /// `None` while the first one is pending.
+    pub async fn sample(
+        self: &Arc<Self>,
+        method: &'static str,
+        request: Bytes,
+    ) -> Option<Result<Bytes, Status>> {
+        let (mut reply, requested_at) = {
+            let key = (method, request);
+            let mut samples = lock(&self.samples);
+            let is_new = !samples.contains_key(&key);
+            let sample = samples.entry(key.clone()).or_insert_with(|| Sample {
+                requested_at: Instant::now(),
+                is_pending: false,
+                reply: watch::Sender::new(None),
+            });
+            if is_new || (!sample.is_pending && sample.requested_at.elapsed() >= POLL_INTERVAL) {
+                (sample.requested_at, sample.is_pending) = (Instant::now(), true);
+                tokio::spawn(self.clone().refresh(key));
+            }
+            (sample.reply.subscribe(), sample.requested_at)
+        };
+        let _ = tokio::time::timeout_at(
+            requested_at + Duration::from_millis(300),
+            reply.wait_for(Option::is_some),
+        )
+        .await;
+        reply.borrow().clone()
+    }
+
+    async fn refresh(self: Arc<Self>, key: (&'static str, Bytes)) {
+        let reply = self.client.unary(key.0, key.1.clone(), true, LINGER / 2).await;
+        if let Some(sample) = lock(&self.samples).get_mut(&key) {
+            sample.is_pending = false;
+            sample.reply.send_replace(Some(reply));
+        }
+    }
+
+    /// Returns when the credentials are refused.
+    async fn follow_status(&self) {
+        loop {
+            let Err(error) = self.read_status().await;
+            if matches!(error.code(), Code::Unauthenticated | Code::PermissionDenied) {
+                self.snapshot.send_replace(Snapshot { is_denied: true, ..Snapshot::default() });
+                return;
+            }
+            let reason = match error.code() {
+                Code::Unavailable | Code::DeadlineExceeded | Code::ResourceExhausted => error.message(),
+                _ => "the connection to the server was lost",
+            };
+            self.snapshot.send_modify(|it| it.disconnected = Some(reason.to_owned()));
+            sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    async fn read_status(&self) -> Result<std::convert::Infallible, Status> {
+        let request = v1::StatusRequest { follow: true, stale: true, ..Default::default() };
+        let mut replies = self.client.stream("Apps/Status", encode(request)).await?.fuse();
+        while let Some(mut reply) = replies.next().await {
+            // Each reply is complete, so those that queued up on the connection can be skipped.
+            while reply.is_ok()
+                && let Some(Some(newer)) = replies.next().now_or_never()
+            {
+                reply = newer;
+            }
+            let status = Arc::new(decode(reply?)?);
+            self.snapshot.send_modify(|it| {
+                (it.recorded, it.disconnected) = (Some(status), None);
+                it.derive_status();
+            });
+            sleep(STATUS_INTERVAL).await;
+        }
+        Err(Status::unavailable("the server ended the stream"))
+    }
+
+    async fn follow_events(&self) {
+        let mut request = v1::WatchEventsRequest { follow: true, ..Default::default() };
+        loop {
+            if let Ok(mut batches) = self.client.stream("Events/Watch", encode(request.clone())).await {
+                while let Some(Ok(batch)) = batches.next().await.map(|batch| decode::<v1::EventBatch>(batch?))
+                {
+                    (request.after_index, request.after_sub) = (batch.index, batch.sub);
+                    self.snapshot.send_modify(|it| {
+                        for event in batch.events.into_iter().map(Arc::new) {
+                            if event.kind == "deployed" {
+                                push_bounded(&mut it.deploys, event.clone(), DEPLOYS_MAX);
+                            }
+                            push_bounded(&mut it.events, event, EVENTS_MAX);
+                        }
+                    });
+                }
+            }
+            sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    /// The linearizable read doubles as the check that the answering server is up to date.
+    async fn poll_nodes(&self) {
+        loop {
+            let request = encode(v1::ListNodesRequest { stale: false });
+            let reply = match self.client.unary("Nodes/List", request, false, 2 * READ_TIMEOUT).await {
+                Ok(reply) => {
+                    let now = Some(clock::now().unix_ms);
+                    self.snapshot.send_modify(|it| (it.confirmed_at_ms, it.unconfirmed) = (now, None));
+                    decode::<v1::ListNodesReply>(reply)
+                }
+                Err(error) => {
+                    // The further sentences are advice for the CLI.
+                    let reason = error.message().split(". ").next().map(str::to_owned);
+                    self.snapshot.send_modify(|it| it.unconfirmed = reason);
+                    self.client.read("Nodes/List", v1::ListNodesRequest { stale: true }).await
+                }
+            };
+            if let Ok(reply) = reply {
+                self.snapshot.send_modify(|it| {
+                    it.nodes = Arc::new(reply.nodes);
+                    it.derive_status();
+                });
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    async fn poll_cluster(&self) {
+        loop {
+            let (started_at, health) = (Instant::now(), self.snapshot.borrow().health());
+            let reply =
+                self.client.write::<v1::ClusterStatusReply>("Cluster/Status", v1::ClusterStatusRequest {});
+            if let Ok(Ok(cluster)) = timeout(LINGER, reply).await {
+                self.snapshot.send_modify(|it| it.cluster = Some(Arc::new(cluster)));
+            }
+            // It simulates the loss of each node, which takes a while in a large cluster.
+            let due_at = Instant::now() + (started_at.elapsed() * 10).clamp(POLL_INTERVAL, LINGER / 2);
+            while Instant::now() < due_at && self.snapshot.borrow().health() == health {
+                sleep(STATUS_INTERVAL * 2).await;
+            }
+        }
+    }
+}
+
+fn push_bounded(events: &mut imbl::Vector<Arc<v1::Event>>, event: Arc<v1::Event>, limit: usize) {
+    events.push_back(event);
+    if events.len() > limit {
+        events.pop_front();
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -1,0 +1,96 @@
+//! The HTML document around a page, and the login page.
+
+use super::pages::{Context, Page};
+use maud::{DOCTYPE, Markup, html};
+
+const NAVIGATION: [(&str, &str); 6] = [
+    ("", "Overview"),
+    ("apps", "Apps"),
+    ("nodes", "Nodes"),
+    ("alerts", "Alerts"),
+    ("activity", "Activity"),
+    ("access", "Access"),
+];
+
+/// Identifies the content of a part.
+pub(super) fn hash(part: &Markup) -> String {
+    hex::encode(&blake3::hash(part.0.as_bytes()).as_bytes()[..6])
+}
+
+pub(super) fn document(context: &Context, page: &Page) -> Markup {
+    let current = match context.path.split('/').next().unwrap_or_default() {
+        "new" | "tasks" => "apps",
+        "zones" => "nodes",
+        section => section,
+    };
+    let body = html! {
+        a class="skip" href="#main" { "Skip to content" }
+        header class="top" {
+            (brand())
+            nav aria-label="Main" {
+                @for (path, label) in NAVIGATION {
+                    a href={ "/ui/" (path) } aria-current=[(path == current).then_some("page")] { (label) }
+                }
+            }
+            span id="connection" role="status" {}
+            form method="post" action="/ui/logout" {
+                span class="dim" { (context.feed.name) }
+                button class="quiet" { "Log out" }
+            }
+        }
+        main id="main" tabindex="-1" data-live {
+            @for part in &page.parts { div class="part" data-hash=(hash(part)) { (part) } }
+        }
+        dialog id="dialog" aria-labelledby="dialog-title" {}
+        div id="toast" role="status" {}
+    };
+    shell(&page.title, body)
+}
+
+pub(super) fn login(is_loopback: bool, notice: &str) -> Markup {
+    let body = html! {
+        main class="login" {
+            (brand())
+            h1 { "Log in" }
+            form id="login" method="post" action="/ui/login" {
+                p class="error" role="alert" { (notice) }
+                @if is_loopback {
+                    p { "Open the link that " code { "nodectl dashboard" } " prints. It works once, for 60 seconds." }
+                    p { "For a new link, press Enter in that terminal, or run the command again." }
+                } @else {
+                    label { "Operator token" input type="password" name="code" required autofocus autocomplete="off"; }
+                    button class="primary" { "Log in" }
+                    p class="dim" {
+                        "Create one with " code { "nodectl token create --kind operator" } ", or run "
+                        code { "nodectl dashboard" } ", which logs you in."
+                    }
+                }
+            }
+        }
+    };
+    shell("Log in", body)
+}
+
+fn brand() -> Markup {
+    html! { span class="brand" { img src="/ui/assets/icon.svg" alt="" width="18" height="18"; "nodectl" } }
+}
+
+fn shell(title: &str, body: Markup) -> Markup {
+    html! {
+        (DOCTYPE)
+        html lang="en" {
+            head {
+                meta charset="utf-8";
+                meta name="viewport" content="width=device-width, initial-scale=1";
+                title { (title) " · nodectl" }
+                link rel="icon" href="/ui/assets/icon.svg";
+                link rel="stylesheet" href="/ui/assets/style.css";
+                script type="module" src="/ui/assets/main.js" {}
+            }
+            body {
+                noscript { "The dashboard needs JavaScript." }
+                (body)
+            }
+        }
+    }
+}

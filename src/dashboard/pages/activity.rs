@@ -1,0 +1,36 @@
+//! Recent events.
+
+use super::{Context, Page, app};
+use crate::dashboard::widgets;
+use crate::proto::v1;
+use maud::{Markup, html};
+use std::sync::Arc;
+
+pub(super) fn render(context: &Context) -> Page {
+    let heading =
+        widgets::heading("Activity", html! {}, widgets::filter("Filter events", context.field("q")));
+    Page::new("Activity", "nodectl events --all -f", vec![heading, table(&matching(context, None))])
+}
+
+pub(super) fn of_target(context: &Context, target: &str) -> Vec<Markup> {
+    let filter = widgets::filter("Filter events", context.field("q"));
+    vec![widgets::section("Events", filter, table(&matching(context, Some(target))))]
+}
+
+fn matching<'a>(context: &'a Context, target: Option<&str>) -> Vec<&'a Arc<v1::Event>> {
+    let events = context.snapshot.events.iter().rev();
+    events
+        .filter(|it| target.is_none_or(|target| it.app.is_some() && app::is_within(&it.target, target)))
+        .filter(|it| context.matches(&|| format!("{} {} {}", it.target, it.kind, it.message)))
+        .collect()
+}
+
+pub(super) fn table(events: &[&Arc<v1::Event>]) -> Markup {
+    let mut rows = events.iter().map(|it| html! { tr id={ "event-" (it.index) "-" (it.sub) } {
+        td class="dim" { (widgets::time(it.at_ms)) }
+        td { @if let Some(key) = &it.app { a href={ "/ui/apps/" (key.app) } { (it.target) } } @else { (it.target) } }
+        td class="wrap wide" { (widgets::prose(&it.message)) }
+        td class="dim" { (it.kind) }
+    } });
+    widgets::table(&["Time", "Subject", "Event", "Kind"], "No events.", &mut rows)
+}

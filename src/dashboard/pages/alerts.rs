@@ -1,0 +1,98 @@
+//! Alerts, silences and receivers.
+
+use super::{Context, Page};
+use crate::dashboard::states::Tone;
+use crate::dashboard::widgets::{self, badge, button, prose, section, time};
+use crate::proto::v1;
+use maud::{Markup, html};
+use tonic::Status;
+
+const SUMMARY_MAX: usize = 3;
+
+async fn list(context: &Context, app: &str, all: bool) -> Result<v1::AlertList, Status> {
+    let request = v1::ListAlertsRequest { app: app.to_owned(), all, stale: true, ..Default::default() };
+    context.read("Alerts/List", request).await
+}
+
+/// The firing alerts of an app, or of the whole cluster. Empty if there are none.
+pub(super) async fn summary(context: &Context, app: &str) -> Markup {
+    let mut alerts = list(context, app, false).await.unwrap_or_default().alerts;
+    alerts.retain(|alert| alert.status == "firing");
+    let body = html! { ul class="attention" { @for alert in alerts.iter().take(SUMMARY_MAX) {
+        li { (widgets::word_badge(&alert.severity)) div { (prose(&alert.summary)) " " span class="dim" { (time(alert.started_at_ms)) } } }
+    } } };
+    let title = format!("{} firing", widgets::plural(alerts.len(), "alert"));
+    html! { @if !alerts.is_empty() { (section(&title, html! { a href="/ui/alerts" { "All alerts" } }, body)) } }
+}
+
+pub(super) async fn render(context: &Context) -> Page {
+    let (alerts, silences) = match list(context, "", true).await {
+        Ok(reply) => (alerts(context, &reply.alerts), silences(&reply.silences)),
+        Err(error) => (widgets::unavailable(&error), widgets::unavailable(&error)),
+    };
+    let receivers =
+        context.read::<v1::AlertReceiverList>("Alerts/ListReceivers", v1::ListAlertReceiversRequest {}).await;
+    let receivers = receivers
+        .map_or_else(|error| widgets::unavailable(&error), |reply| self::receivers(&reply.receivers));
+    let parts = vec![
+        widgets::heading("Alerts", html! {}, widgets::filter("Filter alerts", context.field("q"))),
+        alerts,
+        section("Silences", html! {}, silences),
+        section("Receivers", html! {}, receivers),
+    ];
+    Page::new("Alerts", "nodectl alert ls --all", parts)
+}
+
+fn alerts(context: &Context, alerts: &[v1::AlertView]) -> Markup {
+    let matching: Vec<_> = alerts
+        .iter()
+        .filter(|it| context.matches(&|| format!("{} {} {} {}", it.rule, it.status, it.summary, it.team)))
+        .collect();
+    let mut rows = matching.into_iter().map(|it| html! { tr id={ "alert-" (it.id) } {
+        td { (widgets::word_badge(if it.status == "firing" { &it.severity } else { &it.status })) }
+        td { (it.rule) }
+        td { @if it.app.is_empty() { (it.subject) } @else { a href={ "/ui/apps/" (it.app) } { (it.subject) } } }
+        td class="wrap wide" {
+            (prose(&it.summary))
+            div class="dim" { (prose(&it.fix)) @if !it.runbook.is_empty() { " " (widgets::external_link(&it.runbook, "Runbook")) } }
+            @if !it.details.is_empty() { details { summary { "Details" } pre { (it.details) } } }
+        }
+        td { (time(it.started_at_ms)) }
+        td class="end" { @if it.status == "firing" { (button("Silence", "silence", &[("id", it.id.as_str())])) } }
+    } });
+    widgets::table(
+        &["State", "Rule", "Subject", "Summary", "Started", ""],
+        "No alerts in the last hour.",
+        &mut rows,
+    )
+}
+
+fn silences(silences: &[v1::AlertSilence]) -> Markup {
+    let mut rows = silences.iter().map(|it| {
+        let scope = format!("{} {} {}", it.rule, it.app, it.subject);
+        html! { tr id={ "silence-" (it.id) } {
+            td { @if scope.trim().is_empty() { "all alerts" } @else { (scope) } }
+            td { (time(it.ends_at_ms)) }
+            td { (it.created_by) }
+            td class="wrap" { (it.reason) }
+            td class="end" { (button("End", "unsilence", &[("id", it.id.as_str())])) }
+        } }
+    });
+    widgets::table(&["Matches", "Ends", "By", "Reason", ""], "No silences.", &mut rows)
+}
+
+fn receivers(receivers: &[v1::AlertReceiver]) -> Markup {
+    let mut rows = receivers.iter().map(|it| {
+        html! { tr {
+            td { (it.name) }
+            td { (it.kind) }
+            td { @if it.teams.is_empty() { "all" } @else { (it.teams.join(", ")) } }
+            td class="wrap" { @if !it.error.is_empty() { (badge((Tone::Failed, "failing"))) " " (it.error) } }
+        } }
+    });
+    widgets::table(
+        &["Receiver", "Kind", "Teams", "Delivery"],
+        "No receivers: alerts are shown here, but sent nowhere.",
+        &mut rows,
+    )
+}

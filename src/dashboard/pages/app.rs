@@ -1,0 +1,113 @@
+//! An app, a process or an instance: the heading, the tabs and the status tab.
+
+use super::{Context, Page, activity, config, releases, rollout, routes, tasks, topology};
+use crate::dashboard::states;
+use crate::dashboard::widgets::{self, badge, button, link, section};
+use crate::proto::v1;
+use maud::{Markup, html};
+
+const TABS: [(&str, &str); 9] = [
+    ("", "Status"),
+    ("logs", "Logs"),
+    ("releases", "Releases"),
+    ("config", "Config"),
+    ("routes", "Routes"),
+    ("builds", "Builds"),
+    ("jobs", "Jobs"),
+    ("uptests", "Uptests"),
+    ("events", "Events"),
+];
+
+pub(super) async fn render(context: &Context, target: &str) -> Page {
+    let app = target.split('/').next().unwrap_or_default();
+    let Some(status) = context.app(app) else { return Page::not_found(&format!("There is no app {app}.")) };
+    let (tab, quoted) = (context.field("tab"), widgets::quote(target));
+    let (command, body) = match tab {
+        "logs" => (format!("nodectl logs -f {quoted}"), logs(context, target)),
+        "releases" => (format!("nodectl releases {app}"), releases::render(context, app).await),
+        "config" => (format!("nodectl config show --origin -a {app}"), config::render(context, app).await),
+        "routes" => (format!("nodectl route ls {app}"), routes::render(context, status).await),
+        "builds" => ("nodectl task ls".to_owned(), tasks::of_app(context, app).await),
+        "jobs" => (format!("nodectl job ls -a {app}"), super::jobs::render(context, app).await),
+        "uptests" => (format!("nodectl uptest {quoted}"), super::uptests::render(context, target).await),
+        "events" => (format!("nodectl events {quoted}"), activity::of_target(context, target)),
+        _ => (format!("nodectl status {quoted}"), status_tab(context, status, target).await),
+    };
+    let path = format!("apps/{target}");
+    let mut tabs =
+        TABS.into_iter().map(|(id, label)| (label, widgets::url(&path, &[("tab", id)]), id == tab));
+    let mut parts = vec![heading(status, target), widgets::tabs("App", &mut tabs)];
+    parts.extend(body);
+    Page::new(target, &command, parts)
+}
+
+/// Whether `name`, such as `shop/web.1`, is `target` or belongs to it.
+pub(super) fn is_within(name: &str, target: &str) -> bool {
+    name.strip_prefix(target).is_some_and(|rest| rest.is_empty() || rest.starts_with(['/', '.']))
+}
+
+fn heading(status: &v1::AppStatus, target: &str) -> Markup {
+    let (app, (ready, wanted)) = (states::app_name(status), states::counts(status));
+    let facts = html! {
+        @if target != app { span { "in " (link("apps", app)) } }
+        (badge(states::app(status)))
+        @if wanted > 0 { span { (ready) " of " (wanted) " ready" } }
+        @if let Some(release) = &status.release { span { "v" (release.number) } }
+        @if let Some(url) = status.urls.first() { (widgets::external_link(url, url)) }
+    };
+    let of_app = [("app", app)];
+    let actions = html! {
+        (button("Scale", "scale", &of_app))
+        (button("Restart", "restart", &[("target", target)]))
+        @if target == app {
+            @if status.app.as_ref().is_some_and(|app| app.stopped) {
+                (button("Start", "start", &of_app))
+            } @else {
+                (button("Stop", "stop", &of_app))
+            }
+            (button("Remove", "remove", &of_app))
+        }
+    };
+    widgets::heading(target, facts, actions)
+}
+
+async fn status_tab(context: &Context, status: &v1::AppStatus, target: &str) -> Vec<Markup> {
+    let app = states::app_name(status);
+    let mut instances: Vec<_> = status.instances.iter().collect();
+    instances.retain(|instance| target == app || is_within(&states::target(instance), target));
+    let problems = &status.problems[..status.problems.len().min(5)];
+    vec![
+        html! { @if !problems.is_empty() {
+            div class="banner" { (widgets::list(problems)) (widgets::omitted(status.problems.len(), problems.len())) }
+        } },
+        super::alerts::summary(context, app).await,
+        rollout::render(context, status).await,
+        super::usage::charts(context, app).await,
+        section("Placement", topology::legend(), topology::render(context, instances.clone(), false)),
+        topology::instance_table(context, &instances),
+        why(context, target).await,
+    ]
+}
+
+pub(super) async fn why(context: &Context, target: &str) -> Markup {
+    let request = v1::WhyRequest { target: target.to_owned(), stale: true, ..Default::default() };
+    let body = match context.sample::<v1::WhyReply>("Apps/Why", request).await {
+        Ok(reply) => widgets::list(&reply.lines),
+        Err(error) => widgets::unavailable(&error),
+    };
+    section("Why", html! { code class="dim" { "nodectl why " (widgets::quote(target)) } }, body)
+}
+
+fn logs(context: &Context, target: &str) -> Vec<Markup> {
+    let (previous, label) = if context.field("previous").is_empty() {
+        ("1", "Include earlier instances")
+    } else {
+        ("", "Current instances only")
+    };
+    let toggle = [("tab", "logs"), ("previous", previous), ("q", context.field("q"))];
+    let controls = html! {
+        a href=(widgets::url(&format!("apps/{target}"), &toggle)) { (label) }
+        (widgets::filter("Search logs", context.field("q")))
+    };
+    vec![section("Logs", controls, widgets::log_view())]
+}

@@ -1,0 +1,50 @@
+//! The list of apps.
+
+use super::{Context, Page};
+use crate::dashboard::states;
+use crate::dashboard::widgets::{self, badge, link};
+use maud::{Markup, html};
+
+pub(super) async fn render(context: &Context) -> Page {
+    let actions = html! {
+        (widgets::filter("Filter apps", context.field("q")))
+        a class="button primary" href="/ui/new" { "New app" }
+    };
+    let body = if context.apps().is_empty() { first_app() } else { table(context, widgets::ROWS_MAX).await };
+    Page::new("Apps", "nodectl app ls", vec![widgets::heading("Apps", html! {}, actions), body])
+}
+
+/// At most `limit` apps. If they do not all fit, those in trouble come first.
+pub(super) async fn table(context: &Context, limit: usize) -> Markup {
+    let usage = super::usage::current(context, "").await;
+    let mut apps: Vec<_> = context.apps().iter().collect();
+    apps.retain(|app| context.matches(&|| format!("{} {}", states::app_name(app), states::app(app).1)));
+    if apps.len() > limit {
+        apps.sort_by_key(|app| states::app(app).0);
+    }
+    let total = apps.len();
+    let mut rows = apps.into_iter().take(limit).map(|status| {
+        let (name, (ready, wanted)) = (states::app_name(status), states::counts(status));
+        let figures = usage.apps.iter().find(|it| it.app == name).and_then(|it| it.figures);
+        html! { tr id={ "app-" (name) } {
+            td { (link("apps", name)) }
+            td { (badge(states::app(status))) }
+            td { (ready) " of " (wanted) }
+            td { @if let Some(release) = &status.release { "v" (release.number) } }
+            (super::usage::cells(figures))
+            td { @if let Some(deployment) = &status.deployment { (widgets::time(deployment.started_at_ms)) } }
+            td { @if let Some(url) = status.urls.first() { (widgets::external_link(url, url)) } }
+        } }
+    });
+    let columns =
+        ["App", "State", "Ready", "Release", "Requests", "Errors", "p95", "CPU", "Memory", "Deployed", "URL"];
+    html! { (widgets::table(&columns, "No app matches the filter.", &mut rows)) (widgets::omitted(total, limit)) }
+}
+
+pub(super) fn first_app() -> Markup {
+    html! { div class="blank" {
+        h2 { "No apps yet" }
+        p { "Deploy one from " a href="/ui/new" { "an image" } ", " a href="/ui/new?from=repository" { "a repository" }
+            " or " a href="/ui/new?from=manifest" { "a manifest" } ", or run " code { "nodectl deploy" } " in its directory." }
+    } }
+}

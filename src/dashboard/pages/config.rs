@@ -1,0 +1,60 @@
+//! An app's variables with their origins, and the names of the cluster's secrets.
+
+use super::Context;
+use crate::dashboard::states::Tone;
+use crate::dashboard::widgets::{self, badge, button, section};
+use crate::proto::v1;
+use maud::{Markup, html};
+
+pub(super) async fn render(context: &Context, app: &str) -> Vec<Markup> {
+    let key =
+        v1::ConfigKey { tenant: String::new(), owner: Some(v1::config_key::Owner::App(app.to_owned())) };
+    let body = match context
+        .read::<v1::ShowConfigReply>("Config/Show", v1::ShowConfigRequest { key: Some(key) })
+        .await
+    {
+        Ok(reply) => variables(context, app, &reply),
+        Err(error) => widgets::unavailable(&error),
+    };
+    let actions = html! {
+        (widgets::filter("Filter variables", context.field("q")))
+        (button("Set variable", "config-set", &[("app", app)]))
+    };
+    vec![section("Variables", actions, body), secrets(context).await]
+}
+
+fn variables(context: &Context, app: &str, reply: &v1::ShowConfigReply) -> Markup {
+    let values: Vec<_> = reply.values.iter().filter(|it| context.matches(&|| it.variable.clone())).collect();
+    let mut rows = values.into_iter().map(|it| {
+        let parameters = [("app", app), ("name", it.variable.as_str())];
+        html! { tr id={ "variable-" (it.variable) } {
+            td { code { (it.variable) } }
+            // For a secret, the API sends only its name and version.
+            td class="wrap" { @if it.is_secret { span class="dim" { (it.value) } } @else { code { (it.value) } } }
+            td { (it.origin) @if it.pending { " " (badge((Tone::Changing, "not deployed"))) } }
+            td class="end" {
+                @if !it.is_secret { (button("Edit", "config-set", &parameters)) }
+                @if it.origin == "config set" { (button("Unset", "config-unset", &parameters)) }
+            }
+        } }
+    });
+    html! { (widgets::table(&["Variable", "Value", "Origin", ""], "No variables.", &mut rows)) (widgets::list(&reply.notes)) }
+}
+
+pub(super) async fn secrets(context: &Context) -> Markup {
+    let body =
+        match context.read::<v1::ListSecretsReply>("Secrets/List", v1::ListSecretsRequest::default()).await {
+            Ok(reply) => {
+                let mut rows = reply.secrets.iter().map(|it| html! { tr id={ "secret-" (it.name) } {
+                td { code { (it.name) } }
+                td { (it.version) }
+                td { (widgets::time(it.set_at_ms)) " by " (it.set_by) }
+                td class="wrap" { @for user in &it.used_by { (widgets::link("apps", &user.app)) " " } }
+                td class="end" { (button("Replace", "secret-set", &[("name", it.name.as_str())])) }
+            } });
+                widgets::table(&["Secret", "Version", "Set", "Used by", ""], "No secrets.", &mut rows)
+            }
+            Err(error) => widgets::unavailable(&error),
+        };
+    section("Cluster secrets", button("Set secret", "secret-set", &[]), body)
+}

@@ -1,0 +1,168 @@
+//! Maps a URL to its page. Pages only read; `actions` makes the changes.
+
+mod access;
+mod activity;
+mod alerts;
+mod app;
+mod apps;
+mod config;
+mod jobs;
+mod new_app;
+mod nodes;
+mod overview;
+mod releases;
+mod rollout;
+mod routes;
+mod tasks;
+mod topology;
+mod uptests;
+mod usage;
+
+use super::client::{decode, encode};
+use super::feed::{Feed, Snapshot};
+use super::http::Fields;
+use super::states::{self, Tone};
+use super::{Builder, widgets};
+use crate::proto::v1;
+use http::StatusCode;
+use maud::{Markup, html};
+use prost::Message;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use tonic::Status;
+
+/// A request, with the cluster as the viewer last saw it.
+#[derive(Clone)]
+pub(super) struct Context {
+    pub feed: Arc<Feed>,
+    pub snapshot: Snapshot,
+    /// Below `/ui/`.
+    pub path: String,
+    pub fields: Fields,
+    pub builder: Option<Builder>,
+    now_ms: u64,
+}
+
+pub(super) struct Page {
+    pub title: String,
+    pub status: StatusCode,
+    /// Updates replace parts by position, so a page keeps their number fixed and leaves some empty.
+    pub parts: Vec<Markup>,
+}
+
+impl Page {
+    /// `command` shows the same in the CLI.
+    fn new(title: &str, command: &str, mut parts: Vec<Markup>) -> Self {
+        parts.push(widgets::command(command));
+        Self { title: title.to_owned(), status: StatusCode::OK, parts }
+    }
+
+    fn not_found(message: &str) -> Self {
+        let body = html! { div class="blank" { h1 { "Not found" } p { (message) } p { a href="/ui" { "Go to the overview" } } } };
+        Self { title: "Not found".to_owned(), status: StatusCode::NOT_FOUND, parts: vec![body] }
+    }
+}
+
+pub(super) async fn render(context: &Context) -> Page {
+    let mut page = match context.path.split_once('/').unwrap_or((&context.path, "")) {
+        _ if context.snapshot.status.is_none() => {
+            let body = html! { div class="blank" { h1 { "Waiting for the cluster" } p { "This page loads when a server answers." } } };
+            Page::new("Waiting", "nodectl cluster status", vec![body])
+        }
+        ("", "") => overview::render(context).await,
+        ("apps", "") => apps::render(context).await,
+        ("apps", target) => app::render(context, target).await,
+        ("new", "") => new_app::render(context).await,
+        ("tasks", id) => tasks::render(context, id).await,
+        ("nodes", "") => nodes::list(context),
+        ("nodes", name) => nodes::render(context, name).await,
+        ("zones", name) => nodes::zone(context, name).await,
+        ("alerts", "") => alerts::render(context).await,
+        ("activity", "") => activity::render(context),
+        ("access", "") => access::render(context).await,
+        _ => Page::not_found("There is no such page."),
+    };
+    page.parts.insert(0, stale_banner(context));
+    page
+}
+
+fn stale_banner(context: &Context) -> Markup {
+    html! { @if let Some(reason) = context.snapshot.staleness(context.now_ms) {
+        p class="banner" id="stale" role="alert" {
+            (widgets::badge((Tone::Degraded, "Stale"))) " · This is the last known state of apps, instances and nodes"
+            @if let Some(at) = context.snapshot.confirmed_at_ms { ", confirmed " (widgets::time(at)) }
+            ": " (widgets::prose(reason)) ". Changes may fail."
+        }
+    } }
+}
+
+impl Context {
+    pub fn new(feed: Arc<Feed>, path: String, fields: Fields, builder: Option<Builder>) -> Self {
+        let mut context = Self { feed, snapshot: Snapshot::default(), path, fields, builder, now_ms: 0 };
+        context.refresh();
+        context
+    }
+
+    pub fn refresh(&mut self) {
+        self.snapshot = self.feed.snapshot.borrow().clone();
+        self.now_ms = crate::clock::now().unix_ms;
+    }
+
+    pub fn field(&self, name: &str) -> &str {
+        self.fields.get(name)
+    }
+
+    pub fn app(&self, name: &str) -> Option<&v1::AppStatus> {
+        self.apps().iter().find(|status| states::app_name(status) == name)
+    }
+
+    fn apps(&self) -> &[v1::AppStatus] {
+        self.snapshot.status.as_ref().map_or(&[], |status| &status.apps)
+    }
+
+    /// By id.
+    fn nodes(&self) -> BTreeMap<&str, &v1::Node> {
+        self.snapshot
+            .status
+            .iter()
+            .flat_map(|status| &status.nodes)
+            .map(|node| (node.id.as_str(), node))
+            .collect()
+    }
+
+    /// The leader's name, unless it may be out of date.
+    fn leader(&self) -> Option<&str> {
+        let cluster = self
+            .snapshot
+            .cluster
+            .as_deref()
+            .filter(|it| it.unconfirmed.is_empty() && !it.leader.is_empty())?;
+        self.snapshot.staleness(self.now_ms).is_none().then_some(&cluster.leader)
+    }
+
+    /// Whether the text contains every word of the page's filter.
+    fn matches(&self, text: &dyn Fn() -> String) -> bool {
+        let filter = self.field("q");
+        filter.is_empty() || {
+            let text = text().to_lowercase();
+            filter.to_lowercase().split_whitespace().all(|word| text.contains(word))
+        }
+    }
+
+    pub async fn read<R: Message + Default>(&self, method: &str, request: impl Message) -> Result<R, Status> {
+        if let Some(reason) = self.snapshot.disconnection() {
+            return Err(Status::unavailable(reason));
+        }
+        self.feed.client.read(method, request).await
+    }
+
+    /// A read that may be slow and may lag by a few seconds. It does not hold up the page.
+    async fn sample<R: Message + Default>(
+        &self,
+        method: &'static str,
+        request: impl Message,
+    ) -> Result<R, Status> {
+        let reply = self.feed.sample(method, encode(request)).await;
+        decode(reply.unwrap_or_else(|| Err(Status::unavailable("waiting for the answer")))?)
+    }
+}

@@ -1,0 +1,161 @@
+//! The list of nodes, one node, and the simulated loss of a node or a zone.
+
+use super::{Context, Page, app, overview, topology};
+use crate::dashboard::states::{self, Tone};
+use crate::dashboard::widgets::{self, Bytes, badge, button, link, meter, plural, section};
+use crate::proto::v1;
+use maud::{Markup, html};
+
+/// The node's role and reservations.
+pub(super) fn view<'a>(context: &'a Context, node: &v1::Node) -> Option<&'a v1::NodeView> {
+    context.snapshot.nodes.iter().find(|view| view.node.as_ref().is_some_and(|it| it.id == node.id))
+}
+
+fn role<'a>(context: &'a Context, node: &v1::Node) -> &'a str {
+    if context.leader() == Some(node.name.as_str()) {
+        "leader"
+    } else {
+        view(context, node).map_or("", |view| &view.role)
+    }
+}
+
+pub(super) fn list(context: &Context) -> Page {
+    let mut nodes: Vec<_> = context.nodes().into_values().collect();
+    nodes.retain(|it| {
+        context.matches(&|| format!("{} {} {} {}", it.name, it.zone, it.pool, states::node(it).1))
+    });
+    nodes.sort_by_key(|&node| (states::node(node).0, &node.name));
+    let mut rows = nodes.into_iter().map(|node| {
+        let (view, capacity) = (view(context, node), node.capacity.unwrap_or_default());
+        let used = view.and_then(|view| view.used).unwrap_or_default();
+        html! { tr id={ "node-" (node.name) } {
+            td { (link("nodes", &node.name)) }
+            td { (badge(states::node(node))) }
+            td { (link("zones", &node.zone)) }
+            td { (role(context, node)) }
+            td { (view.map_or(0, |view| view.instances)) }
+            td { (meter("Reserved CPU", used.cpu_milli, capacity.cpu_milli)) " of " (widgets::number(capacity.cpu_milli as f64 / 1000.0)) }
+            td { (meter("Reserved memory", used.memory_bytes, capacity.memory_bytes)) " of " (Bytes(capacity.memory_bytes)) }
+            td { (node.version) }
+        } }
+    });
+    let columns =
+        ["Node", "State", "Zone", "Role", "Instances", "CPU reserved", "Memory reserved", "Version"];
+    let cluster = context.snapshot.cluster.as_deref();
+    let tolerance = html! { ul class="attention" {
+        (survival("node", cluster.and_then(|it| it.any_node.as_ref())))
+        (survival("zone", cluster.and_then(|it| it.any_zone.as_ref())))
+    } };
+    let parts = vec![
+        widgets::heading("Nodes", html! {}, widgets::filter("Filter nodes", context.field("q"))),
+        widgets::table(&columns, "No node matches the filter.", &mut rows),
+        section("Fault tolerance", html! {}, tolerance),
+    ];
+    Page::new("Nodes", "nodectl node ls", parts)
+}
+
+fn survival(unit: &str, survival: Option<&v1::Survival>) -> Markup {
+    let Some(survival) = survival else {
+        return html! { li { (badge((Tone::Stopped, "unknown"))) div { "The loss of one " (unit) } } };
+    };
+    let state = match (survival.is_given, survival.interruptions.is_empty()) {
+        (true, true) => (Tone::Ready, "tolerated"),
+        (true, false) => (Tone::Degraded, "downtime"),
+        (false, _) => (Tone::Failed, "at risk"),
+    };
+    html! { li { (badge(state)) div {
+        "The loss of any one " (unit)
+        @if !survival.quorum_needs.is_empty() { div class="dim" { "The quorum needs " (survival.quorum_needs.join(", ")) "." } }
+        @for short in survival.short.iter().take(3) { div class="dim" { "Too little capacity without " (short.without) "." } }
+        @for it in survival.interruptions.iter().take(3) { div class="dim" { (interruption(it)) " without " (it.without) "." } }
+    } } }
+}
+
+fn interruption(it: &v1::Interruption) -> String {
+    format!("{} would be down for about {} s", it.process, it.recovers_after_ms.div_ceil(1000))
+}
+
+pub(super) async fn render(context: &Context, name: &str) -> Page {
+    let Some(node) = context.nodes().into_values().find(|node| node.name == name) else {
+        return Page::not_found(&format!("There is no node {name}."));
+    };
+    let facts = html! {
+        (badge(states::node(node)))
+        span { (role(context, node)) }
+        span { "zone " (link("zones", &node.zone)) }
+        span { (node.addresses.join(", ")) }
+        span { (node.platform) ", " (node.version) }
+        @for (key, value) in &node.labels { code { (key) "=" (value) } }
+    };
+    let of_node = [("node", name)];
+    let actions = html! {
+        @if node.cordoned || node.draining { (button("Uncordon", "uncordon", &of_node)) } @else { (button("Cordon", "cordon", &of_node)) }
+        @if !node.draining { (button("Drain", "drain", &of_node)) }
+    };
+    let conditions = context.snapshot.cluster.iter().flat_map(|cluster| &cluster.conditions);
+    let conditions: Vec<_> = conditions.filter(|it| it.node.as_deref() == Some(name)).collect();
+    let instances: Vec<_> =
+        context.apps().iter().flat_map(|app| &app.instances).filter(|it| it.node_id == node.id).collect();
+    let request = v1::SimulateRequest { lose_nodes: vec![name.to_owned()], ..Default::default() };
+    let parts = vec![
+        widgets::heading(name, facts, actions),
+        html! { @if !conditions.is_empty() { ul class="attention" { @for it in &conditions { (overview::condition(it).1) } } } },
+        topology::instance_table(context, &instances),
+        app::why(context, name).await,
+        section("If this node is lost", html! {}, simulation(context, request).await),
+    ];
+    Page::new(name, &format!("nodectl simulate --lose {name}"), parts)
+}
+
+pub(super) async fn zone(context: &Context, name: &str) -> Page {
+    let mut nodes: Vec<_> = context.nodes().into_values().filter(|node| node.zone == name).collect();
+    if nodes.is_empty() {
+        return Page::not_found(&format!("There is no zone {name}."));
+    }
+    nodes.sort_by_key(|&node| &node.name);
+    let facts = html! { span { (plural(nodes.len(), "node")) } @for node in nodes.iter().take(10) { (link("nodes", &node.name)) } };
+    let request = v1::SimulateRequest { lose_zones: vec![name.to_owned()], ..Default::default() };
+    let title = states::zone_title(name);
+    let parts = vec![
+        widgets::heading(&title, facts, html! {}),
+        section(
+            "If this zone is lost",
+            html! { span class="dim" { "A simulation; nothing changes." } },
+            simulation(context, request).await,
+        ),
+    ];
+    Page::new(&title, &format!("nodectl simulate --lose zone:{name}"), parts)
+}
+
+async fn simulation(context: &Context, request: v1::SimulateRequest) -> Markup {
+    let reply = match context.sample::<v1::SimulateReply>("Cluster/Simulate", request).await {
+        Ok(reply) => reply,
+        Err(error) => return widgets::unavailable(&error),
+    };
+    let mut moves = reply.moves.iter().map(|it| {
+        html! { tr {
+            td { (link("apps", &it.name)) } td { (it.from) } td { (it.to) }
+        } }
+    });
+    let interruptions: Vec<String> = reply.interruptions.iter().map(interruption).collect();
+    let has_new_unplaced = reply.unplaced.iter().any(|it| !reply.unplaced_before.contains(it));
+    html! {
+        ul class="attention" {
+            @if reply.without_quorum {
+                li { (badge((Tone::Failed, "no quorum"))) div { "Apps on other nodes keep serving, but nothing moves until enough servers return." } }
+            }
+            @if has_new_unplaced {
+                li { (badge((Tone::Failed, "unplaced"))) div { (widgets::list(&reply.unplaced)) } }
+            }
+            @if !interruptions.is_empty() {
+                li { (badge((Tone::Degraded, "downtime"))) div { (widgets::list(&interruptions)) } }
+            }
+            @if !reply.without_quorum && !has_new_unplaced {
+                li { (badge((Tone::Ready, "recovers"))) div {
+                    (plural(reply.moves.len(), "instance")) " would move, within about " (reply.within_ms.div_ceil(1000)) " s."
+                } }
+            }
+        }
+        @if !reply.without_quorum && !reply.moves.is_empty() { (widgets::table(&["Instance", "From", "To"], "", &mut moves)) }
+    }
+}

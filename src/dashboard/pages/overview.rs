@@ -1,0 +1,90 @@
+//! The overview: what needs attention, the topology and recent events.
+
+use super::{Context, Page, activity, topology};
+use crate::dashboard::states::{self, Tone};
+use crate::dashboard::widgets::{self, badge, link, plural, prose, section};
+use crate::proto::v1;
+use maud::{Markup, html};
+
+/// Of each list. The other pages have the rest.
+const ITEMS_MAX: usize = 8;
+
+pub(super) async fn render(context: &Context) -> Page {
+    let (apps, nodes) = (context.apps(), context.nodes());
+    let (ready, wanted) =
+        apps.iter().map(states::counts).fold((0, 0), |sum, it| (sum.0 + it.0, sum.1 + it.1));
+    let up = nodes.values().filter(|node| node.status() == v1::NodeStatus::Up).count();
+    let facts = html! {
+        span { (plural(apps.len(), "app")) }
+        span { (ready) " of " (plural(wanted as usize, "instance")) " ready" }
+        span { (up) " of " (plural(nodes.len(), "node")) " up" }
+        @if let Some(leader) = context.leader() { span { "leader " (link("nodes", leader)) } }
+    };
+    let new_app = html! { a class="button primary" href="/ui/new" { "New app" } };
+    let instances = apps.iter().flat_map(|app| &app.instances).collect();
+    // The steps of a normal start would fill the list.
+    let is_routine =
+        |it: &v1::Event| it.kind == "instance-phase" && matches!(&*it.message, "preparing" | "starting");
+    let events: Vec<_> =
+        context.snapshot.events.iter().rev().filter(|it| !is_routine(it)).take(ITEMS_MAX).collect();
+    let events = activity::table(&events);
+    let app_table = super::apps::table(context, ITEMS_MAX).await;
+    let parts = vec![
+        widgets::heading("Overview", facts, new_app),
+        attention(context),
+        super::alerts::summary(context, "").await,
+        html! { @if apps.is_empty() { (super::apps::first_app()) } },
+        section("Zones", topology::legend(), topology::render(context, instances, true)),
+        html! { @if !apps.is_empty() { (section("Apps", html! { a href="/ui/apps" { "All apps" } }, app_table)) } },
+        section("Recent events", html! { a href="/ui/activity" { "All activity" } }, events),
+    ];
+    Page::new("Overview", "nodectl cluster status", parts)
+}
+
+fn attention(context: &Context) -> Markup {
+    let conditions = context.snapshot.cluster.iter().flat_map(|cluster| &cluster.conditions);
+    let mut items: Vec<(Tone, Markup)> = conditions.map(condition).collect();
+    for status in context.apps() {
+        let (mut tone, word) = states::app(status);
+        if status.problems.is_empty() && tone >= Tone::Ready {
+            continue;
+        }
+        if tone >= Tone::Ready {
+            tone = Tone::Degraded;
+        }
+        let (name, (ready, wanted)) = (states::app_name(status), states::counts(status));
+        let item = html! { li id={ "attention-" (name) } {
+            (badge((tone, word)))
+            div {
+                (link("apps", name)) @if wanted > 0 { " has " (ready) " of " (wanted) " ready" }
+                @if let Some(problem) = status.problems.first() { div class="dim" { (prose(problem)) } }
+            }
+        } };
+        items.push((tone, item));
+    }
+    if items.is_empty() {
+        // A node's condition can lag behind its state.
+        let is_current = context.snapshot.staleness(context.now_ms).is_none()
+            && !context.apps().is_empty()
+            && context.nodes().values().all(|node| states::node(node).0 != Tone::Failed);
+        return html! { @if is_current { p class="calm" { (badge((Tone::Ready, "All apps have their instances, and all nodes are up"))) } } };
+    }
+    items.sort_by_key(|(tone, _)| *tone);
+    let list = html! {
+        ul class="attention" { @for (_, item) in items.iter().take(ITEMS_MAX) { (item) } }
+        (widgets::omitted(items.len(), ITEMS_MAX))
+    };
+    section("Needs attention", html! {}, list)
+}
+
+pub(super) fn condition(condition: &v1::ClusterCondition) -> (Tone, Markup) {
+    let item = html! { li {
+        (widgets::word_badge(&condition.severity))
+        div {
+            (prose(&condition.message))
+            @if let Some(node) = &condition.node { " · " (link("nodes", node)) }
+            div class="dim" { (prose(&condition.fix)) }
+        }
+    } };
+    (Tone::of(&condition.severity), item)
+}

@@ -1,0 +1,56 @@
+//! An app's releases, and the differences between two of them.
+
+use super::Context;
+use crate::dashboard::widgets::{self, section};
+use crate::proto::v1;
+use maud::{Markup, html};
+
+pub(super) async fn render(context: &Context, app: &str) -> Vec<Markup> {
+    let request = v1::AppRequest { app: app.to_owned(), ..Default::default() };
+    let releases = match context.read::<v1::ReleasesReply>("Apps/Releases", request).await {
+        Ok(reply) => reply.releases,
+        Err(error) => return vec![widgets::unavailable(&error), html! {}],
+    };
+    let mut rows = releases.iter().enumerate().map(|(index, release)| {
+        let number = release.number.to_string();
+        let earlier = releases.get(index + 1).map(|earlier| earlier.number.to_string());
+        html! { tr id={ "release-" (number) } {
+            td { "v" (number) }
+            td { @if !release.state.is_empty() { (widgets::word_badge(&release.state)) } }
+            td { (widgets::time(release.created_at_ms)) }
+            td { (release.created_by) }
+            td class="wrap" { code { (release.image_name) } }
+            td { code title=(release.revision) { (format!("{:.12}", release.revision)) } }
+            td class="wrap dim" { (widgets::prose(&release.message)) }
+            td class="end" {
+                @if let Some(earlier) = &earlier {
+                    @let query = [("tab", "releases"), ("from", earlier.as_str()), ("to", number.as_str())];
+                    a href={ (widgets::url(&context.path, &query)) "#changes" } { "Changes" }
+                }
+                @if !matches!(release.state.as_str(), "serving" | "deploying") {
+                    (widgets::button("Roll back", "rollback", &[("app", app), ("release", number.as_str())]))
+                }
+            }
+        } }
+    });
+    let columns = ["Release", "State", "Created", "By", "Image", "Revision", "Result", ""];
+    let table = widgets::table(&columns, "No releases.", &mut rows);
+    let chosen = |field: &str, index: usize| {
+        context.field(field).parse().ok().or(releases.get(index).map(|it| it.number))
+    };
+    let changes = match (chosen("from", 1), chosen("to", 0)) {
+        (Some(from), Some(to)) => compare(context, app, from, to).await,
+        _ => html! {},
+    };
+    vec![section("Releases", html! {}, table), changes]
+}
+
+async fn compare(context: &Context, app: &str, from: u64, to: u64) -> Markup {
+    let request =
+        v1::CompareRequest { app: app.to_owned(), from: Some(from), to, values: true, ..Default::default() };
+    let body = match context.read::<v1::CompareReply>("Apps/Compare", request).await {
+        Ok(reply) => widgets::differences(&reply.differences),
+        Err(error) => widgets::unavailable(&error),
+    };
+    html! { div id="changes" { (section(&format!("Changes from v{from} to v{to}"), html! {}, body)) } }
+}

@@ -1,0 +1,59 @@
+//! Builds and one-off commands, and the output of one of them or of a job.
+
+use super::{Context, Page};
+use crate::dashboard::widgets::{self, section};
+use crate::proto::v1;
+use maud::{Markup, html};
+use tonic::Status;
+
+pub(super) async fn list(context: &Context, kind: &str, owner: &str) -> Result<Vec<v1::Task>, Status> {
+    let request =
+        v1::ListTasksRequest { kind: kind.to_owned(), owner: owner.to_owned(), ..Default::default() };
+    Ok(context.read::<v1::ListTasksReply>("Tasks/List", request).await?.tasks)
+}
+
+pub(super) async fn of_app(context: &Context, app: &str) -> Vec<Markup> {
+    let (builds, runs) = match list(context, "", app).await {
+        Ok(tasks) => {
+            let (builds, runs): (Vec<_>, Vec<_>) = tasks.into_iter().partition(|task| task.kind == "build");
+            (table(&builds, "No builds."), table(&runs, "No commands have been run."))
+        }
+        Err(error) => (widgets::unavailable(&error), widgets::unavailable(&error)),
+    };
+    vec![section("Builds", html! {}, builds), section("Commands", html! {}, runs)]
+}
+
+pub(super) fn table(tasks: &[v1::Task], empty: &str) -> Markup {
+    let mut rows = tasks.iter().map(|it| html! { tr id={ "task-" (it.id) } {
+        td { (widgets::link("tasks", &it.id)) }
+        td { (widgets::word_badge(&it.state)) }
+        td class="wrap" { code { @if it.command.is_empty() { (it.owner) " " (format!("{:.12}", it.revision)) } @else { (it.command.join(" ")) } } }
+        td { (widgets::time(it.created_at_ms)) " by " (it.created_by) }
+        td { (duration(Some(it.created_at_ms), it.finished_at_ms)) }
+        td { (it.node) }
+        td class="wrap dim" { (it.message) }
+    } });
+    widgets::table(&["Task", "State", "Subject", "Started", "Took", "Node", "Note"], empty, &mut rows)
+}
+
+pub(super) fn duration(start_ms: Option<u64>, end_ms: Option<u64>) -> String {
+    let elapsed_ms = start_ms.zip(end_ms).map(|(start, end)| end.saturating_sub(start));
+    elapsed_ms.map(|ms| format!("{} s", widgets::number(ms as f64 / 1000.0))).unwrap_or_default()
+}
+
+pub(super) async fn render(context: &Context, id: &str) -> Page {
+    // The list may leave out a job's tasks, whose logs can be read all the same.
+    let task = list(context, "", "").await.unwrap_or_default().into_iter().find(|task| task.id == id);
+    let facts = html! { @if let Some(task) = &task {
+        (widgets::word_badge(&task.state))
+        span { (task.kind) " of " @if context.app(&task.owner).is_some() { (widgets::link("apps", &task.owner)) } @else { (task.owner) } }
+        span { "started " (widgets::time(task.created_at_ms)) " on " (task.node) }
+        @if let Some(status) = task.exit_status { span { "exit status " (status) } }
+    } };
+    let is_running = task.is_some_and(|task| task.state == "running");
+    let actions = html! { @if is_running { (widgets::button("Cancel task", "task-cancel", &[("id", id)])) } };
+    let title = format!("Task {id}");
+    let output = section("Output", widgets::filter("Search output", context.field("q")), widgets::log_view());
+    let command = format!("nodectl task logs {}", widgets::quote(id));
+    Page::new(&title, &command, vec![widgets::heading(&title, facts, actions), output])
+}

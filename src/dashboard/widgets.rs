@@ -1,0 +1,198 @@
+//! Pieces of HTML that several pages use. maud escapes every value in them.
+
+use super::states::{State, Tone};
+use crate::proto::v1;
+use maud::{Markup, html};
+use tonic::Status;
+
+pub(super) use crate::model::resources::Bytes;
+
+/// Longer tables show their most important rows, and a filter finds the others.
+pub(super) const ROWS_MAX: usize = 100;
+
+pub(super) fn badge((tone, word): (Tone, &str)) -> Markup {
+    html! { span class={ "badge " (tone.name()) } { i {} (word) } }
+}
+
+pub(super) fn word_badge(word: &str) -> Markup {
+    badge((Tone::of(word), &word.replace('_', " ")))
+}
+
+pub(super) fn outcome(has_passed: bool) -> State {
+    if has_passed { (Tone::Ready, "passed") } else { (Tone::Failed, "failed") }
+}
+
+pub(super) fn section(title: &str, actions: Markup, body: Markup) -> Markup {
+    html! { section { header { h2 { (title) } div class="actions" { (actions) } } (body) } }
+}
+
+pub(super) fn heading(title: &str, details: Markup, actions: Markup) -> Markup {
+    html! { div class="heading" { h1 { (title) } div class="facts" { (details) } div class="actions" { (actions) } } }
+}
+
+/// The first rows as a table, or `empty` if there are none. A row is a `tr` with an id.
+pub(super) fn table(
+    columns: &[&str],
+    empty: &str,
+    rows: &mut dyn ExactSizeIterator<Item = Markup>,
+) -> Markup {
+    let total = rows.len();
+    html! {
+        @if total == 0 {
+            p class="empty" { (empty) }
+        } @else {
+            div class="scroll" tabindex="0" {
+                table {
+                    thead { tr { @for column in columns {
+                        th scope="col" { @if column.is_empty() { span class="hidden" { "Actions" } } @else { (column) } }
+                    } } }
+                    tbody { @for row in rows.take(ROWS_MAX) { (row) } }
+                }
+            }
+            (omitted(total, ROWS_MAX))
+        }
+    }
+}
+
+pub(super) fn omitted(total: usize, shown: usize) -> Markup {
+    html! { @if total > shown { p class="dim" { "Showing " (shown) " of " (total) "." } } }
+}
+
+pub(super) fn list(lines: &[String]) -> Markup {
+    html! {
+        @if !lines.is_empty() { ul class="lines" { @for line in lines.iter().take(ROWS_MAX) { li { (prose(line)) } } } }
+        (omitted(lines.len(), ROWS_MAX))
+    }
+}
+
+/// A message from the API, with its `commands` set as code.
+pub(super) fn prose(text: &str) -> Markup {
+    html! { @for (index, piece) in text.split('`').enumerate() { @if index % 2 == 1 { code { (piece) } } @else { (piece) } } }
+}
+
+/// A failed read takes the place of its section, not of the page.
+pub(super) fn unavailable(error: &Status) -> Markup {
+    html! { p class="empty" { (badge((Tone::Degraded, "unavailable"))) " " (prose(error.message())) } }
+}
+
+/// The browser rewrites it as an age.
+pub(super) fn time(at_ms: u64) -> Markup {
+    let at = i64::try_from(at_ms).ok().and_then(|ms| jiff::Timestamp::from_millisecond(ms).ok());
+    let text = format!("{:.0}", at.unwrap_or(jiff::Timestamp::MAX));
+    html! { time datetime=(text) { (text) } }
+}
+
+/// `/ui/PATH?NAME=VALUE&…`, without the empty values.
+pub(super) fn url(path: &str, parameters: &[(&str, &str)]) -> String {
+    let given = parameters.iter().filter(|(_, value)| !value.is_empty());
+    let query = form_urlencoded::Serializer::new(String::new()).extend_pairs(given).finish();
+    format!("/ui/{path}{}{query}", if query.is_empty() { "" } else { "?" })
+}
+
+pub(super) fn link(section: &str, name: &str) -> Markup {
+    html! { a href={ "/ui/" (section) "/" (name) } { (name) } }
+}
+
+/// Links only to web addresses, because a `javascript:` URL would run.
+pub(super) fn external_link(address: &str, text: &str) -> Markup {
+    let is_web = address.starts_with("https://") || address.starts_with("http://");
+    html! { @if is_web { a href=(address) target="_blank" rel="noreferrer" { (text) } } @else { (address) } }
+}
+
+/// Opens the dialog of an action.
+pub(super) fn button(label: &str, action: &str, parameters: &[(&str, &str)]) -> Markup {
+    let url = url(&format!("do/{action}"), parameters);
+    html! { button type="button" id=(url) data-dialog=(url) { (label) } }
+}
+
+/// A search box that keeps its text in the URL as `q`.
+pub(super) fn filter(label: &str, value: &str) -> Markup {
+    html! { input type="search" id="filter" aria-label=(label) placeholder=(label) value=(value); }
+}
+
+/// Links that switch between views of a page: label, URL, and whether it is the current one.
+pub(super) fn tabs(label: &str, tabs: &mut dyn Iterator<Item = (&str, String, bool)>) -> Markup {
+    html! { nav class="tabs" aria-label=(label) {
+        @for (text, href, is_current) in tabs { a href=(href) aria-current=[is_current.then_some("page")] { (text) } }
+    } }
+}
+
+/// The area that `logs.js` fills.
+pub(super) fn log_view() -> Markup {
+    html! { div id="logs" data-keep {
+        p id="log-notice" role="status" {}
+        div id="log-lines" tabindex="0" role="log" aria-live="off" aria-label="Log lines" {}
+        p class="dim" { span id="log-count" { "Loading…" } " " button type="button" id="log-follow" hidden { "Resume" } }
+    } }
+}
+
+pub(super) fn meter(label: &str, used: u64, capacity: u64) -> Markup {
+    let percent = (u128::from(used) * 100).checked_div(capacity.into()).unwrap_or(0);
+    html! { span class="meter" { progress max="100" value=(percent) aria-label=(label) {} (percent) "%" } }
+}
+
+pub(super) fn command(text: &str) -> Markup {
+    html! { p class="command" { span class="dim" { "CLI" } code { (text) } button type="button" class="quiet" data-copy { "Copy" } } }
+}
+
+/// Quotes a word for the shell, so that a copied command does what it shows.
+pub(super) fn quote(word: &str) -> String {
+    shlex::try_quote(word).unwrap_or_default().into_owned()
+}
+
+pub(super) fn plural(count: usize, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}
+
+/// Two or three significant digits.
+pub(super) fn number(value: f64) -> String {
+    let decimals = if value >= 10.0 {
+        0
+    } else if value >= 1.0 {
+        1
+    } else if value >= 0.1 {
+        2
+    } else {
+        3
+    };
+    let text = format!("{value:.decimals$}");
+    if decimals == 0 { text } else { text.trim_end_matches('0').trim_end_matches('.').to_owned() }
+}
+
+pub(super) fn differences(differences: &[v1::PlanDifference]) -> Markup {
+    let value = |value: &Option<String>, origin: &Option<String>| {
+        html! {
+            @if let Some(value) = value { code { (value) } } @else { span class="dim" { "unset" } }
+            @if let Some(origin) = origin { " " span class="dim" { (origin) } }
+        }
+    };
+    let mut rows = differences.iter().map(|it| {
+        html! { tr {
+            td { code { (it.key) } }
+            td class="wrap before" { (value(&it.before, &it.before_origin)) }
+            td class="wrap after" { (value(&it.after, &it.after_origin)) }
+        } }
+    });
+    table(&["Key", "Before", "After"], "No differences.", &mut rows)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn text_from_users_stays_text() {
+        assert_eq!(prose("<b> `<i>`").0, "&lt;b&gt; <code>&lt;i&gt;</code>");
+        assert_eq!(external_link("javascript:alert(1)", "runbook").0, "javascript:alert(1)");
+        assert_eq!(url("do/x", &[("a", "b&c=\"d"), ("e", "")]), "/ui/do/x?a=b%26c%3D%22d");
+        assert_eq!(quote("a; b"), "'a; b'");
+    }
+
+    #[test]
+    fn numbers_have_few_digits() {
+        assert_eq!(
+            [0.0, 0.004, 0.25, 1.0, 9.96, 120.4].map(number),
+            ["0", "0.004", "0.25", "1", "10", "120"]
+        );
+    }
+}

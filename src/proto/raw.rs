@@ -1,0 +1,106 @@
+//! A gRPC client for encoded messages: one call path for every method, over any transport.
+
+use bytes::{Buf, BufMut, Bytes};
+use futures_util::future::BoxFuture;
+use http::{Request, Response};
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use tonic::body::Body;
+use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
+use tonic::metadata::MetadataValue;
+use tonic::transport::Channel;
+use tonic::{Status, Streaming};
+use tower::ServiceExt;
+
+/// Request metadata that lets a read-only method answer from the server's own state, without a quorum.
+pub(crate) const STALE_KEY: &str = "nodectl-stale";
+
+type Exchange = BoxFuture<'static, Result<Response<Body>, Status>>;
+
+#[derive(Clone)]
+pub(crate) struct RawClient(Arc<dyn Fn(Request<Body>) -> Exchange + Send + Sync>);
+
+impl RawClient {
+    /// A client that passes its HTTP requests to `send`.
+    pub fn new(send: impl Fn(Request<Body>) -> Exchange + Send + Sync + 'static) -> Self {
+        Self(Arc::new(send))
+    }
+
+    pub fn from_channel(channel: Channel) -> Self {
+        Self::new(move |request| {
+            let response = channel.clone().oneshot(request);
+            Box::pin(async move { response.await.map_err(|_| Status::unavailable("no server is reachable")) })
+        })
+    }
+
+    /// Calls `method`, such as `Apps/List`, and returns the encoded replies.
+    pub fn call(
+        &self,
+        method: &str,
+        messages: Vec<Bytes>,
+        is_stale: bool,
+    ) -> BoxFuture<'static, Result<Streaming<Bytes>, Status>> {
+        let path = http::uri::PathAndQuery::try_from(format!("/nodectl.v1.{method}"));
+        let mut client =
+            tonic::client::Grpc::new(self.clone()).max_decoding_message_size(super::STATUS_BYTES_MAX);
+        let mut request = tonic::Request::new(futures_util::stream::iter(messages));
+        if is_stale {
+            request.metadata_mut().insert(STALE_KEY, MetadataValue::from_static("true"));
+        }
+        Box::pin(async move {
+            let path = path.map_err(|_| Status::unimplemented("invalid method name"))?;
+            Ok(client.streaming(request, path, RawCodec).await?.into_inner())
+        })
+    }
+}
+
+impl tower::Service<Request<Body>> for RawClient {
+    type Response = Response<Body>;
+    type Error = Status;
+    type Future = Exchange;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Status>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: Request<Body>) -> Exchange {
+        (self.0)(request)
+    }
+}
+
+struct RawCodec;
+
+impl Codec for RawCodec {
+    type Encode = Bytes;
+    type Decode = Bytes;
+    type Encoder = RawCodec;
+    type Decoder = RawCodec;
+
+    fn encoder(&mut self) -> RawCodec {
+        RawCodec
+    }
+
+    fn decoder(&mut self) -> RawCodec {
+        RawCodec
+    }
+}
+
+impl Encoder for RawCodec {
+    type Item = Bytes;
+    type Error = Status;
+
+    fn encode(&mut self, message: Bytes, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        buffer.put_slice(&message);
+        Ok(())
+    }
+}
+
+impl Decoder for RawCodec {
+    type Item = Bytes;
+    type Error = Status;
+
+    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
+        let length = buffer.remaining();
+        Ok(Some(buffer.copy_to_bytes(length)))
+    }
+}
