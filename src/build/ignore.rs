@@ -1,9 +1,9 @@
-//! `.dockerignore` rules: anchored at the root of the context, and the last match wins.
+//! `.dockerignore` and `.gitignore` rules. In both, the last match wins.
 
 use super::glob;
 use super::layer::normalize;
 use regex::Regex;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 #[derive(Default)]
 pub(crate) struct Ignore {
@@ -17,6 +17,10 @@ struct Rule {
     /// The part of the pattern before its first wildcard.
     prefix: String,
     is_exception: bool,
+    /// The directory of a nested `.gitignore`; empty at the root.
+    base: PathBuf,
+    /// Git only: the pattern ends with a slash.
+    needs_directory: bool,
 }
 
 impl Ignore {
@@ -41,41 +45,60 @@ impl Ignore {
             if line.is_empty() || line.starts_with('#') {
                 continue;
             }
+            let needs_directory = line.ends_with('/');
             let pattern = anchor(line.strip_prefix('!').unwrap_or(line).trim());
             let pattern = normalize(Path::new(&pattern)).to_string_lossy().into_owned();
             rules.push(Rule {
                 regex: glob::path_pattern(&pattern).map_err(|error| format!("{}: {error}", index + 1))?,
                 prefix: pattern.split(['*', '?', '[', '\\']).next().unwrap_or_default().to_owned(),
                 is_exception: line.starts_with('!'),
+                base: PathBuf::new(),
+                needs_directory,
             });
         }
         Ok(Self { rules, follows_git: false })
     }
 
-    /// Appends rules, which take precedence.
-    pub fn extend(&mut self, other: Self) {
-        self.follows_git |= other.follows_git;
-        self.rules.extend(other.rules);
+    /// Appends the Git rules of the directory `base`, which take precedence below it.
+    pub fn extend(&mut self, base: &Path, other: Self) {
+        self.follows_git = true;
+        self.rules.extend(other.rules.into_iter().map(|rule| Rule { base: base.to_owned(), ..rule }));
     }
 
-    /// Whether a relative path is excluded, by its own name or by that of a parent.
+    /// Whether a relative path is excluded, by its own name or by that of a parent. The rules of a
+    /// `.dockerignore` do not depend on the kind of entry.
     pub fn excludes(&self, path: &Path) -> bool {
-        let names = || path.ancestors().map(Path::to_string_lossy).filter(|name| !name.is_empty());
+        self.excludes_entry(path, false)
+    }
+
+    pub fn excludes_entry(&self, path: &Path, is_directory: bool) -> bool {
         if self.follows_git {
-            return names().any(|name| {
-                let last = self.rules.iter().rfind(|rule| rule.regex.is_match(&name));
+            return path.ancestors().any(|name| {
+                let last = self.rules.iter().rfind(|rule| rule.matches(name, is_directory || name != path));
                 last.is_some_and(|rule| !rule.is_exception)
             });
         }
+        let names = || path.ancestors().map(Path::to_string_lossy).filter(|name| !name.is_empty());
         let last = self.rules.iter().rfind(|rule| names().any(|name| rule.regex.is_match(&name)));
         last.is_some_and(|rule| !rule.is_exception)
     }
 
     /// Whether an exception could match inside an excluded directory, which must then be searched.
     pub fn may_include_below(&self, directory: &Path) -> bool {
+        if self.follows_git {
+            return false;
+        }
         let directory = format!("{}/", directory.display());
         let mut exceptions = self.rules.iter().filter(|rule| rule.is_exception);
         exceptions.any(|rule| rule.prefix.starts_with(&directory) || directory.starts_with(&rule.prefix))
+    }
+}
+
+impl Rule {
+    /// Git's matching of one path, without its parents.
+    fn matches(&self, path: &Path, is_directory: bool) -> bool {
+        let relative = path.strip_prefix(&self.base).map(Path::to_string_lossy).unwrap_or_default();
+        !relative.is_empty() && (is_directory || !self.needs_directory) && self.regex.is_match(&relative)
     }
 }
 

@@ -69,23 +69,24 @@ impl Context {
         ];
         let rules =
             candidates.iter().find(|file| file.is_file()).map(|file| read_rules(root, file, Ignore::parse));
-        Self::scan(root, &rules.transpose()?.unwrap_or_default())
+        Self::scan(root, &rules.transpose()?.unwrap_or_default(), false)
     }
 
     /// Leaves out version control data and the matches of `.slugignore`. A working directory also
-    /// loses the matches of `.gitignore`; a clean checkout has only files that were committed.
+    /// loses the matches of its `.gitignore` files; a clean checkout has only files that were committed.
     pub fn for_buildpack(root: &Path, is_checkout: bool) -> io::Result<Self> {
         let mut rules = Ignore::default();
-        let files = [".gitignore", ".slugignore"].into_iter().skip(usize::from(is_checkout));
-        for file in files.map(|name| root.join(name)).filter(|file| file.is_file()) {
-            rules.extend(read_rules(root, &file, Ignore::parse_unanchored)?);
+        let slugignore = root.join(".slugignore");
+        if slugignore.is_file() {
+            rules.extend(Path::new(""), read_rules(root, &slugignore, Ignore::parse_unanchored)?);
         }
-        rules.extend(Ignore::parse_unanchored(".git\n.hg").expect("constant patterns"));
-        Self::scan(root, &rules)
+        rules.extend(Path::new(""), Ignore::parse_unanchored(".git\n.hg").expect("constant patterns"));
+        Self::scan(root, &rules, !is_checkout)
     }
 
-    fn scan(root: &Path, rules: &Ignore) -> io::Result<Self> {
+    fn scan(root: &Path, rules: &Ignore, reads_gitignore: bool) -> io::Result<Self> {
         let mut context = Self { root: root.to_owned(), entries: Vec::new(), size_bytes: 0 };
+        let mut git_rules = Ignore::default();
         let mut pending = vec![PathBuf::new()];
         while let Some(directory) = pending.pop() {
             let host = root.join(&directory);
@@ -94,10 +95,15 @@ impl Context {
                 Err(_) if rules.excludes(&directory) => continue,
                 entries => entries.map_err(at(&host))?,
             };
+            let gitignore = host.join(".gitignore");
+            if reads_gitignore && gitignore.is_file() {
+                git_rules.extend(&directory, read_rules(root, &gitignore, Ignore::parse_unanchored)?);
+            }
             for entry in entries {
                 let entry = entry?;
                 let (path, kind) = (directory.join(entry.file_name()), entry.file_type()?);
-                let is_included = !rules.excludes(&path);
+                let is_included =
+                    [rules, &git_rules].iter().all(|rules| !rules.excludes_entry(&path, kind.is_dir()));
                 if kind.is_dir() && (is_included || rules.may_include_below(&path)) {
                     pending.push(path.clone());
                 }
@@ -145,4 +151,38 @@ fn read_rules(root: &Path, file: &Path, parse: fn(&str) -> Result<Ignore, String
 
 fn at(path: &Path) -> impl Fn(io::Error) -> io::Error {
     move |error| io::Error::other(format!("could not read {}: {error}", path.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_buildpack_upload_follows_nested_gitignore_files() {
+        let root = tempfile::tempdir().unwrap();
+        for (name, text) in [
+            (".gitignore", "*.log\nbuild/\n"),
+            (".slugignore", "web/notes.md\n"),
+            ("web/.gitignore", "/.env\nnode_modules\n!keep.log\n!notes.md\n"),
+            (".env", ""),
+            ("a.log", ""),
+            ("bin/build", ""),
+            ("web/.env", ""),
+            ("web/build/out.js", ""),
+            ("web/keep.log", ""),
+            ("web/node_modules/x/index.js", ""),
+            ("web/notes.md", ""),
+            ("web/src/.env", ""),
+        ] {
+            let path = root.path().join(name);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, text).unwrap();
+        }
+        let context = Context::for_buildpack(root.path(), false).unwrap();
+        let files = context.entries.iter().filter(|(_, metadata)| metadata.is_file());
+        let mut files: Vec<&str> = files.map(|(path, _)| path.to_str().unwrap()).collect();
+        files.retain(|path| !path.ends_with("ignore"));
+        files.sort_unstable();
+        assert_eq!(files, [".env", "bin/build", "web/keep.log", "web/src/.env"]);
+    }
 }
