@@ -129,6 +129,12 @@ fn check_manifests(client: &Client, server: &Node) {
     let get = |path: &str, status| client.send(2, &format!("GET /v2/b/{path}"), &[], status);
     assert_eq!(put("c/manifests/1", 400).json()["errors"][0]["code"], "MANIFEST_BLOB_UNKNOWN");
     put(&format!("b/manifests/{blob}"), 400);
+    // A request that is refused by its URL alone leaves the connection usable.
+    std::fs::write(client.folder.path().join("large"), vec![b'x'; 500_000]).unwrap();
+    let again = "https://127.0.0.1:7400/v2/b/manifests/sha256:bad";
+    let twice = ["--data-binary", "@large", "-H", "Expect:", "-w", " connects=%{num_connects}", again];
+    let refused = client.send(1, "PUT /v2/b/manifests/sha256:bad", &twice, 400);
+    assert!(refused.body.ends_with(" connects=0"), "{}", refused.body);
     // A collection between the blobs and their manifest must spare them.
     server.ok(&["image", "gc"]);
     assert_eq!(put("b/manifests/1", 201).header("oci-subject"), subject);

@@ -31,7 +31,7 @@ impl Call<'_> {
         self.serve(&content, &content.record.media_type)
     }
 
-    pub(super) async fn put_manifest(&self, reference: Reference<'_>, body: Body) -> Reply {
+    pub(super) async fn put_manifest(&self, reference: Reference<'_>, body: &mut Body) -> Reply {
         let bytes = read_manifest(body).await?;
         let digest = match &reference {
             Reference::Digest(named) => named.clone(),
@@ -171,9 +171,9 @@ impl Call<'_> {
     }
 }
 
-async fn read_manifest(mut body: Body) -> Result<Vec<u8>, Error> {
+async fn read_manifest(body: &mut Body) -> Result<Vec<u8>, Error> {
     let mut bytes = Vec::new();
-    while let Some(piece) = next_piece(&mut body).await? {
+    while let Some(piece) = next_piece(body).await? {
         bytes.extend_from_slice(&piece);
         if bytes.len() > MAX_MANIFEST_BYTES {
             return Err(

@@ -69,14 +69,18 @@ pub(in crate::api) fn with_registry(routes: Routes, api: Api) -> Routes {
     let stopping = api.stopping.clone();
     let registry = Arc::new(Registry { api, replicas, uploads: Uploads::default() });
     tokio::spawn(stopping.run_until_cancelled_owned(registry.clone().maintain()));
-    mount(routes, PREFIX, move |request, body| {
+    mount(routes, PREFIX, move |request, mut body| {
         let registry = registry.clone();
-        async move { registry.handle(&request, body).await.unwrap_or_else(error_response) }
+        async move {
+            let reply = registry.handle(&request, &mut body).await;
+            uploads::drain(&mut body).await;
+            reply.unwrap_or_else(error_response)
+        }
     })
 }
 
 impl Registry {
-    async fn handle(&self, request: &Parts, body: Body) -> Reply {
+    async fn handle(&self, request: &Parts, body: &mut Body) -> Reply {
         let path = percent_encoding::percent_decode_str(request.uri.path()).decode_utf8_lossy();
         let is_server = caller_role(request) == Some(Role::Server);
         let by = if is_server {
@@ -85,7 +89,6 @@ impl Registry {
             self.api.authenticate(request, TokenKind::Push).await
         };
         let Some(by) = by else {
-            uploads::drain(body).await;
             let message = "log in with any username and a token from `nodectl token create --kind push`";
             return Err(Code::Unauthorized.error(message));
         };
@@ -131,7 +134,7 @@ impl Registry {
 }
 
 impl Call<'_> {
-    async fn handle(self, resource: Resource<'_>, body: Body) -> Reply {
+    async fn handle(self, resource: Resource<'_>, body: &mut Body) -> Reply {
         match (resource, self.request.method.as_str()) {
             (Resource::Blob(digest), "GET" | "HEAD") => self.get_blob(&digest).await,
             (Resource::Blob(digest), "DELETE") => self.delete_blob(&digest).await,

@@ -59,7 +59,7 @@ impl Uploads {
 }
 
 impl Call<'_> {
-    pub(super) async fn start_upload(&self, body: Body) -> Reply {
+    pub(super) async fn start_upload(&self, body: &mut Body) -> Reply {
         if let Some(content) = self.mount_source().await? {
             self.record(Kind::Blob, &content).await?;
             return Ok(self.created("blobs", &content.digest));
@@ -91,7 +91,7 @@ impl Call<'_> {
         self.find(&from, Kind::Blob, &digest).await
     }
 
-    pub(super) async fn continue_upload(&self, id: &str, body: Body) -> Reply {
+    pub(super) async fn continue_upload(&self, id: &str, body: &mut Body) -> Reply {
         let owner: NodeId =
             id.split_once('.').and_then(|(node, _)| node.parse().ok()).ok_or_else(unknown_upload)?;
         if owner != self.registry.replicas.node {
@@ -111,7 +111,6 @@ impl Call<'_> {
                 Ok(response(StatusCode::NO_CONTENT, []))
             }
             Method::PATCH | Method::PUT if !self.is_next_chunk(size) => {
-                drain(body).await;
                 let message = format!("the chunk must start at byte {size} and have the length of its range");
                 let mut refusal = error_response(Code::RangeInvalid.error(message));
                 let position = self.upload_status(refusal.status(), id, size).into_parts().0.headers;
@@ -137,7 +136,7 @@ impl Call<'_> {
         })
     }
 
-    async fn finish_upload(&self, session: OwnedMutexGuard<Session>, body: Body) -> Reply {
+    async fn finish_upload(&self, session: OwnedMutexGuard<Session>, body: &mut Body) -> Reply {
         let digest = OciDigest::parse(&query(self.request, "digest").unwrap_or_default())?;
         let writer = append(session, body).await?.writer.take().ok_or_else(unknown_upload)?;
         let content = Content::commit(writer, digest, Record::default()).await?;
@@ -145,9 +144,9 @@ impl Call<'_> {
         Ok(self.created("blobs", &content.digest))
     }
 
-    async fn forward(&self, owner: NodeId, body: Body) -> Reply {
+    async fn forward(&self, owner: NodeId, body: &mut Body) -> Reply {
         self.state.nodes.get(&owner).and_then(|node| node.raft_id).ok_or_else(unknown_upload)?;
-        let mut request = Request::new(body);
+        let mut request = Request::new(std::mem::take(body));
         *request.method_mut() = self.request.method.clone();
         *request.uri_mut() = self.request.uri.clone();
         for name in [header::CONTENT_LENGTH, header::CONTENT_RANGE] {
@@ -167,7 +166,7 @@ impl Call<'_> {
 /// can resume; a full disk or an oversized blob ends the upload.
 async fn append(
     mut session: OwnedMutexGuard<Session>,
-    mut body: Body,
+    body: &mut Body,
 ) -> Result<OwnedMutexGuard<Session>, Error> {
     let mut writer = session.writer.take().ok_or_else(unknown_upload)?;
     let (sender, mut pieces) = mpsc::channel::<Bytes>(PIECES_AHEAD);
@@ -185,7 +184,7 @@ async fn append(
         Ok(session)
     });
     let receiving = async move {
-        while let Some(piece) = next_piece(&mut body).await? {
+        while let Some(piece) = next_piece(body).await? {
             if sender.send(piece).await.is_err() {
                 break;
             }
@@ -205,9 +204,9 @@ pub(super) async fn next_piece(body: &mut Body) -> Result<Option<Bytes>, Error> 
     }
 }
 
-/// Discards the body of a refused request. Closing an HTTP/1.1 connection with unread data resets
+/// Discards the unread rest of a request body. Closing an HTTP/1.1 connection with unread data resets
 /// it, and the client may then miss the response that tells it how to go on.
-pub(super) async fn drain(mut body: Body) {
+pub(super) async fn drain(body: &mut Body) {
     let discard = async move { while let Some(Ok(_)) = body.frame().await {} };
     _ = tokio::time::timeout(DRAIN_WITHIN, discard).await;
 }
