@@ -19,7 +19,21 @@ pub(crate) fn prioritize_proxy(base: &CgroupPath, pid: u32) -> io::Result<()> {
             fs::write(group.file(controller, "cgroup.procs"), pid.to_string())?;
         }
     }
-    group.set_cpu(PROXY_CPU_MILLI)
+    group.set_cpu(PROXY_CPU_MILLI)?;
+    disable_wakeup_preemption(pid)
+}
+
+/// With its high weight, the proxy would preempt an app after every response that the app writes, and
+/// both would handle one request per context switch. `SCHED_BATCH` keeps the weight, but lets the running
+/// task finish its time slice. New threads inherit the policy.
+fn disable_wakeup_preemption(pid: u32) -> io::Result<()> {
+    for thread in fs::read_dir(format!("/proc/{pid}/task"))? {
+        let Some(id) = thread?.file_name().to_str().and_then(|name| name.parse().ok()) else { continue };
+        // SAFETY: `sched_param` has only integer fields, for which zero is valid. The kernel reads it during
+        // the call. A failure, as for a thread that has exited, only leaves the default policy in place.
+        unsafe { libc::sched_setscheduler(id, libc::SCHED_BATCH, &std::mem::zeroed()) };
+    }
+    Ok(())
 }
 
 /// Resets an adopted container to its configured weight and cap. Version 0.1 adjusted both at
@@ -44,5 +58,22 @@ impl Turns {
         if let Some(Err(error)) = proxy.map(|pid| prioritize_proxy(&self.0, pid)) {
             tracing::debug!(%error, "could not set the proxy's CPU weight");
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_prioritized_process_gets_the_batch_policy() {
+        let mut child = std::process::Command::new("sleep").arg("60").spawn().unwrap();
+        disable_wakeup_preemption(child.id()).unwrap();
+        let stat = fs::read_to_string(format!("/proc/{}/stat", child.id())).unwrap();
+        child.kill().unwrap();
+        child.wait().unwrap();
+        // The policy is field 41 (proc_pid_stat(5)), and field 3 follows the name.
+        let policy = stat.rsplit_once(") ").unwrap().1.split(' ').nth(41 - 3).unwrap();
+        assert_eq!(policy, libc::SCHED_BATCH.to_string());
     }
 }
