@@ -82,7 +82,7 @@ fn kind(root: &File, folder: &Path, path: &Path) -> Result<ItemKind, Error> {
         })?;
         Ok(ItemKind::Link(fs::read_link(&full).map_err(io("read", &full))?))
     } else {
-        Err(not("it is neither a file, a folder nor a link"))
+        Err(not("it is not a file, a directory or a link"))
     }
 }
 

@@ -21,7 +21,11 @@ pub fn static_site_archive(
     let folder = tempfile::Builder::new()
         .prefix("site-")
         .tempdir_in(archive.parent().unwrap_or(Path::new("/")))
-        .map_err(|source| Error::Io { action: "make a folder beside", path: archive.to_owned(), source })?;
+        .map_err(|source| Error::Io {
+            action: "create a directory beside",
+            path: archive.to_owned(),
+            source,
+        })?;
     lay_out(archive, folder.path(), limits)?;
     static_site(store, folder.path(), server, limits)
 }
@@ -43,12 +47,12 @@ fn lay_out(archive: &Path, folder: &Path, limits: &Limits) -> Result<(), Error> 
         if count > limits.max_layer_entries || bytes > limits.max_layer_unpacked_bytes {
             return Err(refuse("the site is larger than an image may be"));
         }
-        let place = below(folder, &name).ok_or_else(|| refuse("its name leaves the folder"))?;
+        let place = below(folder, &name).ok_or_else(|| refuse("its name leaves the directory"))?;
         match entry.header().entry_type() {
             tar::EntryType::Directory => fs::create_dir_all(&place).map_err(io("make", &name))?,
             tar::EntryType::Regular => {
                 if let Some(parent) = place.parent() {
-                    fs::create_dir_all(parent).map_err(io("make the folder of", &name))?;
+                    fs::create_dir_all(parent).map_err(io("create the directory of", &name))?;
                 }
                 let mut options = OpenOptions::new();
                 let mut file = options
@@ -62,7 +66,7 @@ fn lay_out(archive: &Path, folder: &Path, limits: &Limits) -> Result<(), Error> 
                     return Err(refuse("the archive ends in the middle of it"));
                 }
             }
-            _ => return Err(refuse("it is neither a file nor a folder")),
+            _ => return Err(refuse("it is neither a file nor a directory")),
         }
     }
     Ok(())

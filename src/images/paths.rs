@@ -99,7 +99,7 @@ pub(crate) fn components<'a>(raw: &'a [u8], limits: &Limits) -> Result<Vec<&'a [
         }
     }
     if kept.len() > limits.max_path_depth {
-        refuse!("{} is {} folders deep", shown(raw), kept.len());
+        refuse!("{} is {} directories deep", shown(raw), kept.len());
     }
     Ok(kept)
 }
@@ -152,7 +152,7 @@ mod tests {
             ("../x", "`..`"),
             ("a\0b", "NUL"),
             (long.as_str(), "256 bytes"),
-            (deep.as_str(), "300 folders deep"),
+            (deep.as_str(), "300 directories deep"),
             (".wh.", "no name"),
             (".wh..", "no name"),
             (".wh...", "no name"),

@@ -51,7 +51,7 @@ impl Source {
         let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC | OFlags::NOCTTY;
         let file = match rustix::fs::open(path, flags, Mode::empty()) {
             Ok(file) => File::from(file),
-            Err(Errno::NOENT) => refuse!("there is no such file or folder"),
+            Err(Errno::NOENT) => refuse!("there is no such file or directory"),
             Err(error) => return Err(error).doing(|| format!("open {}", path.display())),
         };
         let metadata = file.metadata().doing(|| format!("look at {}", path.display()))?;
@@ -59,7 +59,7 @@ impl Source {
             return Ok(Source::Folder(file));
         }
         if !metadata.is_file() {
-            refuse!("it is neither a file nor a folder");
+            refuse!("it is neither a file nor a directory");
         }
         if metadata.len() == 0 {
             refuse!("the file is empty");
@@ -92,7 +92,7 @@ impl Source {
         let components = paths::components(name.as_bytes(), limits)?;
         let name = components.join(&b'/');
         if name.is_empty() {
-            refuse!("the archive's own folder is named where a file should be");
+            refuse!("the archive's root directory is named where a file should be");
         }
         match self {
             Source::Folder(folder) => open_in_folder(folder, &name),

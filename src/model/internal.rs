@@ -26,7 +26,7 @@ impl ClusterState {
         let first = fnv(key) % most;
         let mut numbers = (0..most).map(|step| ((first + step) % most + 1) as u16);
         numbers.find(|number| !taken.contains(number)).ok_or_else(|| {
-            Rejection::Conflict(format!("there are {most} apps, each with an address: remove one first"))
+            Rejection::Conflict(format!("the limit of {most} apps is reached: remove one first"))
         })
     }
 
@@ -70,16 +70,20 @@ pub(super) fn allot_ports(app: &App, spec: &AppSpec) -> Result<BTreeMap<ProcessN
     for tcp in &spec.tcp {
         let process = &tcp.process;
         if !seen.insert(process) {
-            return Err(Rejection::Invalid(format!("process {process} has two TCP services: one is enough")));
+            return Err(Rejection::Invalid(format!(
+                "process {process} has two TCP services: a process can have only one"
+            )));
         }
         if spec.processes.get(process).is_none_or(|spec| spec.port.is_none()) {
             return Err(Rejection::Invalid(format!(
-                "the TCP service of {process} leads nowhere: the app has no process {process} with a port"
+                "the TCP service of {process} has no target: the app has no process {process} with a port"
             )));
         }
         let Some(port) = tcp.port.or(kept.get(process).copied()) else { continue };
         if port == HTTP_PORT {
-            return Err(Rejection::Invalid(format!("port {HTTP_PORT} of an app's address is HTTP's")));
+            return Err(Rejection::Invalid(format!(
+                "port {HTTP_PORT} of an app's address is reserved for HTTP"
+            )));
         }
         if let Some(other) = taken.insert(port, process) {
             return Err(Rejection::Conflict(format!(

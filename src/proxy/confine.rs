@@ -48,7 +48,7 @@ pub fn confine(uid: u32) -> Result<(), Error> {
     rustix::process::umask(rustix::fs::Mode::from_bits_truncate(0o077));
     if nix::unistd::geteuid().is_root() {
         if uid == 0 {
-            let source = io::Error::new(io::ErrorKind::InvalidInput, "user 0 is no unprivileged user");
+            let source = io::Error::new(io::ErrorKind::InvalidInput, "the proxy must not run as user 0");
             return Err(Error { doing: "become another user", source });
         }
         step("drop the bounding set", clear_bounding_set())?;

@@ -158,7 +158,7 @@ impl Runtime {
         let layout = cgroup::layout().map_err(Error::NoControlGroups)?;
         for dir in [&config.run_dir, &config.data_dir.join("scratch")] {
             let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(dir);
-            made.map_err(io_error("make the folder", dir))?;
+            made.map_err(io_error("create the directory", dir))?;
         }
         let exe = match config.exe.clone() {
             Some(exe) => exe,
@@ -166,7 +166,7 @@ impl Runtime {
         };
         let no_idmap = spawn::probe(&exe, &config.data_dir).await?;
         let ids = Pool::open(config.id_pool_dir.clone(), config.id_base, &config.tag)
-            .map_err(io_error("make the folder", &config.id_pool_dir))?;
+            .map_err(io_error("create the directory", &config.id_pool_dir))?;
         let base = CgroupPath { layout, path: format!("{}/nodectl-{}", config.cgroup_parent, config.tag) };
         let seccomp = seccomp::default_programs(&spec::CAPABILITY_NUMBERS)?;
         let wiring = config.wiring.clone();
@@ -275,7 +275,7 @@ impl Inner {
         let folder = self.folder(&key);
         match fs::DirBuilder::new().mode(0o700).create(&folder) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => return Err(Error::Exists { key }),
-            made => made.map_err(io_error("make the folder", &folder))?,
+            made => made.map_err(io_error("create the directory", &folder))?,
         }
         let mut remains = self.remains(&key, None);
         let mut shim_ended = None;

@@ -173,7 +173,7 @@ impl Staging {
         }
         // One sync for everything that was written, however many files. What needs room on
         // the disk is done by then; from here on it is renames.
-        let folder = File::open(&self.folder).doing(|| "open the staging folder".to_owned())?;
+        let folder = File::open(&self.folder).doing(|| "open the staging directory".to_owned())?;
         rustix::fs::syncfs(&folder).doing(|| "sync the image store".to_owned())?;
         let staged = |part: &str| names_of(&self.folder.join(part));
         let layers = staged("layers")?;

@@ -44,7 +44,7 @@ impl Kind {
             Kind::File => "a file",
             Kind::HardLink => "a hard link",
             Kind::Symlink => "a symbolic link",
-            Kind::Folder => "a folder",
+            Kind::Folder => "a directory",
             Kind::Fifo => "a fifo",
             Kind::Device => "a device",
         }

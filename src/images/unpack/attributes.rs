@@ -83,7 +83,7 @@ fn both(time: (i64, u32)) -> Timestamps {
 
 /// Overlayfs then shows nothing of this folder's content in lower layers.
 pub(super) fn set_opaque(folder: BorrowedFd<'_>) -> Result<(), Fault> {
-    fs::fsetxattr(folder, OPAQUE, b"y", XattrFlags::empty()).doing(|| "mark a folder as opaque".to_owned())
+    fs::fsetxattr(folder, OPAQUE, b"y", XattrFlags::empty()).doing(|| "mark a directory as opaque".to_owned())
 }
 
 pub(super) fn is_opaque(folder: BorrowedFd<'_>) -> bool {

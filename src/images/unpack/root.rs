@@ -76,7 +76,7 @@ pub(super) struct Root<'a> {
 
 impl<'a> Root<'a> {
     pub fn new(folder: BorrowedFd<'_>, lower: &[PathBuf], limits: &'a Limits) -> Result<Self, Fault> {
-        let fd = folder.try_clone_to_owned().doing(|| "hold the layer's folder".to_owned())?;
+        let fd = folder.try_clone_to_owned().doing(|| "open the layer's directory".to_owned())?;
         fs::fchmod(&fd, Mode::from_raw_mode(FOLDER_MODE)).doing(|| "set the layer's mode".to_owned())?;
         Ok(Root {
             root: Rc::new(Directory { fd, path: Vec::new() }),
@@ -207,7 +207,10 @@ impl<'a> Root<'a> {
     pub fn count_remembered(&mut self, path: &[u8]) -> Result<(), Fault> {
         self.remembered_bytes += path.len() as u64;
         if self.remembered_bytes > self.limits.max_folder_path_bytes {
-            refuse!("the paths of its folders have more than {} bytes", self.limits.max_folder_path_bytes);
+            refuse!(
+                "the paths of its directories have more than {} bytes",
+                self.limits.max_folder_path_bytes
+            );
         }
         Ok(())
     }
@@ -279,12 +282,12 @@ pub(super) fn same_file(
 
 pub(super) fn open_folder(above: BorrowedFd<'_>, name: &[u8]) -> Result<OwnedFd, Fault> {
     let flags = FOLDER | OFlags::NOFOLLOW;
-    fs::openat(above, name, flags, Mode::empty()).doing(|| format!("open folder {}", shown(name)))
+    fs::openat(above, name, flags, Mode::empty()).doing(|| format!("open directory {}", shown(name)))
 }
 
 pub(super) fn make_folder(above: BorrowedFd<'_>, name: &[u8]) -> Result<OwnedFd, Fault> {
     let mode = Mode::from_raw_mode(FOLDER_MODE);
-    let making = || format!("make folder {}", shown(name));
+    let making = || format!("create directory {}", shown(name));
     fs::mkdirat(above, name, mode).doing(making)?;
     let folder = open_folder(above, name)?;
     fs::fchmod(&folder, mode).doing(making)?; // whatever the umask
@@ -306,7 +309,7 @@ fn read_link(folder: BorrowedFd<'_>, name: &[u8]) -> Result<Vec<u8>, Fault> {
 pub(super) fn named(kind: FileType) -> &'static str {
     match kind {
         FileType::RegularFile => "a file",
-        FileType::Directory => "a folder",
+        FileType::Directory => "a directory",
         FileType::Symlink => "a symbolic link",
         FileType::Fifo => "a fifo",
         _ => "a device or socket",

@@ -130,8 +130,7 @@ impl ClusterState {
         };
         if old.is_none() && is_ownerless && without_app() >= SETS_MAX {
             return Err(Rejection::Conflict(format!(
-                "there are {SETS_MAX} config sets, and configs of apps that are not there, already: see `nodectl \
-                 config ls`, and remove what nobody uses"
+                "the limit of {SETS_MAX} config sets and configs of undeployed apps is reached: remove unused ones (see `nodectl config ls`)"
             )));
         }
         let mut record =
@@ -319,7 +318,7 @@ mod tests {
             change(&mut world, own(&format!("app-{n}")), &[("A", Some("1"))]).unwrap();
         }
         let refused = change(&mut world, own("shpo"), &[("A", Some("1"))]).expect_err("full").to_string();
-        assert!(refused.contains("apps that are not there"), "{refused}");
+        assert!(refused.contains("configs of undeployed apps"), "{refused}");
         change(&mut world, set("common"), &[]).expect_err("sets count too");
         change(&mut world, own("app-0"), &[("A", Some("2"))]).expect("it is there");
         change(&mut world, own("app-0"), &[("A", None)]).unwrap();

@@ -151,8 +151,7 @@ impl ClusterState {
             return Ok(());
         }
         Err(Rejection::Conflict(format!(
-            "the requests of app {0} are divided ({1}), and a new release is tried beside one other: choose it first, as \
-             in `nodectl traffic -a {0} v{most}=100`",
+            "the traffic of app {0} is split ({1}), but a canary or blue-green deploy needs a single current release: choose one first, as in `nodectl traffic -a {0} v{most}=100`",
             app.key,
             spelled(&shared)
         )))
@@ -262,7 +261,7 @@ impl ClusterState {
         for route in &spec.routes {
             if !spec.processes.contains_key(&route.process) {
                 return Err(Rejection::Invalid(format!(
-                    "the route {}{} leads to process {:?}, which the app does not have",
+                    "the route {}{} targets process {:?}, which the app does not have",
                     route.host.as_deref().unwrap_or("*"),
                     route.path,
                     route.process.as_str()

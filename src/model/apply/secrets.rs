@@ -93,10 +93,12 @@ impl ClusterState {
     ) -> Result<Reply, Rejection> {
         // It is bound to the cluster's id: sealed for none, it would never open again.
         if self.cluster_id == 0 {
-            return Err(Rejection::Conflict("the cluster is still being made: try again in a moment".into()));
+            return Err(Rejection::Conflict(
+                "the cluster is still being initialized: try again in a moment".into(),
+            ));
         }
         if self.data_key != replaces || self.data_keys.contains_key(&key.id) {
-            return Err(Rejection::Conflict("the key of secrets was just replaced: try again".into()));
+            return Err(Rejection::Conflict("the encryption key was just rotated: try again".into()));
         }
         self.data_keys.insert(key.id, Arc::new(key.clone()));
         self.data_key = key.id;
@@ -122,13 +124,12 @@ impl ClusterState {
         let old = self.secrets.get(id);
         if old.is_none() && self.secrets_of(&id.tenant).count() >= SECRETS_MAX {
             return Err(Rejection::Conflict(format!(
-                "there are {SECRETS_MAX} secrets already: see `nodectl secret ls`, and remove what nobody uses"
+                "there are {SECRETS_MAX} secrets already: remove unused ones (see `nodectl secret ls`)"
             )));
         }
         if self.kept_bytes(id) + sealed.text.bytes.len() > TENANT_BYTES_MAX {
             return Err(Rejection::Conflict(format!(
-                "secrets have {} MiB already, with the versions that releases keep: remove what nobody uses (`nodectl \
-                 secret ls`), or give large files as an image or a volume",
+                "secrets already take {} MiB, including the versions that releases keep: remove unused ones (see `nodectl secret ls`), or put large files in an image or a volume",
                 TENANT_BYTES_MAX >> 20
             )));
         }
@@ -183,7 +184,7 @@ impl ClusterState {
     ) -> Result<Reply, Rejection> {
         if let Some((_, _, other)) = items.iter().find(|(_, _, sealed)| sealed.data_key != self.data_key) {
             return Err(Rejection::Conflict(format!(
-                "secrets are not sealed under the key {:x} any more: try again",
+                "the encryption key {:x} is no longer current: try again",
                 other.data_key
             )));
         }

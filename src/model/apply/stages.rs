@@ -106,7 +106,7 @@ impl ClusterState {
             Stage::Trial => {}
             Stage::Preparing => {
                 return Err(Rejection::Conflict(format!(
-                    "v{release} of {key} is still being prepared and not on trial yet: see `nodectl why {key}`"
+                    "v{release} of {key} cannot be promoted until its release command has finished: see `nodectl why {key}`"
                 )));
             }
             Stage::Rollout => {
@@ -135,8 +135,7 @@ impl ClusterState {
         }
         if paused && deployment.previous.is_none() {
             return Err(Rejection::Conflict(format!(
-                "nothing of app {key} served before, so there is nothing to go on with meanwhile: \
-                 `nodectl abort {key}` ends its first deployment"
+                "the first deployment of app {key} cannot be paused, because no earlier release could serve meanwhile: cancel it with `nodectl abort {key}`"
             )));
         }
         let release = deployment.release;

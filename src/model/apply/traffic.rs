@@ -29,13 +29,13 @@ impl ClusterState {
             weights.iter().filter(|(_, weight)| **weight > 0).map(|(r, w)| (*r, *w)).collect();
         if wanted.is_empty() {
             return Err(Rejection::Invalid(
-                "the weights sum to 0, and somebody has to answer: give one release more, as in v12=90 v13=10"
+                "the weights sum to 0: give at least one release a positive weight, as in v12=90 v13=10"
                     .into(),
             ));
         }
         let Some(serving) = app.serving else {
             return Err(Rejection::Conflict(format!(
-                "nothing of app {key} serves yet, so there is nothing to divide: deploy it first"
+                "app {key} has no serving release, so its traffic cannot be split: deploy it first"
             )));
         };
         if app.stopped {
@@ -84,8 +84,7 @@ impl ClusterState {
         };
         if wanted.len() != 2 || !wanted.contains_key(&previous) || !wanted.contains_key(&release) {
             return Err(Rejection::Invalid(format!(
-                "v{release} is on trial beside v{previous}: give both a weight, as in v{previous}=80 v{release}=20; \
-                 `nodectl promote {key}` gives it all, `nodectl abort {key}` nothing"
+                "v{release} is being tested beside v{previous}: give both a weight, as in v{previous}=80 v{release}=20, or finish with `nodectl promote {key}` or `nodectl abort {key}`"
             )));
         }
         Ok(())
@@ -153,7 +152,7 @@ impl ClusterState {
         })?;
         if let Some(secret) = self.missing_secret(&key.tenant, &release.spec) {
             return Err(Rejection::Conflict(format!(
-                "v{number} was made with the secret {} (version {}), which was removed: deploy its manifest anew",
+                "v{number} was made with the secret {} (version {}), which was removed: deploy its manifest again",
                 secret.name, secret.version
             )));
         }
@@ -169,14 +168,14 @@ fn check_bears_second(release: &Release) -> Result<(), Rejection> {
         let why = if process.placement.exclusive {
             "is exclusive"
         } else if process.volumes().next().is_some() {
-            "has a volume, which bears one instance at a time"
+            "has a volume, which only one instance can use at a time"
         } else if process.placement.extent.follows_nodes() {
             "has its place on each node or in each zone"
         } else {
             continue;
         };
         return Err(Rejection::Invalid(format!(
-            "process {name} of v{number} {why}, so releases of this app can't run side by side: go to another with \
+            "process {name} of v{number} {why}, so releases of this app can't run side by side: switch releases with \
              `nodectl rollback v{number}` or a deploy"
         )));
     }

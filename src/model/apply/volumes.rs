@@ -209,7 +209,7 @@ impl ClusterState {
                 app.key
             ))),
             Extent::Count if spec.placement.exclusive && count > 1 => Err(Rejection::Invalid(format!(
-                "{}/{process} is exclusive: there is at most one of it",
+                "{}/{process} is exclusive: it can have at most one instance",
                 app.key
             ))),
             Extent::Count => Ok(()),

@@ -66,7 +66,7 @@ pub(super) fn read(top: &Section<'_>) -> (Option<Static>, Option<SourceBuild>) {
 fn read_source(section: &Section<'_>) -> SourceBuild {
     let text = |key, what, example| name(&section.get(key)?, what, example);
     SourceBuild {
-        context: text("context", "a directory", "\"backend\""),
+        context: text("context", "a folder", "\"backend\""),
         dockerfile: text("dockerfile", "a file", "\"Dockerfile\""),
         target: text("target", "a stage", "\"production\""),
         buildpacks: section.get("buildpack").and_then(|field| match field.is_list() {

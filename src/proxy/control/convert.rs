@@ -22,7 +22,7 @@ pub enum Malformed {
     Name(#[from] crate::model::ids::NameError),
     #[error("{0:?} is not an address and port")]
     Address(String),
-    #[error("{0} is no port, or no app's number")]
+    #[error("{0} is not a valid port or app number")]
     Number(u32),
     #[error("an id of {0} bytes, not 16")]
     Id(usize),

@@ -64,8 +64,13 @@ pub struct ProxyProcess {
 /// Makes `run_dir` if need be, for this user alone.
 pub fn prepare_folder(run_dir: &Path) -> Result<(), Error> {
     let failed = |doing| move |source| Error::Folder { doing, path: run_dir.to_owned(), source };
-    fs::DirBuilder::new().recursive(true).mode(0o700).create(run_dir).map_err(failed("make the folder"))?;
-    fs::set_permissions(run_dir, fs::Permissions::from_mode(0o700)).map_err(failed("close the folder"))
+    fs::DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(run_dir)
+        .map_err(failed("create the directory"))?;
+    fs::set_permissions(run_dir, fs::Permissions::from_mode(0o700))
+        .map_err(failed("restrict access to the directory"))
 }
 
 /// Binds what a first proxy needs.
@@ -380,7 +385,7 @@ fn write_pid_file(run_dir: &Path, pid: u32) -> Result<(), Error> {
 
 fn open_folder(run_dir: &Path) -> Result<fs::File, Error> {
     fs::File::open(run_dir).map_err(|source| Error::Folder {
-        doing: "open the folder",
+        doing: "open the directory",
         path: run_dir.to_owned(),
         source,
     })

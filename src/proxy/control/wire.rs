@@ -7,6 +7,9 @@
 //! Fields are only ever added: a node of a later version must be able to take over a proxy
 //! of an earlier one. Descriptors travel beside the first byte of a frame (SCM_RIGHTS); see
 //! `descriptors.rs`. Mapping to the model is in `convert.rs`.
+//!
+//! Workers receive their routing table in another encoding (`peer.proto`). Both are released
+//! formats that running nodes and proxies speak during an upgrade, so neither can replace the other.
 
 use prost::{Message, Oneof};
 use std::io;

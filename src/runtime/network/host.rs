@@ -157,7 +157,7 @@ impl Host {
         let keys = rules::served_keys(&served);
         self.inside().served = Some(served);
         nft::set_elements(&mut netfilter()?, Family::Inet, &self.table, SERVED, &keys)
-            .map_err(kernel("write what is served at apps' addresses"))
+            .map_err(kernel("update the firewall's list of internal services"))
     }
 
     /// Writes the set of the other nodes' addresses.

@@ -28,7 +28,7 @@ pub(crate) enum Error {
     #[error("could not {what}")]
     Io { what: String, source: io::Error },
     #[error(
-        "the image is refused: its {0} is not a plain folder (a symbolic link there would reach the host)"
+        "the image is refused: its {0} is not a plain directory (a symbolic link there would reach the host)"
     )]
     Hostile(String),
     #[error("the image is refused: its {0} is not a plain file")]
@@ -371,7 +371,7 @@ impl Root {
 
     /// Makes the working directory and its parents; links are followed inside the root only.
     pub(crate) fn make_folder(&self, path: &str) -> Result<(), Error> {
-        let what = || format!("make the folder {path} in the image");
+        let what = || format!("create the directory {path} in the image");
         let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let open = |path: &str| rustix::fs::openat2(&self.dir, path, flags, Mode::empty(), resolve);

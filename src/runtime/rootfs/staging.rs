@@ -90,11 +90,11 @@ impl Stage {
     /// is needed from below must be open.
     pub(crate) fn attach(&self) -> Result<PathBuf, Error> {
         let place = PLACES.iter().map(Path::new).find(|path| path.is_dir()).ok_or_else(|| {
-            io_error::<io::Error>("find a folder for the bundle (/run, /mnt and /tmp are missing)")(
+            io_error::<io::Error>("find a directory for the bundle (/run, /mnt and /tmp are missing)")(
                 io::ErrorKind::NotFound.into(),
             )
         })?;
-        let place = fs::canonicalize(place).map_err(io_error("resolve the bundle's folder"))?;
+        let place = fs::canonicalize(place).map_err(io_error("resolve the bundle's directory"))?;
         sys::move_mount(&self.mount, &place).map_err(io_error("mount the bundle's tmpfs"))?;
         Ok(place)
     }

@@ -124,7 +124,7 @@ pub(super) fn create(order: &ContainerConfig) -> Result<Created, Error> {
         // Of the same name on v2.
         limit(Resources { pids_max: order.resources.pids_max, ..Resources::default() })?;
         if let (false, Some(milli)) = (makes_group, order.resources.cpu_milli) {
-            order.cgroup.set_cpu(milli).map_err(io_error("give the container its part of the processors"))?;
+            order.cgroup.set_cpu(milli).map_err(io_error("set the container's CPU weight"))?;
         }
     }
     order.cgroup.kill_as_one();

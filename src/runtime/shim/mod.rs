@@ -156,7 +156,7 @@ fn start_up(folder: &Path) -> Result<serve::Shim, String> {
         let what = format!("could not {what} in {}", folder.display());
         move |error: io::Error| format!("{what}: {error}")
     };
-    let dir: OwnedFd = File::open(folder).map_err(at_home("open the run folder"))?.into();
+    let dir: OwnedFd = File::open(folder).map_err(at_home("open the run directory"))?.into();
     let home = ShimDirectory { path: sys::fd_path(&dir), _dir: dir };
     let order = fs::read(home.file(ORDER)).map_err(at_home("read the order"))?;
     let order: ContainerConfig =

@@ -60,7 +60,7 @@ pub(in crate::runtime) async fn connect(folder: &Path) -> Option<(UnixStream, Ve
 pub(in crate::runtime) async fn probe(exe: &SealedExe, data_dir: &Path) -> Result<Option<String>, Error> {
     let folder = data_dir.join(format!("probe-{}", std::process::id()));
     let lower = folder.join("lower");
-    fs::create_dir_all(&lower).map_err(io_error("make the folder", &lower))?;
+    fs::create_dir_all(&lower).map_err(io_error("create the directory", &lower))?;
     let output = tokio::process::Command::new(exe.path())
         .arg0("nodectl")
         .args(["shim".as_ref(), "--probe".as_ref(), folder.as_os_str()])

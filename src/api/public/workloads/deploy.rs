@@ -157,7 +157,12 @@ impl Api {
         // By digest, as `image ls` prints it; a name's own `@sha256:…` must agree with it.
         if let Ok(digest) = Digest::new(written) {
             let found = own().find(|(_, record)| record.digest == digest);
-            let ((_, name), record) = found.ok_or_else(|| no_image(written, std::iter::empty()))?;
+            let ((_, name), record) = found.ok_or_else(|| {
+                Fault::NotFound(format!(
+                    "there is no image {written}: see `nodectl image ls`; if it was just built, \
+                     a concurrent build has taken its name, so deploy again"
+                ))
+            })?;
             return Ok((name.clone(), record.clone()));
         }
         let name = self.host.image_name(written).map_err(Fault::Invalid)?;

@@ -422,13 +422,13 @@ fn outer() -> Vec<Case> {
     let good = || Layout::of(&[one()]).tar();
     vec![
         case("no file", "no such file", |at| at.join("none")),
-        case("a fifo", "neither a file nor a folder", |at| {
+        case("a fifo", "neither a file nor a directory", |at| {
             let mode = rustix::fs::Mode::from_raw_mode(0o600);
             let path = at.join("fifo");
             rustix::fs::mknodat(rustix::fs::CWD, &path, rustix::fs::FileType::Fifo, mode, 0).unwrap();
             path
         }),
-        case("a device", "neither a file nor a folder", |_| "/dev/zero".into()),
+        case("a device", "neither a file nor a directory", |_| "/dev/zero".into()),
         file("an empty file", "the file is empty", Vec::new),
         file("an empty archive", "the archive is empty", || Tar::new().end()),
         file("a text", "not a tar archive", || b"FROM scratch\n".repeat(100)),

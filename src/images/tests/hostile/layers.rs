@@ -43,10 +43,10 @@ fn names() -> Vec<Case> {
         layer("a path that is too long", "5000 bytes", |_| {
             Tar::new().long_name(&b"abcdefghi/".repeat(500)).folder("x").end()
         }),
-        layer("a path that is too deep", "folders deep", |_| {
+        layer("a path that is too deep", "directories deep", |_| {
             Tar::new().long_name(&b"d/".repeat(1000)).folder("x").end()
         }),
-        layer("folders whose paths fill the memory", "the paths of its folders", |_| {
+        layer("folders whose paths fill the memory", "the paths of its directories", |_| {
             // One entry, 250 implied folders, each path longer by sixteen bytes.
             let deep: Vec<u8> = [b"d".repeat(15), b"/".to_vec()].concat().repeat(250);
             Tar::new().long_name(&deep).folder("x").end()
@@ -105,7 +105,7 @@ fn links() -> Vec<Case> {
         }),
         layer("a hard link to nothing", "does not have", |_| Tar::new().hard_link("h", "none").end()),
         layer("a hard link to itself", "does not have", |_| Tar::new().hard_link("h", "h").end()),
-        layer("a hard link to a folder", "a hard link to a folder", |_| {
+        layer("a hard link to a directory", "a hard link to a directory", |_| {
             Tar::new().folder("d").hard_link("h", "d").end()
         }),
         layer("a hard link to the root", "is the root", |_| Tar::new().hard_link("h", ".").end()),

@@ -158,7 +158,7 @@ impl ClusterState {
         }
         if !kinds.contains(&token.kind) {
             return Err(Rejection::Invalid(format!(
-                "the token {id} is for a {}, not for a {}: make the right one with `nodectl token create`",
+                "the token {id} is for a {}, not for a {}: create the right kind with `nodectl token create`",
                 token.kind.as_str(),
                 kinds[0].as_str()
             )));
@@ -235,7 +235,7 @@ impl ClusterState {
         };
         if server && servers >= SERVERS_MAX {
             return Err(Rejection::Invalid(format!(
-                "the cluster has {SERVERS_MAX} servers, and more would only slow it down: join as a worker"
+                "the cluster has {SERVERS_MAX} servers, which is the maximum: join as a worker"
             )));
         }
         if facts.witness && !server {
@@ -325,7 +325,7 @@ impl ClusterState {
         let node = node.ok_or_else(|| Rejection::NotFound(format!("there is no node {id}")))?;
         if node.status == NodeStatus::Up && !leaving {
             return Err(Rejection::Conflict(format!(
-                "node {} is up: let it go with `nodectl leave --node {}`, or end it first and wait until it is seen to be down",
+                "node {} is up: remove it with `nodectl leave --node {}`, or stop it and wait until it is listed as down",
                 node.name, node.name
             )));
         }
@@ -338,7 +338,7 @@ impl ClusterState {
         }
         if node.raft_id.is_some() && self.servers().count() == 1 {
             return Err(Rejection::Conflict(format!(
-                "node {} is the only server: without it there is no cluster",
+                "node {} is the only server, so it cannot be removed",
                 node.name
             )));
         }
