@@ -5,6 +5,7 @@ waking adds to an app's own start, failures among first requests, and idle memor
 usage: autoscale.py [--binary FILE] [--quick]"""
 
 import asyncio
+import collections
 import json
 import pathlib
 import re
@@ -101,6 +102,9 @@ def measure_waking(client: Client, data: str) -> None:
     for app in apps:
         wait_until_asleep(client, app)
     print(f"{BURST} first requests at once: {asyncio.run(burst()).count(False)} failed")
+    entries = [json.loads(line) for app in apps for line in client("logs", app, "--access", "-o", "json").splitlines()]
+    for cause, count in collections.Counter(entry["cause"] for entry in entries if entry.get("cause")).items():
+        print(f"  {count} in the access log: {cause}")
 
 
 def memory_mb(node: int) -> float:

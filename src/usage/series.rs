@@ -57,6 +57,9 @@ struct Point {
     memory_bytes: f32,
 }
 
+// The documented memory use depends on this.
+const _: () = assert!(size_of::<Point>() == 32);
+
 impl Series {
     pub fn add(&mut self, tick: u64, process: ProcessName, release: Option<ReleaseNumber>, counts: &Counts) {
         if release.is_none() {

@@ -6,7 +6,7 @@ use crate::stage::{SOON, with_nodes};
 use crate::workers;
 use serde_json::Value;
 use std::io::{Read, Write};
-use std::net::TcpStream;
+use std::net::{SocketAddr, TcpStream};
 use std::process::Output;
 use std::time::Duration;
 
@@ -20,9 +20,21 @@ fn deploy(node: &Node, app: &str, lines: &str) -> Output {
     node.run(&["deploy", "-f", manifest.to_str().unwrap()])
 }
 
+/// Waits longer than the proxy does: an instance may first be placed on a node that has just failed.
+fn fetch(address: SocketAddr) {
+    let mut stream = TcpStream::connect(address).unwrap();
+    stream.set_read_timeout(Some(Duration::from_secs(SOON))).unwrap();
+    stream.write_all(b"GET / HTTP/1.1\r\nHost: shop.localhost\r\nConnection: close\r\n\r\n").unwrap();
+    let mut response = String::new();
+    stream.read_to_string(&mut response).unwrap();
+    assert!(response.contains("hello from busybox"), "{response}");
+}
+
+/// An instance that was placed on a dead node never starts, and stays listed.
 fn wait_until_asleep(status: impl Fn() -> Value) {
+    let has_started = |app: &Value| app["instances"].as_array().unwrap().iter().any(|i| i["attempt"] != 0);
     wait_for("the app to sleep", SOON, || match &status()["apps"][0] {
-        app if app["state"] == "asleep" && app["instances"] == serde_json::json!([]) => Ok(()),
+        app if app["state"] == "asleep" && !has_started(app) => Ok(()),
         app => Err(app.to_string()),
     });
 }
@@ -47,14 +59,7 @@ fn an_app_follows_its_load_sleeps_and_is_woken_by_http_and_tcp() {
         wait_until_asleep(|| status("db"));
         assert!(node.ok(&["why", "shop"]).contains("is asleep: the next request starts it"));
 
-        let mut stream = TcpStream::connect("127.0.0.1:15432").unwrap();
-        stream.set_read_timeout(Some(Duration::from_secs(SOON))).unwrap();
-        stream.write_all(b"GET / HTTP/1.0\r\n\r\n").unwrap();
-        let mut response = String::new();
-        stream.read_to_string(&mut response).unwrap();
-        assert!(response.contains("hello from busybox"), "{response}");
-        drop(stream);
-
+        fetch(([127, 0, 0, 1], 15432).into());
         let page = node.ok(&["exec", "client", "--", "wget", "-qO-", "http://shop.internal/"]);
         assert_eq!(page, "hello from busybox\n");
         wait_for("three instances", SOON, || {
@@ -92,7 +97,7 @@ fn an_app_follows_its_load_sleeps_and_is_woken_by_http_and_tcp() {
 
 #[test]
 #[ignore = "long: just test-full"]
-fn a_worker_wakes_an_app_and_a_new_leader_has_its_usage() {
+fn a_worker_reports_usage_and_wakes_an_app_even_during_an_election() {
     with_nodes(6, |stage| {
         stage.wait_for_voters(5);
         let (leader, follower) = (stage.leader(), stage.followers().remove(0));
@@ -107,7 +112,7 @@ fn a_worker_wakes_an_app_and_a_new_leader_has_its_usage() {
                 for _ in 0..20 {
                     scope.spawn(|| {
                         inside.enter();
-                        workers::get_at(address, "shop.localhost").unwrap();
+                        fetch((address, 80).into());
                     });
                 }
             });
