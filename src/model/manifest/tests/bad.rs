@@ -51,10 +51,6 @@ fn cases() -> Vec<(&'static str, &'static str)> {
             "4: \"stack\" in [build] cannot be combined with \"dockerfile\"",
         ),
         (
-            "[process.web]\nuptests = \"/u\"",
-            "3: \"uptests\" in [process.web] is not supported yet: remove it",
-        ),
-        (
             "[process.release]\n[deploy]\nrelease_command = [\"/m\"]",
             "4: \"release_command\" in [deploy] runs as a process named release, which conflicts with [process.release]: rename that process",
         ),
