@@ -182,9 +182,10 @@ pub fn routes(deps: Deps, stopping: CancellationToken) -> Result<Routes, ServeEr
                 .max_encoding_message_size(MESSAGE_BYTES_MAX)
         };
     }
-    let bounded_machine = v1::machine_server::MachineServer::new(Machine { host: deps_host })
-        .max_decoding_message_size(MESSAGE_BYTES_MAX)
-        .max_encoding_message_size(MESSAGE_BYTES_MAX);
+    let bounded_machine =
+        v1::machine_server::MachineServer::new(Machine { host: deps_host, tasks: api.node_tasks.clone() })
+            .max_decoding_message_size(MESSAGE_BYTES_MAX)
+            .max_encoding_message_size(MESSAGE_BYTES_MAX);
     let (_, health) = tonic_health::server::health_reporter();
     let mut routes = Routes::builder();
     routes
@@ -227,20 +228,20 @@ pub fn routes(deps: Deps, stopping: CancellationToken) -> Result<Routes, ServeEr
     Ok(public::cluster::metrics::with_page(routes, api))
 }
 
-/// What a worker offers the servers, and nothing else.
+/// The Machine service alone.
 pub fn machine_routes(host: Arc<dyn Host>) -> Routes {
-    let machine = v1::machine_server::MachineServer::new(Machine { host })
+    worker_routes(host, &CancellationToken::new())
+}
+
+/// The Machine service of a worker. Its tasks end when `stopping` is cancelled.
+pub(crate) fn worker_routes(host: Arc<dyn Host>, stopping: &CancellationToken) -> Routes {
+    let tasks = NodeTasks::new(host.create_task_runner().map(Arc::new), stopping);
+    let machine = v1::machine_server::MachineServer::new(Machine { host, tasks })
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
     let mut routes = Routes::builder();
     routes.add_service(machine);
     routes.routes()
-}
-
-/// A worker's routes, including the execution of tasks, which end when `stopping` is cancelled.
-pub(crate) fn worker_routes(host: Arc<dyn Host>, stopping: &CancellationToken) -> Routes {
-    let tasks = NodeTasks::new(host.create_task_runner().map(Arc::new), stopping);
-    machine_routes(host).add_service(v1::tasks_server::TasksServer::new(tasks))
 }
 
 /// What reflection tells: the public services, not those that nodes speak among themselves.

@@ -23,6 +23,8 @@ pub(crate) struct Requirements {
     /// Best first: the server with the build cache, then the one that received the request.
     pub preferred: Vec<NodeId>,
     pub unreachable: Vec<NodeId>,
+    /// Chosen only if no other node qualifies.
+    pub avoided: Vec<NodeId>,
     pub needs_server: bool,
     /// A cordoned node is a last resort, so that a cluster that keeps apps off its servers can still build.
     pub tolerates_cordon: bool,
@@ -63,7 +65,10 @@ impl Reservations {
             let unreachable = || needs.unreachable.contains(&node.id).then(|| "is unreachable".to_owned());
             match mismatch(node, needs).or_else(unreachable).or_else(|| self.shortage(state, node, needs)) {
                 Some(reason) => reasons.push(format!("{} {reason}", node.name)),
-                None => candidates.push((!node.cordoned, preference, self.free_bytes(state, node), node.id)),
+                None => {
+                    let is_welcome = !node.cordoned && !needs.avoided.contains(&node.id);
+                    candidates.push((is_welcome, preference, self.free_bytes(state, node), node.id));
+                }
             }
         }
         candidates.into_iter().max().map(|(.., id)| id).ok_or_else(|| {

@@ -93,6 +93,7 @@ fn an_app_of_jobs_runs_actions_backfills_stops_and_reports_a_lost_run() {
         assert_eq!((etl.status.code(), &*text(&etl.stdout)), (Some(3), "plain hidden\n1\n2\n"), "{etl:?}");
         assert_eq!(shop.ok("job logs etl --action load"), "1\n2\n");
         assert!(shop.ok("why shop").contains("run 1 failed (load on "));
+        assert!(shop.ok("app ls").contains("jobs only"));
         assert!(shop.ok("events").contains("run 1 is retrying (attempt 2)"));
 
         shop.ok("job backfill yearly --from 2020-01-01 --to 2021-01-01");
@@ -126,7 +127,8 @@ fn jobs_run_on_workers_and_keep_their_schedule_when_the_leader_dies() {
             job("tick", "schedule = '*/2 * * * * *'\noverlap = 'allow'\nhistory = 500\ncommand = 'echo'"),
             job("slow", "env.B.secret = 'key'\ncommand = \"trap 'exit 1' TERM; echo $B; sleep 1000 & wait\""),
         ];
-        let (leader, follower) = (stage.leader(), stage.followers().remove(0));
+        let leader = stage.leader();
+        let follower = stage.servers().into_iter().find(|server| *server != leader).unwrap();
         let shop = Shop::deploy(&stage.socket(&follower), &jobs.concat());
         assert_eq!(shop.ok("job run all"), "plain\n".repeat(6));
 

@@ -1,9 +1,10 @@
-//! The Machine service, which gives servers logs and exec for a node's instances, and its client.
+//! The Machine service, which gives servers access to a node's instances and tasks, and its client.
 
 use crate::api::host::{
     ExecInput, ExecOutput, ExecRequest, ExecSession, Host, HostError, LogItem, LogLine, LogQuery, LogSource,
     LogStream, TerminalSize, VolumeUsage,
 };
+use crate::api::public::tasks::machine::NodeTasks;
 use crate::api::public::workloads::volume_data::{to_chunks, to_reply};
 use crate::api::stream::Reply;
 use crate::api::{Fault, MESSAGE_BYTES_MAX};
@@ -25,6 +26,7 @@ use v1::machine_client::MachineClient;
 #[derive(Clone)]
 pub struct Machine {
     pub host: Arc<dyn Host>,
+    pub(in crate::api) tasks: NodeTasks,
 }
 
 #[tonic::async_trait]
@@ -32,6 +34,29 @@ impl v1::machine_server::Machine for Machine {
     type LogStream = Reply<v1::LogPiece>;
     type ExecStream = Reply<v1::ExecOutput>;
     type ExportVolumeStream = Reply<v1::ArchiveChunk>;
+    type RunTaskStream = Reply<v1::TaskEvent>;
+    type TaskLogStream = Reply<v1::TaskEvent>;
+
+    async fn run_task(
+        &self,
+        request: Request<Streaming<v1::DelegatedInput>>,
+    ) -> Result<Response<Self::RunTaskStream>, Status> {
+        self.tasks.accept_task(request.into_inner()).await.map(Response::new)
+    }
+
+    async fn task_log(
+        &self,
+        request: Request<v1::TaskRequest>,
+    ) -> Result<Response<Self::TaskLogStream>, Status> {
+        Ok(Response::new(self.tasks.read_task_log(request.into_inner()).await?))
+    }
+
+    async fn sweep_tasks(
+        &self,
+        request: Request<v1::SweepTasksRequest>,
+    ) -> Result<Response<v1::SweepTasksReply>, Status> {
+        Ok(Response::new(self.tasks.sweep(request.into_inner()).await?))
+    }
 
     async fn export_volume(
         &self,

@@ -125,6 +125,11 @@ pub fn exit_text(exit: &Exit) -> String {
     }
 }
 
+pub fn has_only_jobs(status: &v1::AppStatus) -> bool {
+    let spec = status.release.as_ref().and_then(|release| release.spec.as_ref());
+    status.processes.is_empty() && spec.is_some_and(|spec| !spec.jobs.is_empty())
+}
+
 /// What an app is doing, for people.
 pub fn app_state(status: &v1::AppStatus) -> (String, Tone) {
     let Some(app) = &status.app else { return ("unknown".to_owned(), Tone::Warn) };
@@ -145,6 +150,8 @@ pub fn app_state(status: &v1::AppStatus) -> (String, Tone) {
         (text.to_owned(), tone)
     } else if wanted == 0 && status.processes.iter().any(|process| process.count_from == "autoscale") {
         ("asleep".to_owned(), Tone::Dim)
+    } else if has_only_jobs(status) {
+        ("jobs only".to_owned(), Tone::Good)
     } else if wanted == 0 {
         ("scaled to 0".to_owned(), Tone::Dim)
     } else if ready == 0 {

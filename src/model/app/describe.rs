@@ -61,7 +61,7 @@ pub fn differences(before: Option<&AppSpec>, after: &AppSpec) -> Vec<Difference>
     changed.map(|(key, before, after)| Difference { key: key.clone(), before, after }).collect()
 }
 
-/// Every key with its value, defaults filled in.
+/// Every key with its value, defaults filled in except those of jobs.
 pub fn describe(spec: &AppSpec) -> Lines {
     let mut lines = Lines::new();
     for (key, value) in &spec.env {
@@ -111,28 +111,27 @@ pub fn describe(spec: &AppSpec) -> Lines {
         lines.insert(key.to_owned(), value.into());
     };
     spec.alerts.iter().for_each(|alerts| alerts.describe(&mut put));
-    spec.jobs.iter().for_each(|job| of_job(job, &mut lines));
+    for job in &spec.jobs {
+        // An app may have many jobs, so only the keys that differ from the defaults are listed.
+        let defaults = of_job(&JobSpec::new(job.name.clone()));
+        lines.extend(of_job(job).into_iter().filter(|(key, line)| defaults.get(key) != Some(line)));
+    }
     of_policy(&spec.deploy, &mut lines);
     lines
 }
 
-fn of_job(job: &JobSpec, lines: &mut Lines) {
+fn of_job(job: &JobSpec) -> Lines {
+    let mut lines = Lines::new();
     let prefix = format!("job.{}", job.name);
-    of_variables(&prefix, &job.process, lines);
+    of_variables(&prefix, &job.process, &mut lines);
     let mut put = |key: &str, value: String| {
-        if key != "count" && !key.starts_with("health") {
-            lines.insert(format!("{prefix}.{key}"), value.into());
-        }
+        lines.insert(format!("{prefix}.{key}"), value.into());
     };
-    // A job's commands are those of its actions.
-    of_process(&job.process, &mut |key: &str, value| {
-        if key != "command" {
-            put(key, value)
-        }
-    });
+    of_process(&job.process, &mut put);
     of_container(&job.process, &mut put);
     of_placement(&job.process.placement, &mut put);
     job.describe(&mut put);
+    lines
 }
 
 fn of_variables(prefix: &str, process: &ProcessSpec, lines: &mut Lines) {

@@ -100,7 +100,7 @@ impl JobSpec {
             catch_up: CatchUp::Once,
             history: 50,
             actions: Vec::new(),
-            process: ProcessSpec::default(),
+            process: ProcessSpec { count: 0, ..ProcessSpec::default() },
         }
     }
 
@@ -113,10 +113,10 @@ impl JobSpec {
         let time = |duration: Duration| Span(duration).to_string();
         if let Some(schedule) = &self.schedule {
             put("schedule", schedule.clone());
-            put("timezone", self.timezone.clone());
-            put("jitter", time(self.jitter));
-            put("catch_up", self.catch_up.name().into());
         }
+        put("timezone", self.timezone.clone());
+        put("jitter", time(self.jitter));
+        put("catch_up", self.catch_up.name().into());
         put("timeout", time(self.timeout));
         put("retry_delay", time(self.retry_delay));
         put("overlap", self.overlap.name().into());
@@ -128,7 +128,9 @@ impl JobSpec {
             let prefix =
                 if action.name == self.name { String::new() } else { format!("action.{}.", action.name) };
             put(&format!("{prefix}command"), action.command.join(" "));
-            put(&format!("{prefix}retries"), action.retries.to_string());
+            if action.retries > 0 {
+                put(&format!("{prefix}retries"), action.retries.to_string());
+            }
             if !action.requires.is_empty() {
                 let names: Vec<_> = action.requires.iter().map(ProcessName::as_str).collect();
                 put(&format!("{prefix}requires"), names.join(", "));

@@ -281,7 +281,7 @@ fn base_process<'a>(section: &Section<'_>, app: &'a AppSpec) -> Option<(&'a Proc
 
 /// The settings of `base`, overridden by the job's own keys.
 fn read_process(section: &Section<'_>, name: &ProcessName, base: Option<&ProcessSpec>) -> ProcessSpec {
-    let own = process::read(name, &section.with_checked_keys()).spec;
+    let own = process::read_settings(name, section).spec;
     if let Some((field, volume)) = section.get("volumes").zip(own.volumes().next()) {
         field
             .fail(format_args!("has the named volume {volume:?}; a job can only mount host paths and tmpfs"));

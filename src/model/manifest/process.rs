@@ -98,6 +98,11 @@ pub(super) struct Process {
 
 pub(super) fn read(name: &ProcessName, section: &Section<'_>) -> Process {
     section.check_keys(&PROCESS_KEYS);
+    read_settings(name, section)
+}
+
+/// Reads the process keys of a table that may have other keys too.
+pub(super) fn read_settings(name: &ProcessName, section: &Section<'_>) -> Process {
     let mut spec = ProcessSpec::default();
     let mut defaults = Vec::new();
     let place = section.place();

@@ -132,25 +132,18 @@ pub(super) struct Section<'a> {
     /// `process.web`; empty at the top.
     path: String,
     pub line: usize,
-    has_checked_keys: bool,
 }
 
 impl<'a> Section<'a> {
     pub fn top(reader: &'a Reader<'a>, table: &'a DeTable<'a>) -> Self {
-        let place = "at the top level".into();
-        Section { reader, table, place, path: String::new(), line: 1, has_checked_keys: false }
-    }
-
-    /// The same table for the parser of another kind of table, whose `check_keys` then does nothing.
-    pub fn with_checked_keys(&self) -> Self {
-        Section { place: self.place.clone(), path: self.path.clone(), has_checked_keys: true, ..*self }
+        Section { reader, table, place: "at the top level".into(), path: String::new(), line: 1 }
     }
 
     /// Every key that is not known, with what may have been meant.
     pub fn check_keys(&self, keys: &Keys) {
         for (key, _) in self.table {
             let name = key.get_ref().as_ref();
-            if self.has_checked_keys || keys.known.contains(&name) {
+            if keys.known.contains(&name) {
                 continue;
             }
             let message = || {
@@ -407,14 +400,9 @@ impl<'a> Field<'a> {
     /// A table, `[like.this]` or `{ inline }`. `place` is how faults name it.
     pub fn section(&self, place: String, example: &str) -> Option<Section<'a>> {
         match self.value.get_ref() {
-            DeValue::Table(table) => Some(Section {
-                reader: self.reader,
-                table,
-                place,
-                path: self.path.clone(),
-                line: self.line,
-                has_checked_keys: false,
-            }),
+            DeValue::Table(table) => {
+                Some(Section { reader: self.reader, table, place, path: self.path.clone(), line: self.line })
+            }
             _ => self.wrong_type(&format!("a table, such as {example}")),
         }
     }
@@ -432,7 +420,6 @@ impl<'a> Field<'a> {
                 place: place.to_owned(),
                 path: format!("{}.{at}", self.path),
                 line: self.reader.line_at(item.span().start),
-                has_checked_keys: false,
             });
         }
         Some(sections)

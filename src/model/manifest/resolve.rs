@@ -83,7 +83,8 @@ impl Manifest {
                 });
             }
         }
-        if resolved.spec.processes.values().all(|process| process.port.is_none()) {
+        let has_port = resolved.spec.processes.values().any(|process| process.port.is_some());
+        if !has_port && primary_process(&resolved.spec).is_some() {
             resolved.notes.push(
                 "no process has a port, so the app has no URL: name one web, or add port = 8080".into(),
             );

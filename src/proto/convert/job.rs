@@ -20,7 +20,7 @@ impl From<&JobSpec> for v1::JobSpec {
             catch_up: job.catch_up.name().into(),
             history: job.history,
             actions: job.actions.iter().map(Into::into).collect(),
-            process: prost::Message::encode_to_vec(&v1::ProcessSpec::from(&job.process)).into(),
+            process: Some((&job.process).into()),
         }
     }
 }
@@ -40,7 +40,7 @@ impl TryFrom<v1::JobSpec> for JobSpec {
             catch_up: policy(CatchUp::NAMES, &job.catch_up, "catch_up")?,
             history: job.history,
             actions: list(job.actions, "actions")?,
-            process: required(<v1::ProcessSpec as prost::Message>::decode(job.process).ok(), "process")?,
+            process: required(job.process, "process")?,
         })
     }
 }

@@ -10,7 +10,7 @@ use crate::model::app::secret::SecretId;
 use crate::model::command::Action;
 use crate::model::ids::NodeId;
 use crate::model::task::{Limits, Task};
-use crate::proto::v1::tasks_client::TasksClient;
+use crate::proto::v1::machine_client::MachineClient;
 use crate::proto::v1::{self, task_event::Event};
 use crate::task::{Input, Run, outcome_of};
 use futures_util::{StreamExt, stream};
@@ -167,9 +167,9 @@ impl Api {
     }
 
     /// A client for `node`, or `None` for this node.
-    fn machine_peer(&self, node: NodeId) -> Option<TasksClient<Channel>> {
+    fn machine_peer(&self, node: NodeId) -> Option<MachineClient<Channel>> {
         let dialer = self.dialer.as_ref().filter(|_| self.node != Some(node))?;
-        Some(TasksClient::new(dialer.channel(node)))
+        Some(MachineClient::new(dialer.channel(node)))
     }
 }
 

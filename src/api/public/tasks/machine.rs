@@ -1,4 +1,4 @@
-//! The calls that every node serves with its executor.
+//! The task calls of the Machine service, which every node serves with its executor.
 
 use super::{open_log, read_log};
 use crate::api::Fault;

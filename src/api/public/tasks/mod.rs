@@ -9,7 +9,6 @@ pub(in crate::api) mod machine;
 mod prepare;
 mod start;
 mod sweep;
-mod worker;
 
 use crate::api::stream::Reply;
 use crate::api::{Api, CALLER, Fault, tenant};
@@ -35,29 +34,6 @@ const LOG_POLL_INTERVAL: Duration = Duration::from_millis(100);
 impl v1::tasks_server::Tasks for Api {
     type StartStream = Reply<v1::TaskEvent>;
     type LogsStream = Reply<v1::TaskEvent>;
-    type RunTaskStream = Reply<v1::TaskEvent>;
-    type TaskLogStream = Reply<v1::TaskEvent>;
-
-    async fn run_task(
-        &self,
-        request: Request<Streaming<v1::DelegatedInput>>,
-    ) -> Result<Response<Self::RunTaskStream>, Status> {
-        self.tasks_for_server()?.accept_task(request.into_inner()).await.map(Response::new)
-    }
-
-    async fn task_log(
-        &self,
-        request: Request<v1::TaskRequest>,
-    ) -> Result<Response<Self::TaskLogStream>, Status> {
-        Ok(Response::new(self.tasks_for_server()?.read_task_log(request.into_inner()).await?))
-    }
-
-    async fn sweep_tasks(
-        &self,
-        request: Request<v1::SweepTasksRequest>,
-    ) -> Result<Response<v1::SweepTasksReply>, Status> {
-        Ok(Response::new(self.tasks_for_server()?.sweep(request.into_inner()).await?))
-    }
 
     async fn start(
         &self,
@@ -153,12 +129,6 @@ impl v1::tasks_server::Tasks for Api {
 }
 
 impl Api {
-    fn tasks_for_server(&self) -> Result<&machine::NodeTasks, Fault> {
-        is_forwarded()
-            .then_some(&self.node_tasks)
-            .ok_or_else(|| Fault::Invalid("only servers make this call".into()))
-    }
-
     fn task_runner(&self) -> Result<Arc<Runner>, Fault> {
         self.tasks.clone().ok_or_else(|| Fault::Conflict("this node cannot run tasks".into()))
     }

@@ -154,6 +154,11 @@ fn problems(
         problems.push(format!("the deployment of v{} {end}: {}", failed.release, failed.message));
     }
     problems.extend(instances.iter().filter_map(|instance| instance_problem(state, instance)));
+    let failures =
+        state.jobs_of(&app.key).filter_map(|(job, _)| Some((state.job_health(&job).failure?, job)));
+    problems.extend(
+        failures.map(|(failure, job)| format!("job {job}: {failure}; see `nodectl job history {job}`")),
+    );
     if let Some(release) = release.filter(|_| !app.stopped && !app.removing && app.deployment.is_none()) {
         for (name, spec) in &release.spec.processes {
             let wanted = wanted(state, app, name, spec);
