@@ -39,6 +39,8 @@ use std::time::Duration;
 const TICK: Duration = Duration::from_secs(1);
 /// With an unchanged state, only time and request counts can change the result of the rules.
 const IDLE_INTERVAL: Duration = Duration::from_secs(5);
+/// Each evaluation visits every app, so a large cluster is evaluated less often.
+const INTERVAL_PER_APP: Duration = Duration::from_millis(1);
 const AUTHOR: &str = "alerts";
 
 /// Never returns; dropping it cancels the deliveries in progress.
@@ -86,7 +88,9 @@ struct Leader {
 impl Leader {
     async fn record_transitions(&mut self, raft: &Handle, usage: &History) {
         let (state, now) = self.refresh(raft);
-        if state.index != self.evaluated.0 || now.since(self.evaluated.1) >= IDLE_INTERVAL {
+        let busy_interval = INTERVAL_PER_APP.saturating_mul(state.apps.len() as u32).min(IDLE_INTERVAL);
+        let interval = if state.index == self.evaluated.0 { IDLE_INTERVAL } else { busy_interval };
+        if now.since(self.evaluated.1) >= interval {
             self.certificates.refresh(&state);
             self.observed = rules::evaluate(&Inputs {
                 state: &state,

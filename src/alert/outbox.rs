@@ -6,6 +6,7 @@
 use super::receiver::{Kind, Receiver};
 use super::records::{Alert, Delivery, Records};
 use super::rules::{Observation, RECEIVER_FAILING};
+use crate::model::ids::AppKey;
 use crate::model::time::Timestamp;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -185,32 +186,38 @@ impl Outbox {
 
     fn due(&self, records: &Records, name: &str, receiver: &Receiver, now: Timestamp) -> Vec<Item> {
         let is_audible = |alert: &Alert| alert.is_firing() && !records.is_silenced(alert, now.unix_ms);
-        let mut covered: BTreeMap<&str, Vec<&Alert>> = BTreeMap::new();
-        for alert in records.alerts.values().map(Arc::as_ref).filter(|alert| alert.app.is_some()) {
-            if let Some(cause) = &alert.covered_by
+        let mut outages: BTreeMap<&str, Affected<'_>> = BTreeMap::new();
+        for alert in records.alerts.values() {
+            if let (Some(cause), Some(key)) = (&alert.covered_by, &alert.app)
                 && receiver.selects(name, alert)
                 && is_audible(alert)
             {
-                covered.entry(cause).or_default().push(alert);
+                let since_ms = outages.entry(cause).or_default().entry(key).or_insert(u64::MAX);
+                *since_ms = alert.started_ms.min(*since_ms);
             }
         }
         let item = |alert: &Arc<Alert>| {
-            let covered = covered.get(alert.id.as_str()).map_or(&[][..], Vec::as_slice);
+            let affected =
+                outages.remove(alert.id.as_str()).filter(|_| alert.is_firing()).unwrap_or_default();
             let is_due = if alert.is_firing() {
                 alert.covered_by.is_none()
-                    && (receiver.selects(name, alert) || !covered.is_empty())
-                    && now.unix_ms >= next_notification_ms(alert, covered, name, receiver)
+                    && (receiver.selects(name, alert) || !affected.is_empty())
+                    && now.unix_ms >= next_notification_ms(alert, &affected, name, receiver)
                     && is_audible(alert)
             } else {
                 alert.owed.contains(name) && receiver.takes_alerts()
             };
-            let apps = covered.iter().filter_map(|alert| alert.app.as_ref());
-            (is_due && !self.receipts.contains_key(&(alert.id.clone(), name.to_owned())))
-                .then(|| Item { alert: Arc::clone(alert), affected: apps.map(ToString::to_string).collect() })
+            (is_due && !self.receipts.contains_key(&(alert.id.clone(), name.to_owned()))).then(|| Item {
+                alert: Arc::clone(alert),
+                affected: affected.keys().map(ToString::to_string).collect(),
+            })
         };
         records.alerts.values().filter_map(item).collect()
     }
 }
+
+/// The apps whose alerts an outage covers, each with the start of its first one.
+type Affected<'a> = BTreeMap<&'a AppKey, u64>;
 
 impl Receipt {
     fn is_missing_from(&self, alert: &Alert, receiver: &str) -> bool {
@@ -223,13 +230,13 @@ impl Receipt {
 }
 
 /// The interval between repeats doubles up to a day. A change to the alert shortens it.
-fn next_notification_ms(alert: &Alert, covered: &[&Alert], name: &str, receiver: &Receiver) -> u64 {
+fn next_notification_ms(alert: &Alert, affected: &Affected<'_>, name: &str, receiver: &Receiver) -> u64 {
     let Some(last) = alert.deliveries.get(name).filter(|last| last.receiver_version == receiver.version)
     else {
         return 0;
     };
     let has_changed =
-        last.revision != alert.revision || covered.iter().any(|alert| alert.started_ms > last.at_ms);
+        last.revision != alert.revision || affected.values().any(|since_ms| *since_ms > last.at_ms);
     let repeat_ms = doubled(receiver.interval_ms, last.count.saturating_sub(1)).min(REPEAT_MAX_MS);
     last.at_ms + if has_changed { repeat_ms.min(UPDATE_INTERVAL_MS) } else { repeat_ms }
 }

@@ -2,6 +2,7 @@
 
 mod apps;
 mod certificates;
+mod checks;
 mod cluster;
 
 pub(super) use certificates::Certificates;
@@ -58,6 +59,8 @@ pub(super) fn evaluate(inputs: &Inputs<'_>) -> Vec<Observation> {
     cluster::conditions(inputs, &outages, &mut found);
     found.extend(inputs.certificates.expiring(inputs.state, inputs.now).into_iter().map(Observation::from));
     apps::evaluate(inputs, &outages, &mut found);
+    checks::jobs(inputs, &outages, &mut found);
+    checks::uptests(inputs, &mut found);
     found.retain_mut(|Observation { alert, .. }| {
         let Some(spec) = alert.app.as_ref().and_then(|app| spec_of(inputs.state, app)) else { return true };
         alert.team.clone_from(&spec.team);

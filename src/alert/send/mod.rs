@@ -92,7 +92,7 @@ async fn deliver(notification: Notification, endpoint: Result<Endpoint, String>,
     }
 }
 
-/// Counts the items in `accepted` if they are sent one by one.
+/// On an error, `accepted` is the number of items that need no retry.
 async fn transmit(
     notification: &Notification,
     endpoint: &Endpoint,
@@ -103,7 +103,12 @@ async fn transmit(
     if receiver.kind == Kind::Email {
         let (subject, body) = message::email(items, cluster);
         let sent = tokio::time::timeout(TIMEOUT, smtp::send(receiver, endpoint, subject, body)).await;
-        return sent.unwrap_or_else(|_| Err(format!("{}: check the port and --tls", timed_out())));
+        let refused = sent.map_err(|_| format!("{}: check the port and --tls", timed_out()))??;
+        *accepted = items.len();
+        return match refused.is_empty() {
+            true => Ok(()),
+            false => Err(format!("the mail was sent, except to {}", refused.join(", "))),
+        };
     }
     let bodies: Vec<Option<serde_json::Value>> = match receiver.kind {
         Kind::Webhook => items.iter().map(|item| Some(message::alertmanager(item, name, cluster))).collect(),

@@ -8,17 +8,20 @@ use hickory_resolver::config::{LookupIpStrategy, ResolverConfig};
 use hickory_resolver::net::runtime::TokioRuntimeProvider;
 use lettre::Message;
 use lettre::message::header::{ContentType, HeaderName, HeaderValue};
+use lettre::transport::smtp::Error;
 use lettre::transport::smtp::authentication::{Credentials, Mechanism};
 use lettre::transport::smtp::client::{Certificate, SmtpConnection, TlsParameters};
-use lettre::transport::smtp::extension::ClientId;
+use lettre::transport::smtp::commands::{Data, Mail, Rcpt};
+use lettre::transport::smtp::extension::{ClientId, MailBodyParameter, MailParameter};
 use std::net::{IpAddr, SocketAddr};
 
+/// Returns the recipients that the server refused for good, with its reasons. The others got the mail.
 pub(super) async fn send(
     receiver: &Receiver,
     endpoint: &Endpoint,
     subject: String,
     body: String,
-) -> Result<(), String> {
+) -> Result<Vec<String>, String> {
     let tls = receiver.tls.unwrap_or(SmtpTls::Starttls);
     let port = endpoint.url.port().unwrap_or(match tls {
         SmtpTls::Starttls => 587,
@@ -89,9 +92,8 @@ struct Session {
 }
 
 impl Session {
-    fn run(self) -> Result<(), String> {
-        let failed =
-            |step: &'static str| move |error: lettre::transport::smtp::Error| format!("{step}: {error}");
+    fn run(self) -> Result<Vec<String>, String> {
+        let failed = |step: &'static str| move |error: Error| format!("{step}: {error}");
         let parameters = (self.tls != SmtpTls::Plain).then(|| {
             let roots = Certificate::from_pem(self.ca_pem.as_bytes())?;
             TlsParameters::builder(self.host.clone()).add_root_certificate(roots).build()
@@ -112,11 +114,35 @@ impl Session {
             let mechanisms = [Mechanism::Plain, Mechanism::Login];
             connection.auth(&mechanisms, credentials).map_err(failed("the login failed"))?;
         }
-        let sent = connection.send(self.message.envelope(), &self.message.formatted());
-        sent.map_err(failed("the server refused the mail"))?;
+        let refused =
+            submit(&mut connection, &self.message).map_err(failed("the server refused the mail"))?;
         // The mail is accepted, so the answer to QUIT does not matter.
         let _ = connection.set_timeout(Some(std::time::Duration::from_secs(1)));
         let _ = connection.quit();
-        Ok(())
+        Ok(refused)
     }
+}
+
+/// Unlike `SmtpConnection::send`, this does not let one closed mailbox stop the mail to all others.
+fn submit(connection: &mut SmtpConnection, message: &Message) -> Result<Vec<String>, Error> {
+    let (envelope, content) = (message.envelope(), message.formatted());
+    // Everything but international addresses is encoded as ASCII.
+    let options = match content.is_ascii() {
+        true => Vec::new(),
+        false => vec![MailParameter::SmtpUtfEight, MailParameter::Body(MailBodyParameter::EightBitMime)],
+    };
+    connection.command(Mail::new(envelope.from().cloned(), options))?;
+    let mut refused = Vec::new();
+    for address in envelope.to() {
+        match connection.command(Rcpt::new(address.clone(), Vec::new())) {
+            Ok(_) => {}
+            Err(error) if error.is_permanent() && refused.len() + 1 < envelope.to().len() => {
+                refused.push(format!("{address} ({error})"));
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    connection.command(Data)?;
+    connection.message(&content)?;
+    Ok(refused)
 }

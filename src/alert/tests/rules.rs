@@ -1,15 +1,16 @@
 //! When each rule fires and resolves.
 
 use super::{Cluster, HOUR, MINUTE, NOTHING};
+use crate::model::app::autoscale::Autoscaled;
 use crate::model::cluster::node::NodeStatus;
 use crate::model::cluster::settings::SettingChange;
-use crate::model::ids::{Digest, InstanceId, NodeId};
+use crate::model::ids::{Digest, InstanceId, NodeId, ProcessName};
 use crate::model::ingress::certificates::{Certificate, manual_key};
 use crate::model::instance::Exit;
 use crate::model::resources::Resources;
 use crate::scheduler::tests::world::key;
 use crate::usage::RequestTotals;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 fn first_instance(cluster: &Cluster, app: &str) -> InstanceId {
     cluster.world.state.instances_of(&key(app)).next().unwrap().id
@@ -45,6 +46,20 @@ fn an_app_at_zero_or_in_its_first_deployment_is_not_short() {
     cluster.start_deploy("new", "");
     cluster.schedule();
     assert_eq!(cluster.run(4 * MINUTE), NOTHING);
+}
+
+#[test]
+fn an_autoscaled_app_that_sleeps_is_not_short() {
+    let mut cluster = Cluster::new();
+    cluster.deploy("shop", "autoscale = { min = 0, max = 3 }");
+    let app = std::sync::Arc::make_mut(cluster.world.state.apps.get_mut(&key("shop")).unwrap());
+    app.autoscaled.insert(
+        ProcessName::new("web").unwrap(),
+        Autoscaled { count: 0, at: Default::default(), reason: "idle".into() },
+    );
+    cluster.settle();
+    assert_eq!(cluster.world.state.instances().count(), 0);
+    assert_eq!(cluster.run(5 * MINUTE), NOTHING);
 }
 
 #[test]
@@ -183,7 +198,7 @@ fn an_old_outage_does_not_hide_a_new_shortage() {
     cluster.set_node(4, NodeStatus::Down);
     assert_eq!(cluster.run(10 * MINUTE), ["ops firing node-down b2"]);
     let app = cluster.world.state.apps.get_mut(&key("shop")).unwrap();
-    std::sync::Arc::make_mut(app).scale.insert(crate::model::ids::ProcessName::new("web").unwrap(), 50);
+    std::sync::Arc::make_mut(app).scale.insert(ProcessName::new("web").unwrap(), 50);
     cluster.settle();
     assert_eq!(cluster.run(2 * MINUTE), ["ops firing too-few-replicas shop/web"]);
 }
@@ -224,7 +239,9 @@ fn five_thousand_apps_write_nothing_while_healthy_and_one_alert_in_an_outage() {
     for node in [3, 4] {
         cluster.world.act(super::Action::SetNodeStatus { node: NodeId(node), status: NodeStatus::Down });
     }
-    assert_eq!(cluster.run(80), ["ops firing zone-down b"]);
+    cluster.run(1);
+    cluster.world.advance(Duration::from_secs(MINUTE));
+    assert_eq!(cluster.run(15), ["ops firing zone-down b"]);
     assert_eq!(cluster.records.alerts.len(), 5003);
     let (started, writes) = (Instant::now(), cluster.writes);
     cluster.run(5);

@@ -201,7 +201,7 @@ impl ClusterState {
             all.push(Condition::of_app(Kind::VolumeStranded, &record.key.app, message));
         }
         let unavailable = self.unavailable_images();
-        for app in self.apps.values().filter(|app| !app.stopped) {
+        for app in self.apps.values().filter(|app| !app.stopped && !unavailable.is_empty()) {
             if let Some(release) =
                 self.current_releases(app).find(|release| unavailable.contains(&release.image))
             {

@@ -2,7 +2,7 @@
 
 mod receivers;
 
-use super::harness::{Node, on_own_network, text, wait_for};
+use super::harness::{Node, get, on_own_network, text, wait_for};
 use super::image;
 use super::stage::{SOON, Stage, with_nodes};
 use receivers::{Call, MailServer, PASSWORD, Webhook};
@@ -68,6 +68,10 @@ fn alert_test_reaches_every_kind_of_receiver_and_no_secret_is_shown_or_stored() 
         assert!(hook.calls().iter().any(|call| call.body["blocks"][1]["text"]["type"] == "plain_text"));
 
         hook.answer(302);
+        add(
+            format!("partly --smtp localhost:{} --tls none --to gone@example.com {ADDRESSES}", smtp.plain),
+            "",
+        );
         add(format!("plain --smtp localhost:{} {ADDRESSES}", smtp.plain), "");
         add(format!("starttls {login}"), "wrong password");
         add(format!("tls --smtp smtps://localhost:{} {ADDRESSES}", smtp.tls), "");
@@ -75,11 +79,17 @@ fn alert_test_reaches_every_kind_of_receiver_and_no_secret_is_shown_or_stored() 
         let failed = node.run(&["alert", "test"]);
         let report = text(&failed.stdout);
         assert_eq!(failed.status.code(), Some(1), "{report}");
-        for cause in
-            ["does not offer STARTTLS", "the login failed", "certificate", "302", "Connection refused"]
-        {
+        for cause in [
+            "does not offer STARTTLS",
+            "the login failed",
+            "certificate",
+            "302",
+            "except to gone@example.com",
+            "Connection refused",
+        ] {
             assert!(report.contains(cause), "{cause} is not in {report}");
         }
+        assert_eq!(smtp.wait_for("[FIRING] test partly ")["to"], json!(["ops@example.com"]));
         let shown = report + &node.ok(&words("alert receiver ls -o json"));
         for secret in ["secret-path", "secret-token", PASSWORD] {
             assert!(!shown.contains(secret), "{shown}");
@@ -149,7 +159,7 @@ fn a_lost_zone_is_one_alert_and_a_lost_quorum_is_reported() {
         let (hook, heartbeat) = (Webhook::start(ip), Webhook::start(ip));
         let run = |line: &str| stage.ok_at("node-1", &words(line));
         run(&format!("image load {}", write_image(dir.path())));
-        let keys = "process.web = { count = 2, where = { zone = \"zone-b\" } }\nalerts.after = \"5s\"";
+        let keys = "process.worker = { count = 2, where = { zone = \"zone-b\" } }\nalerts.after = \"5s\"";
         run(&format!("deploy -f {}", write_manifest(dir.path(), "shop", keys)));
         run(&format!("{ADD} hook --webhook {}", hook.url()));
         run(&format!("{ADD} watch --heartbeat {} --interval 1s", heartbeat.url()));
@@ -187,16 +197,16 @@ fn real_failures_raise_their_alerts() {
         run(&format!("{ADD} hook --webhook {}", hook.url()));
         deploy(
             "crash",
-            "process.web.command = ['sh', '-c', 'sleep 5; echo last words; exit 3']\nalerts.after = '0s'",
+            "process.worker.command = ['sh', '-c', 'sleep 5; echo last words; exit 3']\nalerts.after = '0s'",
         );
         let silence = node.json(&words("alert silence crash --rule crash-loop"));
         deploy(
             "hog",
-            "process.web = { memory = '16MB', command = ['sh', '-c', 'sleep 5; a=a; while :; do a=$a$a; done'] }",
+            "process.worker = { memory = '16MB', command = ['sh', '-c', 'sleep 5; a=a; while :; do a=$a$a; done'] }",
         );
 
-        hook.wait_for("firing too-few-replicas crash/web", 200);
-        hook.wait_for("firing oom hog/web", 200);
+        hook.wait_for("firing too-few-replicas crash/worker", 200);
+        hook.wait_for("firing oom hog/worker", 200);
         wait_for("a silenced crash loop", SOON, || {
             let list = node.json(&words("alert ls crash"));
             let mut alerts = list["alerts"].as_array().unwrap().iter();
@@ -204,14 +214,63 @@ fn real_failures_raise_their_alerts() {
                 alerts.any(|alert| alert["rule"] == "crash-loop" && alert["status"] == "silenced");
             is_silenced.then_some(()).ok_or_else(|| list.to_string())
         });
-        assert!(hook.calls().iter().all(|call| call.alert() != "firing crash-loop crash/web"));
+        assert!(hook.calls().iter().all(|call| call.alert() != "firing crash-loop crash/worker"));
         run(&format!("alert unsilence {}", silence["id"].as_str().unwrap()));
-        let crash = hook.wait_for("firing crash-loop crash/web", 200).body;
+        let crash = hook.wait_for("firing crash-loop crash/worker", 200).body;
         assert!(
             crash["commonAnnotations"]["description"].as_str().unwrap().ends_with("last words"),
             "{crash}"
         );
         run("stop crash");
-        hook.wait_for("resolved crash-loop crash/web", 200);
+        hook.wait_for("resolved crash-loop crash/worker", 200);
+    });
+}
+
+#[test]
+#[ignore = "long: just test-full"]
+fn failed_requests_uptests_and_jobs_raise_their_alerts() {
+    on_own_network(|| {
+        let (node, dir, hook) = (Node::start(), tempfile::tempdir().unwrap(), Webhook::start(LOOPBACK));
+        let run = |line: &str| node.ok(&words(line));
+        let scripts = [
+            (
+                "www/cgi-bin/page",
+                "#!/bin/sh\n[ -e /tmp/broken ] && echo Status: 500 Broken\necho\n".to_owned(),
+            ),
+            ("uptests/page", "#!/bin/sh\nwget -q -O - http://$1:$2/cgi-bin/page\n".to_owned()),
+        ];
+        let archive =
+            image::busybox_with_scripts(dir.path(), "box:1", &words("httpd -f -p 8080 -h /www"), &scripts);
+        run(&format!("image load {}", archive.display()));
+        run(&format!("{ADD} hook --webhook {}", hook.url()));
+        let keys = r#"
+            process.web = { port = 8080, uptests = "/uptests" }
+            alerts.after = "0s"
+            [[job]]
+            name = "report"
+            schedule = "0 0 1 1 *"
+            command = ["sh", "-c", "sleep 12; exit 3"]
+            expected_runtime = "1s""#;
+        run(&format!("deploy -f {}", write_manifest(dir.path(), "shop", keys)));
+        node.ok(&["exec", "shop/web.1", "--", "sh", "-c", "echo > /tmp/broken"]);
+
+        wait_for("an error-ratio alert", SOON, || {
+            assert_eq!(get("shop.localhost", "/cgi-bin/page").unwrap().status, 500);
+            let is_sent = hook.calls().iter().any(|call| call.alert() == "firing error-ratio shop");
+            is_sent.then_some(()).ok_or_else(|| run("alert ls"))
+        });
+        assert!(!node.run(&["uptest", "shop"]).status.success());
+        hook.wait_for("firing uptest-failed shop/web", 200);
+        node.ok(&["exec", "shop/web.1", "--", "busybox", "rm", "/tmp/broken"]);
+        run("uptest shop");
+        assert!(!node.run(&words("job run shop/report")).status.success());
+        for alert in [
+            "firing job-late shop/report",
+            "firing job-failed shop/report",
+            "resolved uptest-failed shop/web",
+        ] {
+            hook.wait_for(alert, 200);
+        }
+        assert_eq!(node.json(&words("alert silence shop/report --rule job-failed"))["matches"], 1);
     });
 }

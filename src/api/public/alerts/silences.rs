@@ -184,6 +184,8 @@ fn resolve_in_app(
 ) -> Result<(Option<AppKey>, String), Fault> {
     let app = target::app(state, tenant, &target::app_name(app)?)?;
     let Some(part) = part else { return Ok((Some(app.key.clone()), String::new())) };
-    target::process(state, app, &target::process_name(part)?)?;
+    if !state.jobs_of(&app.key).any(|(job, _)| job.name.as_str() == part) {
+        target::process(state, app, &target::process_name(part)?)?;
+    }
     Ok((Some(app.key.clone()), format!("{}/{part}", app.key)))
 }
