@@ -116,7 +116,7 @@ fn what_is_no_site_is_refused_with_its_reason_and_leaves_nothing() {
     assert!(shop.refusal().contains("dangling symbolic link"));
     fs::remove_file(shop.path("site/link")).unwrap();
     let socket = std::os::unix::net::UnixListener::bind(shop.path("site/socket")).unwrap();
-    assert!(shop.refusal().contains("neither a file"));
+    assert!(shop.refusal().contains("not a file, a directory or a link"));
     drop(socket);
     fs::remove_file(shop.path("site/socket")).unwrap();
     fs::write(shop.path("server"), program(3)).unwrap();

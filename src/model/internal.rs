@@ -204,7 +204,7 @@ mod tests {
         assert!(refused(&spec(&two, &[("pg", None), ("two", Some(5432))])).contains("both have port 5432"));
         assert!(refused(&spec(&two, &[("pg", None), ("pg", Some(7))])).contains("two TCP services"));
         assert!(refused(&spec(&two, &[("three", None)])).contains("no process three"));
-        assert!(refused(&spec(&two, &[("two", Some(80))])).contains("HTTP's"));
+        assert!(refused(&spec(&two, &[("two", Some(80))])).contains("reserved for HTTP"));
         let deploy = |world: &mut World, spec: AppSpec| {
             world.act(Action::Deploy {
                 app: key("db"),

@@ -415,7 +415,7 @@ mod tests {
             put(&format!("s-{n}"), 1).unwrap();
         }
         let refused = put("more", 1).expect_err("full").to_string();
-        assert!(refused.contains("16 MiB already"), "{refused}");
+        assert!(refused.contains("already take 16 MiB"), "{refused}");
         put("s-0", 2).expect("nothing keeps its first version");
         assert_eq!(world.state.secrets.len(), full);
     }
@@ -425,7 +425,7 @@ mod tests {
         let mut world = World::new();
         world.state.cluster_id = 0;
         let refused = new_key(&mut world, 7).expect_err("it would be bound to cluster 0").to_string();
-        assert!(refused.contains("still being made"), "{refused}");
+        assert!(refused.contains("still being initialized"), "{refused}");
         assert!(world.state.data_keys.is_empty());
     }
 
