@@ -11,6 +11,7 @@ import time
 from datetime import datetime
 from pathlib import Path
 from statistics import median
+from typing import Any
 
 import common
 
@@ -53,7 +54,7 @@ def main() -> None:
 
         tick = JOB.format(name="tick", schedule="* * * * * *", command="busybox echo")
         deploy("shop", tick + 'overlap = "allow"\nhistory = 1000\n')
-        runs = {}
+        runs: dict[int, Any] = {}
         while len(runs) < args.runs:
             time.sleep(1)
             history = json.loads(nodectl("job", "history", "shop/tick", "-o", "json"))

@@ -11,6 +11,7 @@ use crate::model::ids::NodeId;
 use crate::model::syntax::quantity::Span;
 use crate::model::task::job::{Run, RunTask};
 use crate::model::task::{Outcome, State};
+use crate::model::time::Timestamp;
 use crate::scheduler::task::{Requirements, Reservations, mismatch};
 
 /// The tasks of a run must fit into one setting.
@@ -186,10 +187,13 @@ fn start_tasks(
             is_waiting = true;
             continue;
         }
-        let needs = requirements(context, release, spec);
+        let mut needs = requirements(context, release, spec);
+        let failed = last_attempt(run, slot.action.name.as_str(), slot.node);
+        // The node may have been the cause.
+        needs.avoided.extend(failed.map(RunTask::node));
         match new_task(context, draft, run, *slot, attempt, &needs) {
             Ok(task) => {
-                if let Some(failed) = last_attempt(run, slot.action.name.as_str(), slot.node) {
+                if let Some(failed) = failed {
                     let cause = describe(context.state, draft, failed);
                     let message =
                         format!("run {} is retrying (attempt {attempt}): {cause}", run.request.number);
@@ -334,11 +338,13 @@ fn has_succeeded(run: &Run, action: &str, node: Option<NodeId>) -> bool {
 
 fn requirements(context: &Context<'_>, release: &Release, spec: &JobSpec) -> Requirements {
     let image = context.state.images.values().find(|image| image.digest == release.image);
+    let suspects = context.state.suspects(Timestamp::from_unix_ms(context.now_ms));
     Requirements {
         memory_bytes: spec.process.memory_bytes,
         placement: Some(spec.process.placement.clone()),
         platform: image.map(|image| image.platform.clone()),
         unreachable: context.unreachable.clone(),
+        avoided: suspects.quarantined().keys().copied().collect(),
         ..Requirements::default()
     }
 }

@@ -201,6 +201,9 @@ fn a_failed_action_is_retried_and_blocks_only_its_dependents() {
         cluster.wait(1);
         assert_eq!(cluster.running(), ["c", "b"]);
     }
+    let nodes: Vec<u128> =
+        cluster.runs()[0].tasks.iter().filter(|task| task.action == "b").map(|task| task.node).collect();
+    assert!(nodes[0] != nodes[1] && nodes[1] != nodes[2], "{nodes:?}");
     cluster.end("b", State::Failed);
     assert_eq!(cluster.summary(), "0 running");
     cluster.end("c", State::Succeeded);
