@@ -125,12 +125,14 @@ impl Api {
     /// What the caller is called in events.
     fn by(&self) -> String {
         let identity = CALLER.try_with(Caller::identity).ok().flatten();
-        let operator = identity.and_then(|who| self.store.view().state.operators.get(&who.id).cloned());
-        operator.map_or_else(|| OPERATOR.to_owned(), |operator| operator.name.clone())
+        identity
+            .and_then(|who| http::operator_name(&self.store.view().state, &who))
+            .unwrap_or_else(|| OPERATOR.to_owned())
     }
 
     /// The state as asked for: of this node, or linearizable.
     async fn view(&self, stale: bool) -> Result<View, Fault> {
+        let stale = stale || middleware::access::allows_stale();
         if stale { Ok(self.store.view()) } else { Ok(self.store.read().await?) }
     }
 
@@ -225,6 +227,7 @@ pub fn routes(deps: Deps, stopping: CancellationToken) -> Result<Routes, ServeEr
         );
     let routes = public::distribution::with_registry(routes.routes(), api.clone());
     let routes = public::git::with_git(routes, api.clone());
+    let routes = http::with_web(routes, api.clone());
     Ok(public::cluster::metrics::with_page(routes, api))
 }
 
@@ -322,6 +325,8 @@ async fn serve_at(
         // No keepalive: the kernel tells at once when a Unix socket's other end is gone, and
         // pings would cut `logs -f | less` off while its reader pauses. Members ping for themselves.
         Server::builder()
+            // Registry clients, git and curl speak HTTP/1.1.
+            .accept_http1(true)
             .max_concurrent_streams(STREAMS_MAX)
             .http2_max_pending_accept_reset_streams(Some(64))
             .initial_stream_window_size(WINDOW_BYTES)
@@ -338,8 +343,6 @@ async fn serve_at(
         }
         ApiListener::Mesh(connections) => {
             server()
-                // Registry clients and git speak HTTP/1.1.
-                .accept_http1(true)
                 .layer(middleware::panics::CatchLayer)
                 .layer(middleware::access::AccessLayer(None))
                 .add_routes(routes)

@@ -25,7 +25,9 @@ impl Chart<'_> {
             figcaption { span class="dim" { (title) } strong { (latest) } }
             svg viewBox={ "0 0 " (WIDTH) " " (HEIGHT) } preserveAspectRatio="none" role="img" aria-label={ (title) ", " (summary) } {
                 @for (at, description) in self.markers {
-                    @if let Some(x) = self.x(*at) { path class="marker" d={ "M" (x) " 0V" (HEIGHT) } { title { (description) } } }
+                    @if let Some(x) = self.x(*at) {
+                        path class="marker" d={ "M" (x) " 0V" (HEIGHT) } { title { (description) } }
+                    }
                 }
                 path class="line" d=(self.path(points, peak)) {}
             }

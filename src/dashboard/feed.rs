@@ -144,7 +144,8 @@ pub(super) struct Feed {
 
 struct Sample {
     requested_at: Instant,
-    is_pending: bool,
+    /// When to ask again. `None` while a request is pending.
+    due_at: Option<Instant>,
     reply: watch::Sender<Option<Result<Bytes, Status>>>,
 }
 
@@ -171,14 +172,13 @@ impl Feed {
         let (mut reply, requested_at) = {
             let key = (method, request);
             let mut samples = lock(&self.samples);
-            let is_new = !samples.contains_key(&key);
             let sample = samples.entry(key.clone()).or_insert_with(|| Sample {
                 requested_at: Instant::now(),
-                is_pending: false,
+                due_at: Some(Instant::now()),
                 reply: watch::Sender::new(None),
             });
-            if is_new || (!sample.is_pending && sample.requested_at.elapsed() >= POLL_INTERVAL) {
-                (sample.requested_at, sample.is_pending) = (Instant::now(), true);
+            if sample.due_at.is_some_and(|at| at <= Instant::now()) {
+                (sample.requested_at, sample.due_at) = (Instant::now(), None);
                 tokio::spawn(self.clone().refresh(key));
             }
             (sample.reply.subscribe(), sample.requested_at)
@@ -194,7 +194,7 @@ impl Feed {
     async fn refresh(self: Arc<Self>, key: (&'static str, Bytes)) {
         let reply = self.client.unary(key.0, key.1.clone(), true, LINGER / 2).await;
         if let Some(sample) = lock(&self.samples).get_mut(&key) {
-            sample.is_pending = false;
+            sample.due_at = Some(next_poll(sample.requested_at));
             sample.reply.send_replace(Some(reply));
         }
     }
@@ -293,12 +293,17 @@ impl Feed {
                 self.snapshot.send_modify(|it| it.cluster = Some(Arc::new(cluster)));
             }
             // It simulates the loss of each node, which takes a while in a large cluster.
-            let due_at = Instant::now() + (started_at.elapsed() * 10).clamp(POLL_INTERVAL, LINGER / 2);
+            let due_at = next_poll(started_at);
             while Instant::now() < due_at && self.snapshot.borrow().health() == health {
                 sleep(STATUS_INTERVAL * 2).await;
             }
         }
     }
+}
+
+/// A slow call is repeated less often, so that an open tab does not keep a server busy.
+fn next_poll(started_at: Instant) -> Instant {
+    Instant::now() + (started_at.elapsed() * 5).clamp(POLL_INTERVAL, LINGER / 2)
 }
 
 fn push_bounded(events: &mut imbl::Vector<Arc<v1::Event>>, event: Arc<v1::Event>, limit: usize) {

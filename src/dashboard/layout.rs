@@ -55,10 +55,15 @@ pub(super) fn login(is_loopback: bool, notice: &str) -> Markup {
             form id="login" method="post" action="/ui/login" {
                 p class="error" role="alert" { (notice) }
                 @if is_loopback {
-                    p { "Open the link that " code { "nodectl dashboard" } " prints. It works once, for 60 seconds." }
+                    p {
+                        "Open the link that " code { "nodectl dashboard" }
+                        " prints. It works once, for 60 seconds."
+                    }
                     p { "For a new link, press Enter in that terminal, or run the command again." }
                 } @else {
-                    label { "Operator token" input type="password" name="code" required autofocus autocomplete="off"; }
+                    label {
+                        "Operator token" input type="password" name="code" required autofocus autocomplete="off";
+                    }
                     button class="primary" { "Log in" }
                     p class="dim" {
                         "Create one with " code { "nodectl token create --kind operator" } ", or run "

@@ -27,7 +27,9 @@ pub(super) fn section(title: &str, actions: Markup, body: Markup) -> Markup {
 }
 
 pub(super) fn heading(title: &str, details: Markup, actions: Markup) -> Markup {
-    html! { div class="heading" { h1 { (title) } div class="facts" { (details) } div class="actions" { (actions) } } }
+    html! {
+        div class="heading" { h1 { (title) } div class="facts" { (details) } div class="actions" { (actions) } }
+    }
 }
 
 /// The first rows as a table, or `empty` if there are none. A row is a `tr` with an id.
@@ -44,7 +46,9 @@ pub(super) fn table(
             div class="scroll" tabindex="0" {
                 table {
                     thead { tr { @for column in columns {
-                        th scope="col" { @if column.is_empty() { span class="hidden" { "Actions" } } @else { (column) } }
+                        th scope="col" {
+                            @if column.is_empty() { span class="hidden" { "Actions" } } @else { (column) }
+                        }
                     } } }
                     tbody { @for row in rows.take(ROWS_MAX) { (row) } }
                 }
@@ -60,7 +64,9 @@ pub(super) fn omitted(total: usize, shown: usize) -> Markup {
 
 pub(super) fn list(lines: &[String]) -> Markup {
     html! {
-        @if !lines.is_empty() { ul class="lines" { @for line in lines.iter().take(ROWS_MAX) { li { (prose(line)) } } } }
+        @if !lines.is_empty() {
+            ul class="lines" { @for line in lines.iter().take(ROWS_MAX) { li { (prose(line)) } } }
+        }
         (omitted(lines.len(), ROWS_MAX))
     }
 }
@@ -113,7 +119,9 @@ pub(super) fn filter(label: &str, value: &str) -> Markup {
 /// Links that switch between views of a page: label, URL, and whether it is the current one.
 pub(super) fn tabs(label: &str, tabs: &mut dyn Iterator<Item = (&str, String, bool)>) -> Markup {
     html! { nav class="tabs" aria-label=(label) {
-        @for (text, href, is_current) in tabs { a href=(href) aria-current=[is_current.then_some("page")] { (text) } }
+        @for (text, href, is_current) in tabs {
+            a href=(href) aria-current=[is_current.then_some("page")] { (text) }
+        }
     } }
 }
 
@@ -122,7 +130,9 @@ pub(super) fn log_view() -> Markup {
     html! { div id="logs" data-keep {
         p id="log-notice" role="status" {}
         div id="log-lines" tabindex="0" role="log" aria-live="off" aria-label="Log lines" {}
-        p class="dim" { span id="log-count" { "Loading…" } " " button type="button" id="log-follow" hidden { "Resume" } }
+        p class="dim" {
+            span id="log-count" { "Loading…" } " " button type="button" id="log-follow" hidden { "Resume" }
+        }
     } }
 }
 
@@ -132,7 +142,11 @@ pub(super) fn meter(label: &str, used: u64, capacity: u64) -> Markup {
 }
 
 pub(super) fn command(text: &str) -> Markup {
-    html! { p class="command" { span class="dim" { "CLI" } code { (text) } button type="button" class="quiet" data-copy { "Copy" } } }
+    html! {
+        p class="command" {
+            span class="dim" { "CLI" } code { (text) } button type="button" class="quiet" data-copy { "Copy" }
+        }
+    }
 }
 
 /// Quotes a word for the shell, so that a copied command does what it shows.

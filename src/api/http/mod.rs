@@ -6,7 +6,7 @@
 mod json;
 mod web;
 
-pub(super) use web::with_web;
+pub(super) use web::{operator_name, with_web};
 
 use super::Api;
 use crate::mesh::Caller;

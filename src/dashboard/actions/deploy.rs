@@ -94,14 +94,22 @@ fn describe(plan: &v1::PlanReply) -> Markup {
         by_node.iter().take(20).map(|(node, count)| format!("{count} on {node}")).collect();
     html! {
         @if let Some(release) = plan.compared_with {
-            p class="banner" { (plan.app) " already exists. This replaces v" (release) " and stops " (plural(plan.stopped as usize, "instance")) "." }
+            p class="banner" {
+                (plan.app) " already exists. This replaces v" (release) " and stops "
+                    (plural(plan.stopped as usize, "instance")) "."
+            }
         }
         (widgets::differences(&plan.differences))
         @if !places.is_empty() {
-            p { (plural(plan.places.len(), "instance")) ": " (places.join(", ")) @if by_node.len() > places.len() { ", …" } }
+            p {
+                (plural(plan.places.len(), "instance")) ": " (places.join(", ")) @if by_node.len() >
+                    places.len() { ", …" }
+            }
         }
         @if !plan.moves.is_empty() { p { (plural(plan.moves.len(), "instance")) " of other apps would move." } }
-        @if !plan.unplaced.is_empty() { div class="banner" { "These cannot be placed yet:" (widgets::list(&plan.unplaced)) } }
+        @if !plan.unplaced.is_empty() {
+            div class="banner" { "These cannot be placed yet:" (widgets::list(&plan.unplaced)) }
+        }
         div class="dim" { (widgets::list(&plan.notes)) }
     }
 }

@@ -82,7 +82,10 @@ pub(super) async fn render(action: &str, context: &Context) -> Result<Markup, St
         "secret-set" => {
             let body = html! {
                 (name_field(name))
-                label { "Value" textarea class="secret" name="value" rows="3" required spellcheck="false" autocomplete="off" {} }
+                label {
+                    "Value" textarea class="secret" name="value" rows="3" required spellcheck="false"
+                        autocomplete="off" {}
+                }
                 p class="dim" { "The value is stored encrypted, and is never shown again." }
                 (checkbox("deploy", "Deploy the apps that use it", false))
             };
@@ -93,7 +96,10 @@ pub(super) async fn render(action: &str, context: &Context) -> Result<Markup, St
         "remove" => {
             let body = html! {
                 p { "Its instances stop, and its releases and routes are deleted. This cannot be undone." }
-                label { "Type the app's name to confirm" input name="confirm" required autocomplete="off" autocapitalize="off"; }
+                label {
+                    "Type the app's name to confirm" input name="confirm" required autocomplete="off"
+                        autocapitalize="off";
+                }
                 (checkbox("volumes", "Also delete its volumes and their data", false))
             };
             (format!("Remove {app}"), format!("app rm {}", quote(app)), body)
@@ -145,7 +151,8 @@ pub(super) fn dialog(
         p class="error" role="alert" {}
         div class="actions" {
             button type="button" data-close data-focus[is_destructive] { "Cancel" }
-            button type="submit" class=(if is_destructive { "danger" } else { "primary" }) data-busy="Working…" { (verb) }
+            button type="submit" class=(if is_destructive { "danger" } else { "primary" })
+                data-busy="Working…" { (verb) }
         }
     } }
 }
@@ -155,7 +162,12 @@ pub(super) fn checkbox(name: &str, label: &str, is_checked: bool) -> Markup {
 }
 
 fn name_field(name: &str) -> Markup {
-    html! { label { "Name" input name="name" value=(name) readonly[!name.is_empty()] required spellcheck="false" autocomplete="off" autocapitalize="off"; } }
+    html! {
+        label {
+            "Name" input name="name" value=(name) readonly[!name.is_empty()] required spellcheck="false"
+                autocomplete="off" autocapitalize="off";
+        }
+    }
 }
 
 fn scale(context: &Context) -> Result<(String, String, Markup), Status> {
@@ -164,7 +176,10 @@ fn scale(context: &Context) -> Result<(String, String, Markup), Status> {
     let counts: Vec<_> = status.processes.iter().map(|it| format!("{}={}", it.process, it.wanted)).collect();
     let body = html! {
         @for it in &status.processes {
-            label { (it.process) input type="number" name={ "count." (it.process) } min="0" value=(it.wanted) required; }
+            label {
+                (it.process) input type="number" name={ "count." (it.process) } min="0" value=(it.wanted)
+                    required;
+            }
             input type="hidden" name={ "was." (it.process) } value=(it.wanted);
         }
         (checkbox("waits", "Leave instances pending if they do not fit (--yes)", false))
@@ -194,7 +209,11 @@ async fn variable(context: &Context) -> Result<Markup, Status> {
     Ok(html! {
         (name_field(name))
         // HTML drops the first newline of a textarea, which must not be the value's own.
-        label { "Value" textarea name="value" rows="3" spellcheck="false" { "\n" (current.map_or("", |it| it.value.as_str())) } }
+        label {
+            "Value" textarea name="value" rows="3" spellcheck="false" {
+                "\n" (current.map_or("", |it| it.value.as_str()))
+            }
+        }
         (checkbox("deploy", "Deploy the change now", true))
     })
 }

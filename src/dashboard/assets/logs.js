@@ -59,7 +59,7 @@ function flush() {
   }
   const total = view.childElementCount;
   const shown = needle ? `${view.querySelectorAll(":scope > :not([hidden])").length} of ` : "";
-  byId("log-count").textContent = `${shown}${total} lines${held.length ? `; paused, ${held.length} new` : ""}`;
+  byId("log-count").textContent = `${shown}${total} ${total === 1 ? "line" : "lines"}${held.length ? `; paused, ${held.length} new` : ""}`;
   byId("log-follow").hidden = !held.length;
 }
 

@@ -28,7 +28,9 @@ fn matching<'a>(context: &'a Context, target: Option<&str>) -> Vec<&'a Arc<v1::E
 pub(super) fn table(events: &[&Arc<v1::Event>]) -> Markup {
     let mut rows = events.iter().map(|it| html! { tr id={ "event-" (it.index) "-" (it.sub) } {
         td class="dim" { (widgets::time(it.at_ms)) }
-        td { @if let Some(key) = &it.app { a href={ "/ui/apps/" (key.app) } { (it.target) } } @else { (it.target) } }
+        td {
+            @if let Some(key) = &it.app { a href={ "/ui/apps/" (key.app) } { (it.target) } } @else { (it.target) }
+        }
         td class="wrap wide" { (widgets::prose(&it.message)) }
         td class="dim" { (it.kind) }
     } });

@@ -19,7 +19,11 @@ pub(super) async fn summary(context: &Context, app: &str) -> Markup {
     let mut alerts = list(context, app, false).await.unwrap_or_default().alerts;
     alerts.retain(|alert| alert.status == "firing");
     let body = html! { ul class="attention" { @for alert in alerts.iter().take(SUMMARY_MAX) {
-        li { (widgets::word_badge(&alert.severity)) div { (prose(&alert.summary)) " " span class="dim" { (time(alert.started_at_ms)) } } }
+        li {
+            (widgets::word_badge(&alert.severity)) div {
+                (prose(&alert.summary)) " " span class="dim" { (time(alert.started_at_ms)) }
+            }
+        }
     } } };
     let title = format!("{} firing", widgets::plural(alerts.len(), "alert"));
     html! { @if !alerts.is_empty() { (section(&title, html! { a href="/ui/alerts" { "All alerts" } }, body)) } }
@@ -54,7 +58,11 @@ fn alerts(context: &Context, alerts: &[v1::AlertView]) -> Markup {
         td { @if it.app.is_empty() { (it.subject) } @else { a href={ "/ui/apps/" (it.app) } { (it.subject) } } }
         td class="wrap wide" {
             (prose(&it.summary))
-            div class="dim" { (prose(&it.fix)) @if !it.runbook.is_empty() { " " (widgets::external_link(&it.runbook, "Runbook")) } }
+            div class="dim" {
+                (prose(&it.fix)) @if !it.runbook.is_empty() {
+                    " " (widgets::external_link(&it.runbook, "Runbook"))
+                }
+            }
             @if !it.details.is_empty() { details { summary { "Details" } pre { (it.details) } } }
         }
         td { (time(it.started_at_ms)) }

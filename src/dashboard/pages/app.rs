@@ -78,7 +78,9 @@ async fn status_tab(context: &Context, status: &v1::AppStatus, target: &str) -> 
     let problems = &status.problems[..status.problems.len().min(5)];
     vec![
         html! { @if !problems.is_empty() {
-            div class="banner" { (widgets::list(problems)) (widgets::omitted(status.problems.len(), problems.len())) }
+            div class="banner" {
+                (widgets::list(problems)) (widgets::omitted(status.problems.len(), problems.len()))
+            }
         } },
         super::alerts::summary(context, app).await,
         rollout::render(context, status).await,

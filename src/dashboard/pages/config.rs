@@ -38,7 +38,10 @@ fn variables(context: &Context, app: &str, reply: &v1::ShowConfigReply) -> Marku
             }
         } }
     });
-    html! { (widgets::table(&["Variable", "Value", "Origin", ""], "No variables.", &mut rows)) (widgets::list(&reply.notes)) }
+    html! {
+        (widgets::table(&["Variable", "Value", "Origin", ""], "No variables.", &mut rows))
+            (widgets::list(&reply.notes))
+    }
 }
 
 pub(super) async fn secrets(context: &Context) -> Markup {

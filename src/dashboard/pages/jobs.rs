@@ -22,11 +22,17 @@ pub(super) async fn render(context: &Context, app: &str) -> Vec<Markup> {
 fn jobs(jobs: &[v1::Job]) -> Markup {
     let mut rows = jobs.iter().map(|it| html! { tr id={ "job-" (it.name) } {
         td { (it.name) }
-        td { @if it.schedule.is_empty() { "on request" } @else { code { (it.schedule) } " " span class="dim" { (it.timezone) } } }
+        td {
+            @if it.schedule.is_empty() { "on request" } @else {
+                code { (it.schedule) } " " span class="dim" { (it.timezone) }
+            }
+        }
         td { @if let Some(at) = it.next_due_at_ms { (time(at)) } }
         td { @if let Some(run) = &it.last_run { (word_badge(&run.state)) } }
         td class="wrap dim" { (widgets::prose(&it.problem)) }
-        td class="end" { (widgets::button("Run now", "job-run", &[("app", it.app.as_str()), ("job", it.name.as_str())])) }
+        td class="end" {
+            (widgets::button("Run now", "job-run", &[("app", it.app.as_str()), ("job", it.name.as_str())]))
+        }
     } });
     widgets::table(
         &["Job", "Schedule", "Next run", "Last run", "Note", ""],
@@ -42,7 +48,9 @@ fn runs(runs: &[v1::JobRun]) -> Markup {
         td { (it.trigger) }
         td { (time(it.due_at_ms)) }
         td { (tasks::duration(it.started_at_ms, it.finished_at_ms)) }
-        td class="wrap" { @for task in &it.tasks { a href={ "/ui/tasks/" (task.id) } { (task.action) " on " (task.node) } " " } }
+        td class="wrap" {
+            @for task in &it.tasks { a href={ "/ui/tasks/" (task.id) } { (task.action) " on " (task.node) } " " }
+        }
         td class="wrap dim" { (widgets::prose(&it.message)) }
     } });
     widgets::table(&["Run", "State", "Trigger", "Due", "Took", "Output", "Note"], "No runs.", &mut rows)

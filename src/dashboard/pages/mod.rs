@@ -58,7 +58,9 @@ impl Page {
     }
 
     fn not_found(message: &str) -> Self {
-        let body = html! { div class="blank" { h1 { "Not found" } p { (message) } p { a href="/ui" { "Go to the overview" } } } };
+        let body = html! {
+            div class="blank" { h1 { "Not found" } p { (message) } p { a href="/ui" { "Go to the overview" } } }
+        };
         Self { title: "Not found".to_owned(), status: StatusCode::NOT_FOUND, parts: vec![body] }
     }
 }
@@ -66,7 +68,11 @@ impl Page {
 pub(super) async fn render(context: &Context) -> Page {
     let mut page = match context.path.split_once('/').unwrap_or((&context.path, "")) {
         _ if context.snapshot.status.is_none() => {
-            let body = html! { div class="blank" { h1 { "Waiting for the cluster" } p { "This page loads when a server answers." } } };
+            let body = html! {
+                div class="blank" {
+                    h1 { "Waiting for the cluster" } p { "This page loads when a server answers." }
+                }
+            };
             Page::new("Waiting", "nodectl cluster status", vec![body])
         }
         ("", "") => overview::render(context).await,
@@ -89,7 +95,8 @@ pub(super) async fn render(context: &Context) -> Page {
 fn stale_banner(context: &Context) -> Markup {
     html! { @if let Some(reason) = context.snapshot.staleness(context.now_ms) {
         p class="banner" id="stale" role="alert" {
-            (widgets::badge((Tone::Degraded, "Stale"))) " · This is the last known state of apps, instances and nodes"
+            (widgets::badge((Tone::Degraded, "Stale")))
+                " · This is the last known state of apps, instances and nodes"
             @if let Some(at) = context.snapshot.confirmed_at_ms { ", confirmed " (widgets::time(at)) }
             ": " (widgets::prose(reason)) ". Changes may fail."
         }

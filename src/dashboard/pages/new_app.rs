@@ -17,12 +17,20 @@ pub(super) async fn render(context: &Context) -> Page {
     let (command, body) = match source {
         "repository" => ("nodectl deploy --repo URL", repository(context)),
         "manifest" => {
-            let fields = html! { label { "nodectl.toml" textarea name="manifest" rows="14" required spellcheck="false" placeholder=(EXAMPLE) {} } };
+            let fields = html! {
+                label {
+                    "nodectl.toml" textarea name="manifest" rows="14" required spellcheck="false"
+                        placeholder=(EXAMPLE) {}
+                }
+            };
             ("nodectl deploy -f nodectl.toml", form(source, "Show plan", "Planning…", fields))
         }
         _ => {
             let fields = html! {
-                label { "Image" input name="image" required placeholder="nginx:alpine" spellcheck="false" autocapitalize="off"; }
+                label {
+                    "Image" input name="image" required placeholder="nginx:alpine" spellcheck="false"
+                        autocapitalize="off";
+                }
                 (name_and_port("the image's name"))
                 (variables())
             };
@@ -33,7 +41,11 @@ pub(super) async fn render(context: &Context) -> Page {
     if source == "repository" {
         let mut builds = tasks::list(context, "build", "").await.unwrap_or_default();
         builds.truncate(5);
-        parts.push(html! { div data-new-tab { (widgets::section("Recent builds", html! {}, tasks::table(&builds, "No builds."))) } });
+        parts.push(html! {
+            div data-new-tab {
+                (widgets::section("Recent builds", html! {}, tasks::table(&builds, "No builds.")))
+            }
+        });
     }
     Page::new("New app", command, parts)
 }
@@ -46,8 +58,14 @@ fn repository(context: &Context) -> Markup {
         } };
     }
     let fields = html! {
-        label { "Repository URL" input name="url" required placeholder="https://example.com/shop.git" spellcheck="false" autocapitalize="off"; }
-        label { "Branch, tag or commit" input name="ref" placeholder="the default branch" spellcheck="false" autocapitalize="off"; }
+        label {
+            "Repository URL" input name="url" required placeholder="https://example.com/shop.git"
+                spellcheck="false" autocapitalize="off";
+        }
+        label {
+            "Branch, tag or commit" input name="ref" placeholder="the default branch" spellcheck="false"
+                autocapitalize="off";
+        }
         (name_and_port("from nodectl.toml, or the repository's name"))
         (variables())
     };
@@ -62,13 +80,20 @@ fn name_and_port(default_name: &str) -> Markup {
 }
 
 fn variables() -> Markup {
-    html! { label { "Variables" textarea name="env" rows="3" placeholder="KEY=value, one a line" spellcheck="false" {} } }
+    html! {
+        label {
+            "Variables" textarea name="env" rows="3" placeholder="KEY=value, one a line" spellcheck="false" {}
+        }
+    }
 }
 
 fn form(source: &str, submit: &str, busy: &str, fields: Markup) -> Markup {
     html! { form class="fields" method="post" action=(widgets::url("do/plan", &[("from", source)])) data-keep {
         (fields)
         p class="error" role="alert" {}
-        p { button class="primary" data-busy=(busy) { (submit) } span class="dim" { " Nothing is deployed until you confirm the plan." } }
+        p {
+            button class="primary" data-busy=(busy) { (submit) }
+            span class="dim" { " Nothing is deployed until you confirm the plan." }
+        }
     } }
 }

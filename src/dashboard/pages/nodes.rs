@@ -34,8 +34,14 @@ pub(super) fn list(context: &Context) -> Page {
             td { (link("zones", &node.zone)) }
             td { (role(context, node)) }
             td { (view.map_or(0, |view| view.instances)) }
-            td { (meter("Reserved CPU", used.cpu_milli, capacity.cpu_milli)) " of " (widgets::number(capacity.cpu_milli as f64 / 1000.0)) }
-            td { (meter("Reserved memory", used.memory_bytes, capacity.memory_bytes)) " of " (Bytes(capacity.memory_bytes)) }
+            td {
+                (meter("Reserved CPU", used.cpu_milli, capacity.cpu_milli)) " of "
+                    (widgets::number(capacity.cpu_milli as f64 / 1000.0))
+            }
+            td {
+                (meter("Reserved memory", used.memory_bytes, capacity.memory_bytes)) " of "
+                    (Bytes(capacity.memory_bytes))
+            }
             td { (node.version) }
         } }
     });
@@ -65,9 +71,15 @@ fn survival(unit: &str, survival: Option<&v1::Survival>) -> Markup {
     };
     html! { li { (badge(state)) div {
         "The loss of any one " (unit)
-        @if !survival.quorum_needs.is_empty() { div class="dim" { "The quorum needs " (survival.quorum_needs.join(", ")) "." } }
-        @for short in survival.short.iter().take(3) { div class="dim" { "Too little capacity without " (short.without) "." } }
-        @for it in survival.interruptions.iter().take(3) { div class="dim" { (interruption(it)) " without " (it.without) "." } }
+        @if !survival.quorum_needs.is_empty() {
+            div class="dim" { "The quorum needs " (survival.quorum_needs.join(", ")) "." }
+        }
+        @for short in survival.short.iter().take(3) {
+            div class="dim" { "Too little capacity without " (short.without) "." }
+        }
+        @for it in survival.interruptions.iter().take(3) {
+            div class="dim" { (interruption(it)) " without " (it.without) "." }
+        }
     } } }
 }
 
@@ -89,7 +101,9 @@ pub(super) async fn render(context: &Context, name: &str) -> Page {
     };
     let of_node = [("node", name)];
     let actions = html! {
-        @if node.cordoned || node.draining { (button("Uncordon", "uncordon", &of_node)) } @else { (button("Cordon", "cordon", &of_node)) }
+        @if node.cordoned || node.draining {
+            (button("Uncordon", "uncordon", &of_node))
+        } @else { (button("Cordon", "cordon", &of_node)) }
         @if !node.draining { (button("Drain", "drain", &of_node)) }
     };
     let conditions = context.snapshot.cluster.iter().flat_map(|cluster| &cluster.conditions);
@@ -99,7 +113,11 @@ pub(super) async fn render(context: &Context, name: &str) -> Page {
     let request = v1::SimulateRequest { lose_nodes: vec![name.to_owned()], ..Default::default() };
     let parts = vec![
         widgets::heading(name, facts, actions),
-        html! { @if !conditions.is_empty() { ul class="attention" { @for it in &conditions { (overview::condition(it).1) } } } },
+        html! {
+            @if !conditions.is_empty() {
+                ul class="attention" { @for it in &conditions { (overview::condition(it).1) } }
+            }
+        },
         topology::instance_table(context, &instances),
         app::why(context, name).await,
         section("If this node is lost", html! {}, simulation(context, request).await),
@@ -113,7 +131,9 @@ pub(super) async fn zone(context: &Context, name: &str) -> Page {
         return Page::not_found(&format!("There is no zone {name}."));
     }
     nodes.sort_by_key(|&node| &node.name);
-    let facts = html! { span { (plural(nodes.len(), "node")) } @for node in nodes.iter().take(10) { (link("nodes", &node.name)) } };
+    let facts = html! {
+        span { (plural(nodes.len(), "node")) } @for node in nodes.iter().take(10) { (link("nodes", &node.name)) }
+    };
     let request = v1::SimulateRequest { lose_zones: vec![name.to_owned()], ..Default::default() };
     let title = states::zone_title(name);
     let parts = vec![
@@ -142,7 +162,11 @@ async fn simulation(context: &Context, request: v1::SimulateRequest) -> Markup {
     html! {
         ul class="attention" {
             @if reply.without_quorum {
-                li { (badge((Tone::Failed, "no quorum"))) div { "Apps on other nodes keep serving, but nothing moves until enough servers return." } }
+                li {
+                    (badge((Tone::Failed, "no quorum"))) div {
+                        "Apps on other nodes keep serving, but nothing moves until enough servers return."
+                    }
+                }
             }
             @if has_new_unplaced {
                 li { (badge((Tone::Failed, "unplaced"))) div { (widgets::list(&reply.unplaced)) } }
@@ -152,10 +176,13 @@ async fn simulation(context: &Context, request: v1::SimulateRequest) -> Markup {
             }
             @if !reply.without_quorum && !has_new_unplaced {
                 li { (badge((Tone::Ready, "recovers"))) div {
-                    (plural(reply.moves.len(), "instance")) " would move, within about " (reply.within_ms.div_ceil(1000)) " s."
+                    (plural(reply.moves.len(), "instance")) " would move, within about "
+                        (reply.within_ms.div_ceil(1000)) " s."
                 } }
             }
         }
-        @if !reply.without_quorum && !reply.moves.is_empty() { (widgets::table(&["Instance", "From", "To"], "", &mut moves)) }
+        @if !reply.without_quorum && !reply.moves.is_empty() {
+            (widgets::table(&["Instance", "From", "To"], "", &mut moves))
+        }
     }
 }

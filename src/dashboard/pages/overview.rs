@@ -67,7 +67,11 @@ fn attention(context: &Context) -> Markup {
         let is_current = context.snapshot.staleness(context.now_ms).is_none()
             && !context.apps().is_empty()
             && context.nodes().values().all(|node| states::node(node).0 != Tone::Failed);
-        return html! { @if is_current { p class="calm" { (badge((Tone::Ready, "All apps have their instances, and all nodes are up"))) } } };
+        return html! {
+            @if is_current {
+                p class="calm" { (badge((Tone::Ready, "All apps have their instances, and all nodes are up"))) }
+            }
+        };
     }
     items.sort_by_key(|(tone, _)| *tone);
     let list = html! {

@@ -24,11 +24,17 @@ pub(super) async fn render(context: &Context, status: &v1::AppStatus) -> Markup 
     let (nodes, total) = (context.nodes(), weights.values().map(|weight| u64::from(*weight)).sum::<u64>());
     let mut rows = releases.into_iter().map(|release| {
         let instances: Vec<_> = status.instances.iter().filter(|it| it.release == release).collect();
-        let is_ready = |it: &v1::Instance| states::instance(it, nodes.get(it.node_id.as_str()).copied()).0 == Tone::Ready;
+        let is_ready = |it: &v1::Instance| {
+            states::instance(it, nodes.get(it.node_id.as_str()).copied()).0 == Tone::Ready
+        };
         let weight = weights.get(&release).map_or(0, |weight| u64::from(*weight));
         let figures = usage.apps.iter().flat_map(|it| &it.releases).find(|it| it.release == release);
         html! { tr id={ "rollout-" (release) } {
-            td { "v" (release) @if deployment.is_some_and(|it| it.release == release) { " " span class="dim" { "new" } } }
+            td {
+                "v" (release) @if deployment.is_some_and(|it| it.release == release) {
+                    " " span class="dim" { "new" }
+                }
+            }
             td { (instances.iter().filter(|it| is_ready(it)).count()) " of " (instances.len()) }
             td { @if total > 0 { (widgets::meter("Share of traffic", weight, total)) } @else { "–" } }
             (super::usage::cells(figures.and_then(|it| it.figures)))
@@ -52,13 +58,19 @@ pub(super) async fn render(context: &Context, status: &v1::AppStatus) -> Markup 
     };
     let body = html! {
         p {
-            (badge((Tone::Changing, stage))) " · Started " (widgets::time(deployment.started_at_ms)) " by " (deployment.by) ". "
+            (badge((Tone::Changing, stage))) " · Started " (widgets::time(deployment.started_at_ms)) " by "
+                (deployment.by) ". "
             (prose(&deployment.message))
         }
         (table)
         @if let Some(judgement) = &deployment.judgement {
-            p { (widgets::word_badge(if judgement.passed { "passed" } else { "failed" })) " " (prose(&judgement.reason)) }
+            p {
+                (widgets::word_badge(if judgement.passed { "passed" } else { "failed" })) " "
+                    (prose(&judgement.reason))
+            }
         }
     };
-    html! { div class="rollout" { (widgets::section(&format!("Rollout of v{}", deployment.release), actions, body)) } }
+    html! {
+        div class="rollout" { (widgets::section(&format!("Rollout of v{}", deployment.release), actions, body)) }
+    }
 }

@@ -9,8 +9,12 @@ use maud::{Markup, html};
 pub(super) async fn render(context: &Context, status: &v1::AppStatus) -> Vec<Markup> {
     let addresses = html! { ul class="lines" {
         @for url in &status.urls { li { (widgets::external_link(url, url)) } }
-        @if let Some(internal) = &status.internal { li { code { (internal.name) } span class="dim" { " inside the cluster" } } }
-        @if status.urls.is_empty() && status.internal.is_none() { li class="dim" { "No process listens on a port." } }
+        @if let Some(internal) = &status.internal {
+            li { code { (internal.name) } span class="dim" { " inside the cluster" } }
+        }
+        @if status.urls.is_empty() && status.internal.is_none() {
+            li class="dim" { "No process listens on a port." }
+        }
     } };
     let request = v1::ListRoutesRequest { app: states::app_name(status).to_owned(), ..Default::default() };
     let (rules, certificates) = match context.read::<v1::ListRoutesReply>("Routing/List", request).await {

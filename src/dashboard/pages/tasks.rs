@@ -24,15 +24,23 @@ pub(super) async fn of_app(context: &Context, app: &str) -> Vec<Markup> {
 }
 
 pub(super) fn table(tasks: &[v1::Task], empty: &str) -> Markup {
-    let mut rows = tasks.iter().map(|it| html! { tr id={ "task-" (it.id) } {
-        td { (widgets::link("tasks", &it.id)) }
-        td { (widgets::word_badge(&it.state)) }
-        td class="wrap" { code { @if it.command.is_empty() { (it.owner) " " (format!("{:.12}", it.revision)) } @else { (it.command.join(" ")) } } }
-        td { (widgets::time(it.created_at_ms)) " by " (it.created_by) }
-        td { (duration(Some(it.created_at_ms), it.finished_at_ms)) }
-        td { (it.node) }
-        td class="wrap dim" { (it.message) }
-    } });
+    let mut rows = tasks.iter().map(|it| {
+        html! { tr id={ "task-" (it.id) } {
+            td { (widgets::link("tasks", &it.id)) }
+            td { (widgets::word_badge(&it.state)) }
+            td class="wrap" {
+                code {
+                    @if it.command.is_empty() {
+                        (it.owner) " " (format!("{:.12}", it.revision))
+                    } @else { (it.command.join(" ")) }
+                }
+            }
+            td { (widgets::time(it.created_at_ms)) " by " (it.created_by) }
+            td { (duration(Some(it.created_at_ms), it.finished_at_ms)) }
+            td { (it.node) }
+            td class="wrap dim" { (it.message) }
+        } }
+    });
     widgets::table(&["Task", "State", "Subject", "Started", "Took", "Node", "Note"], empty, &mut rows)
 }
 
@@ -46,7 +54,11 @@ pub(super) async fn render(context: &Context, id: &str) -> Page {
     let task = list(context, "", "").await.unwrap_or_default().into_iter().find(|task| task.id == id);
     let facts = html! { @if let Some(task) = &task {
         (widgets::word_badge(&task.state))
-        span { (task.kind) " of " @if context.app(&task.owner).is_some() { (widgets::link("apps", &task.owner)) } @else { (task.owner) } }
+        span {
+            (task.kind) " of " @if context.app(&task.owner).is_some() {
+                (widgets::link("apps", &task.owner))
+            } @else { (task.owner) }
+        }
         span { "started " (widgets::time(task.created_at_ms)) " on " (task.node) }
         @if let Some(status) = task.exit_status { span { "exit status " (status) } }
     } };

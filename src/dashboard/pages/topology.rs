@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 /// Above this many instances, each node shows counts instead of marks.
 const MARKS_MAX: usize = 1000;
-const NODES_PER_ZONE_MAX: usize = 30;
+const NODES_PER_ZONE_MAX: usize = 10;
 
 pub(super) fn legend() -> Markup {
     html! { span class="legend" { @for tone in Tone::ALL { (badge((tone, tone.name()))) } } }
@@ -29,14 +29,23 @@ pub(super) fn render(context: &Context, instances: Vec<&v1::Instance>, is_cluste
             nodes.push(node);
         }
     }
-    zones.values_mut().for_each(|nodes| nodes.sort_by_key(|node| (states::node(node).0, node.name.clone())));
     let on = |node: &v1::Node| by_node.get(node.id.as_str()).cloned().unwrap_or_default();
+    for nodes in zones.values_mut() {
+        // If they do not all fit, those in trouble come first. The length puts node-9 before node-10.
+        let is_long = nodes.len() > NODES_PER_ZONE_MAX;
+        nodes.sort_by_cached_key(|&node| {
+            let tones = on(node).into_iter().map(|instance| states::instance(instance, Some(node)).0);
+            let worst = tones.fold(states::node(node).0, Tone::min);
+            (is_long.then_some(worst), node.name.len(), &node.name)
+        });
+    }
     html! { div class="zones" { @for (zone, nodes) in &zones {
         div class="zone" id={ "zone-" (zone) } {
             header {
                 h3 { (states::zone_title(zone)) }
                 span class="dim" { (plural(nodes.iter().map(|node| on(node).len()).sum(), "instance")) }
-                a href={ "/ui/zones/" (zone) } aria-label={ "What if it is lost: zone " (zone) } { "What if it is lost?" }
+                a href={ "/ui/zones/" (zone) } aria-label={ "What if it is lost: zone " (zone) }
+                    { "What if it is lost?" }
             }
             @for node in nodes.iter().take(NODES_PER_ZONE_MAX) {
                 div class="node" id={ "node-" (node.name) } {
@@ -75,7 +84,9 @@ fn marks(node: &v1::Node, instances: &[&v1::Instance], has_marks: bool) -> Marku
                 i class=(tone.name()) title={ (states::target(instance)) " v" (instance.release) " " (word) } {}
             } }
         } @else {
-            p class="marks legend" { @for (tone, label) in counts.keys().zip(&labels) { (badge((*tone, label.as_str()))) } }
+            p class="marks legend" {
+                @for (tone, label) in counts.keys().zip(&labels) { (badge((*tone, label.as_str()))) }
+            }
         }
     }
 }

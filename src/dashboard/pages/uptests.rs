@@ -19,17 +19,23 @@ pub(super) async fn render(context: &Context, target: &str) -> Vec<Markup> {
 
 fn table(mut runs: Vec<v1::UptestRun>) -> Markup {
     runs.sort_by_key(|run| run.passed);
-    let mut rows = runs.iter().map(|run| html! { tr id={ "uptest-" (run.instance) } {
-        td { (widgets::link("apps", &run.instance)) }
-        td { (badge(outcome(run.passed))) }
-        td { "v" (run.release) }
-        td { (widgets::time(run.finished_at_ms)) }
-        td class="wrap wide" { @for result in &run.results {
-            details {
-                summary { (badge((outcome(result.passed).0, result.name.as_str()))) " " span class="dim" { (result.message) " " (result.duration_ms) " ms" } }
-                pre { @if result.output.is_empty() { "No output." } @else { (result.output) } }
-            }
+    let mut rows = runs.iter().map(|run| {
+        html! { tr id={ "uptest-" (run.instance) } {
+            td { (widgets::link("apps", &run.instance)) }
+            td { (badge(outcome(run.passed))) }
+            td { "v" (run.release) }
+            td { (widgets::time(run.finished_at_ms)) }
+            td class="wrap wide" { @for result in &run.results {
+                details {
+                    summary {
+                        (badge((outcome(result.passed).0, result.name.as_str()))) " " span class="dim" {
+                            (result.message) " " (result.duration_ms) " ms"
+                        }
+                    }
+                    pre { @if result.output.is_empty() { "No output." } @else { (result.output) } }
+                }
+            } }
         } }
-    } });
+    });
     widgets::table(&["Instance", "Result", "Release", "Tested", "Tests"], "No results yet.", &mut rows)
 }

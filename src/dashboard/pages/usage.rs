@@ -32,7 +32,11 @@ pub(super) async fn current(context: &Context, app: &str) -> v1::CurrentUsageRep
 
 /// One cell for each metric.
 pub(super) fn cells(figures: Option<UsageFigures>) -> Markup {
-    html! { @for metric in &METRICS { td { (figures.as_ref().and_then(metric.value).map_or("–".to_owned(), metric.format)) } } }
+    html! {
+        @for metric in &METRICS {
+            td { (figures.as_ref().and_then(metric.value).map_or("–".to_owned(), metric.format)) }
+        }
+    }
 }
 
 pub(super) async fn charts(context: &Context, app: &str) -> Markup {
@@ -61,7 +65,11 @@ pub(super) async fn charts(context: &Context, app: &str) -> Markup {
                 all.filter_map(|point| Some((point.at_ms, (metric.value)(point.figures.as_ref()?)?)))
                     .collect()
             };
-            html! { div class="charts" { @for metric in &METRICS { (chart.render(metric.title, &points(metric), metric.format)) } } }
+            html! {
+                div class="charts" {
+                    @for metric in &METRICS { (chart.render(metric.title, &points(metric), metric.format)) }
+                }
+            }
         }
         Err(error) => widgets::unavailable(&error),
     };
@@ -69,6 +77,7 @@ pub(super) async fn charts(context: &Context, app: &str) -> Markup {
         span class="dim" { "Dashed lines mark deploys" }
         a href=(widgets::url(&context.path, &[("range", other)])) { (label) }
     };
-    let title = format!("{} of {app}", if is_short { "Last 10 minutes" } else { "Last hour" });
+    let scope = if context.path.matches('/').count() > 1 { ", whole app" } else { "" };
+    let title = format!("{}{scope}", if is_short { "Last 10 minutes" } else { "Last hour" });
     widgets::section(&title, controls, body)
 }

@@ -44,8 +44,11 @@ pub(super) enum Principal {
     Token(Arc<Token>),
 }
 
-/// An operator's name in events, for the holder of a token.
-pub(in crate::api) fn token_holder(state: &ClusterState, identity: &Identity) -> Option<String> {
+/// The name in events of an operator who logged in, or who holds a token.
+pub(in crate::api) fn operator_name(state: &ClusterState, identity: &Identity) -> Option<String> {
+    if let Some(operator) = state.operators.get(&identity.id) {
+        return Some(operator.name.clone());
+    }
     let token = state.tokens.values().find(|token| operator_id(token) == identity.id)?;
     Some(format!("token {}", token.id))
 }

@@ -53,7 +53,6 @@ impl Api {
 
 /// `routes`, and the page.
 pub(in crate::api) fn with_page(routes: Routes, api: Api) -> Routes {
-    let routes = crate::api::http::with_web(routes, api.clone());
     mount(routes, PATH, move |request, _| {
         let api = api.clone();
         async move { api.page(&request).await }

@@ -35,9 +35,12 @@ pub async fn run(args: DashboardArguments, client: Client) -> anyhow::Result<Exi
     let out = Out::new(args.output).surviving_reader();
     let api = RawClient::from_channel(client.any_channel().await?);
     // Fails early for a revoked login. The read is stale, so it works without a quorum.
-    api.call("Tokens/List", vec![bytes::Bytes::new()], true).await.map(drop).or_else(|status| {
-        if status.code() == tonic::Code::Unauthenticated { Err(from_status(status)) } else { Ok(()) }
-    })?;
+    let probe = api.call("Tokens/List", vec![bytes::Bytes::new()], true);
+    if let Ok(Err(status)) = tokio::time::timeout(Duration::from_secs(3), probe).await
+        && status.code() == tonic::Code::Unauthenticated
+    {
+        return Err(from_status(status));
+    }
     let port = args.port.unwrap_or(0);
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await.map_err(|error| {
         Failure::new(format!("could not listen on 127.0.0.1:{port}: {error}"))

@@ -1,0 +1,237 @@
+//! The dashboard on three nodes: a smoke test in a browser, its security rules, and a lost quorum.
+
+mod browser;
+
+use super::harness::{text, wait_for};
+use super::json_api::{Curl, load_image, token};
+use super::stage::{SOON, Stage, with_nodes};
+use browser::Browser;
+use std::io::{BufRead, BufReader, Write};
+use std::process::{Child, ChildStdout, Stdio};
+
+const HTML: &str = "<img src=x id=injected>";
+const SECRET: &str = "hunter2-not-for-browsers";
+const PAGES: [&str; 19] = [
+    "",
+    "apps",
+    "new",
+    "new?from=manifest",
+    "nodes",
+    "nodes/node-1",
+    "zones/zone-a",
+    "alerts",
+    "activity",
+    "access",
+    "apps/shop",
+    "apps/shop/web.1",
+    "apps/shop?tab=releases",
+    "apps/shop?tab=config",
+    "apps/shop?tab=routes",
+    "apps/shop?tab=builds",
+    "apps/shop?tab=jobs",
+    "apps/shop?tab=uptests",
+    "apps/shop?tab=events",
+];
+
+/// A running `nodectl dashboard` with its own login.
+struct Local {
+    child: Child,
+    urls: std::io::Lines<BufReader<ChildStdout>>,
+    token_id: String,
+    _home: tempfile::TempDir,
+}
+
+impl Local {
+    fn start(stage: &Stage) -> Local {
+        let (home, (token_id, secret)) =
+            (tempfile::tempdir().unwrap(), token(stage, &["--kind", "operator"]));
+        let address = format!("{}:7400", stage.addresses()["node-1"]);
+        let login = stage.person(home.path()).args(["login", &address, "--token", &secret]).output().unwrap();
+        assert!(login.status.success(), "{}", text(&login.stderr));
+        let mut command = stage.person(home.path());
+        command.args(["dashboard", "--no-open", "--addr", &format!("https://{address}")]);
+        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        Local { urls: BufReader::new(child.stdout.take().unwrap()).lines(), child, token_id, _home: home }
+    }
+
+    /// An unused login URL. Pressing Enter prints the next one.
+    fn url(&mut self) -> String {
+        let url = self.urls.next().expect("a login URL").unwrap();
+        self.child.stdin.as_mut().unwrap().write_all(b"\n").unwrap();
+        url
+    }
+
+    /// A client without a session, and a login code.
+    fn code(&mut self) -> (Curl, String) {
+        let url = self.url();
+        let (origin, code) = url.split_once("/ui/login#code=").expect("the code is in the fragment");
+        (Curl::new(origin), code.to_owned())
+    }
+}
+
+impl Drop for Local {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
+
+fn same_origin(curl: &Curl) -> Curl {
+    curl.header(&format!("Origin: {}", curl.origin()))
+}
+
+/// Returns the `Cookie` header.
+fn log_in(curl: &Curl, code: &str) -> String {
+    let reply = same_origin(curl).post("/ui/login", &format!("code={code}")).expect(200, "");
+    let cookie = reply.head.lines().find_map(|line| line.strip_prefix("set-cookie: ")).unwrap();
+    assert!(cookie.contains("; httponly; samesite=strict") && !cookie.contains(code), "{cookie}");
+    assert_eq!(cookie.ends_with("; secure"), curl.origin().starts_with("https"));
+    format!("Cookie: {}", cookie.split(';').next().unwrap().replace("__secure-", "__Secure-"))
+}
+
+#[test]
+fn the_dashboard_deploys_guards_its_sessions_and_opens_without_a_quorum() {
+    with_nodes(3, |stage| {
+        load_image(stage);
+        stage.inside().enter();
+        let mut local = Local::start(stage);
+        let Some(browser) = Browser::start() else { return crate::skipped::skipped("needs chromium-driver") };
+        deploys_and_follows_in_a_browser(stage, &browser, &local.url());
+        drop(browser);
+
+        let (anonymous, code) = local.code();
+        let session = anonymous.header(&log_in(&anonymous, &code));
+        same_origin(&anonymous).post("/ui/login", &format!("code={code}")).expect(401, "already used");
+        refuses_foreign_requests(&anonymous, &session, 403);
+        shows_text_and_no_secrets(&session);
+        let mut stream = session.follow("/ui/apps?live=stream");
+        stream.find("event: parts");
+        same_origin(&session).post("/ui/logout", "").expect(200, "");
+        stream.find("event: logout");
+        session.get("/ui").expect(401, "Log in");
+
+        let mut stream = anonymous.header(&log_in(&anonymous, &local.code().1)).follow("/ui?live=stream");
+        stream.find("event: parts");
+        stage.ok_at("node-1", &["token", "revoke", &local.token_id]);
+        stream.find("event: logout");
+        servers_share_a_session_until_it_is_revoked(stage);
+        opens_without_a_quorum(stage);
+    });
+}
+
+fn deploys_and_follows_in_a_browser(stage: &Stage, browser: &Browser, url: &str) {
+    browser.open(url);
+    browser.sees("No apps yet");
+    browser.until("return location.hash === '' && document.cookie === ''");
+    browser.click("a[href='/ui/new']");
+    browser.fill("[name=image]", "shop:1");
+    browser.fill("[name=port]", "8080");
+    browser.until("return $('#connection').textContent === 'Live'");
+    browser.click("main form .primary");
+    browser.sees("Plan for shop v1");
+    assert!(!stage.ok_at("node-1", &["app", "ls"]).contains("shop"));
+    browser.click("dialog [type=submit]");
+    browser.sees("1 of 1 ready");
+
+    browser.until("window.kept = $('#filter'); kept.focus(); return true");
+    stage.ok_at("node-2", &["scale", "web=2", "-a", "shop"]);
+    browser.sees("2 of 2 ready");
+    browser.until("return document.activeElement === window.kept");
+
+    browser.click("a[href$='tab=logs']");
+    browser.sees(HTML);
+    browser.until("return $('#injected') === null");
+}
+
+fn refuses_foreign_requests(anonymous: &Curl, session: &Curl, wrong_host_status: u16) {
+    for path in ["/ui", "/ui/apps?live=stream", "/ui/do/scale?app=shop"] {
+        assert!(!anonymous.get(path).expect(401, "Log in").body.contains("shop"));
+    }
+    let stop = |curl: Curl| curl.post("/ui/do/stop?app=shop", "");
+    stop(same_origin(anonymous)).expect(401, "");
+    stop(session.clone()).expect(403, "origin");
+    for origin in ["null", "https://example.com", "http://127.0.0.1:1"] {
+        stop(session.header(&format!("Origin: {origin}"))).expect(403, "origin");
+    }
+    session.header("Sec-Fetch-Site: same-site").get("/ui").expect(403, "origin");
+    session.header("Host: rebound.example").get("/ui").expect(wrong_host_status, "");
+    // A GET only asks.
+    session.get("/ui/do/stop?app=shop").expect(200, "Stop shop");
+    let page = session.get("/ui/apps/shop").expect(200, "2 of 2 ready");
+    assert!(
+        page.head.contains("content-security-policy: default-src 'none'; script-src 'self';"),
+        "{}",
+        page.head
+    );
+    assert!(!page.head.contains("unsafe-") && page.head.contains("frame-ancestors 'none'"));
+}
+
+fn shows_text_and_no_secrets(session: &Curl) {
+    let post = |action: &str, fields: &[(&str, &str)]| {
+        let body = form_urlencoded::Serializer::new(String::new()).extend_pairs(fields).finish();
+        let reply = same_origin(session).post(&format!("/ui/do/{action}"), &body);
+        assert!(!reply.body.contains(SECRET), "{reply:?}");
+        reply
+    };
+    post("secret-set", &[("name", "key"), ("value", SECRET)]).expect(200, "version 1");
+    post("config-set", &[("app", "shop"), ("name", "NOTE"), ("value", HTML)]).expect(200, "Changed NOTE");
+    post("remove", &[("app", "shop"), ("confirm", "")]).expect(400, "type shop");
+    post("plan", &[("from", "repository"), ("url", "file:///srv/shop")]).expect(400, "must be an https");
+    let manifest = "app = 'shop'\nimage = 'shop:1'\nenv.KEY = { secret = 'key' }\nprocess.web.port = 8080";
+    let plan =
+        post("plan", &[("from", "manifest"), ("manifest", manifest)]).expect(200, "already exists").json();
+    let request = plan["html"].as_str().unwrap().split("name=\"request\" value=\"").nth(1).unwrap();
+    post("deploy", &[("request", request.split('"').next().unwrap())]).expect(200, "Deploying shop v2");
+    wait_for("the rollout", SOON, || {
+        let page = session.get("/ui/apps/shop").body;
+        (page.contains("<span>v2</span>") && !page.contains("Rollout of")).then_some(()).ok_or(page)
+    });
+    session.get("/ui/apps/shop?tab=config").expect(200, "&lt;img src=x id=injected&gt;").expect(200, "KEY");
+    for page in PAGES.into_iter().chain(["do/config-set?app=shop&name=KEY", "do/rollback?app=shop&release=1"])
+    {
+        let body = session.get(&format!("/ui/{page}")).expect(200, "nodectl ").body;
+        assert!(!body.contains(SECRET) && !body.contains(HTML), "{page}: {body}");
+    }
+}
+
+fn servers_share_a_session_until_it_is_revoked(stage: &Stage) {
+    let (anonymous, (id, secret)) = (Curl::of_node(stage, "node-1"), token(stage, &["--kind", "operator"]));
+    // Otherwise a browser's user could never get past the certificate warning.
+    let certificate =
+        || anonymous.with(&["-w", "%{certs}"]).get("/ui/login").expect(200, "BEGIN CERTIFICATE").body;
+    assert_eq!(certificate(), certificate());
+    let metrics = token(stage, &["--kind", "metrics"]).1;
+    same_origin(&anonymous).post("/ui/login", &format!("code={metrics}")).expect(401, "operator token");
+    let cookie = log_in(&anonymous, &secret);
+    let session = anonymous.header(&cookie);
+    refuses_foreign_requests(&anonymous, &session, 401);
+    session.get("/api/v1/Apps/List").expect(401, "a token is required");
+    anonymous.header(&cookie.replacen('.', ".1", 1)).get("/ui").expect(401, "Log in");
+
+    // As through a worker, which relays each connection to any server.
+    let elsewhere = session.with(&["--connect-to", &format!("::{}:7400", stage.addresses()["node-2"])]);
+    wait_for("node-2 to know the token", SOON, || {
+        (elsewhere.get("/ui").status == 200).then_some(()).ok_or(String::new())
+    });
+    let mut stream = elsewhere.follow("/ui/apps/shop?tab=logs&live=stream");
+    stream.find(HTML);
+    stage.ok_at("node-1", &["token", "revoke", &id]);
+    stream.find("event: logout");
+    stream.ends();
+    session.get("/ui").expect(401, "Log in");
+}
+
+fn opens_without_a_quorum(stage: &Stage) {
+    let (mut local, secret) = (Local::start(stage), token(stage, &["--kind", "operator"]).1);
+    stage.chaos("kill node-2");
+    stage.chaos("kill node-3");
+    for (anonymous, code) in [local.code(), (Curl::of_node(stage, "node-1"), secret)] {
+        let session = anonymous.header(&log_in(&anonymous, &code));
+        wait_for("the stale notice", SOON, || {
+            let page = session.get("/ui").expect(200, "").body;
+            (page.contains("id=\"stale\"") && page.contains("1 of 3 nodes up")).then_some(()).ok_or(page)
+        });
+        session.get("/ui/apps/shop?tab=config").expect(200, "id=\"stale\"").expect(200, "NOTE");
+        session.get("/ui/apps/shop?tab=releases").expect(200, "Changes from v1 to v2");
+    }
+}
