@@ -1,4 +1,4 @@
-//! What the node says of itself while it runs: warnings and transitions on standard error, more with
+//! Logs warnings and transitions to standard error, and more with
 //! `NODECTL_LOG=debug` (the syntax of tracing's `EnvFilter`).
 
 pub mod figures;
@@ -6,11 +6,13 @@ pub mod figures;
 use std::io::IsTerminal;
 use tracing_subscriber::EnvFilter;
 
-/// Starts logging for this process, without what the libraries of the store say of
-/// what the node itself tells better; a second call changes nothing.
+/// Warnings, and the transitions of the node. It reports the errors of openraft and sled itself.
+const DEFAULT_FILTER: &str = "warn,nodectl::node=info,nodectl::cluster=info,nodectl::host=info,\
+    nodectl::background=info,nodectl::raft=info,openraft=off,sled=off";
+
+/// Starts logging for this process. A second call changes nothing.
 pub fn start() {
-    let quiet = || EnvFilter::new("warn,nodectl::node=info,nodectl::raft=info,openraft=off,sled=off");
-    let filter = EnvFilter::try_from_env("NODECTL_LOG").unwrap_or_else(|_| quiet());
+    let filter = EnvFilter::try_from_env("NODECTL_LOG").unwrap_or_else(|_| EnvFilter::new(DEFAULT_FILTER));
     let colours = std::io::stderr().is_terminal();
     let _ = tracing_subscriber::fmt()
         .with_env_filter(filter)
