@@ -80,9 +80,7 @@ pub fn allowed(service: &str, method: &str) -> &'static [CallerKind] {
         ("nodectl.v1.VolumeData" | "nodectl.v1.Rebalancer", _) => PEOPLE,
         // Servers forward these calls to the one that runs the task.
         ("nodectl.v1.Tasks", _) => &[CallerKind::Local, CallerKind::Operator, CallerKind::Server],
-        ("nodectl.v1.Jobs" | "nodectl.v1.Uptests" | "nodectl.v1.Alerts", _) => PEOPLE,
-        // Servers forward these calls to the leader.
-        ("nodectl.v1.Usage", _) => &[CallerKind::Local, CallerKind::Operator, CallerKind::Server],
+        ("nodectl.v1.Jobs" | "nodectl.v1.Uptests" | "nodectl.v1.Usage" | "nodectl.v1.Alerts", _) => PEOPLE,
         ("nodectl.v1.Raft", _) => SERVERS,
         // What a node has: logs, commands in its instances.
         ("nodectl.v1.Machine", _) => SERVERS,

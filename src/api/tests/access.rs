@@ -33,7 +33,7 @@ fn expected(service: &str, method: &str) -> BTreeSet<CallerKind> {
         }
         "Access" => [CallerKind::Stranger].into(),
         "Tasks" | "Upgrades" => [CallerKind::Local, CallerKind::Operator, CallerKind::Server].into(),
-        "VolumeData" | "Rebalancer" | "Routing" => people,
+        "VolumeData" | "Rebalancer" | "Routing" | "Jobs" | "Uptests" | "Usage" | "Alerts" => people,
         "Raft" | "Machine" => [CallerKind::Server].into(),
         "Agents" if method == "Ages" => [CallerKind::Server].into(),
         "Blobs" if matches!(method, "Keep" | "Collect") => [CallerKind::Server].into(),

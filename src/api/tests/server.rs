@@ -46,6 +46,7 @@ async fn reflection_lists_the_public_services_and_their_files_in_both_versions()
                 [
                     "grpc.health.v1.Health",
                     "grpc.reflection.v1.ServerReflection",
+                    "nodectl.v1.Alerts",
                     "nodectl.v1.Apps",
                     "nodectl.v1.Cluster",
                     "nodectl.v1.Config",
@@ -53,6 +54,7 @@ async fn reflection_lists_the_public_services_and_their_files_in_both_versions()
                     "nodectl.v1.Images",
                     "nodectl.v1.Ingress",
                     "nodectl.v1.Instances",
+                    "nodectl.v1.Jobs",
                     "nodectl.v1.Nodes",
                     "nodectl.v1.Rebalancer",
                     "nodectl.v1.Registry",
@@ -62,6 +64,8 @@ async fn reflection_lists_the_public_services_and_their_files_in_both_versions()
                     "nodectl.v1.Tasks",
                     "nodectl.v1.Tokens",
                     "nodectl.v1.Upgrades",
+                    "nodectl.v1.Uptests",
+                    "nodectl.v1.Usage",
                     "nodectl.v1.VolumeData",
                     "nodectl.v1.Volumes",
                 ]
