@@ -67,6 +67,7 @@ pub(super) fn app(status: &v1::AppStatus) -> State {
         _ if rollout(status).is_some() => (Tone::Changing, "deploying"),
         _ if status.release.is_none() && has_failed => (Tone::Failed, "failed"),
         _ if status.release.is_none() => (Tone::Stopped, "no release"),
+        _ if status.processes.is_empty() => (Tone::Ready, "jobs only"),
         _ if wanted == 0 && status.processes.iter().any(|it| it.count_from == "autoscale") => {
             (Tone::Stopped, "asleep")
         }

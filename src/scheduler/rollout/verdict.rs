@@ -39,9 +39,11 @@ pub(in crate::scheduler) fn verdict(
     if is_done(ctx, goal, deployment, processes) {
         let ready = processes.iter().filter(|p| p.spec.is_some_and(|spec| !spec.once));
         let counts: Vec<String> = ready.map(|p| format!("{} {}/{}", p.name, p.wanted, p.wanted)).collect();
+        let counts =
+            if counts.is_empty() { "no long-running processes".to_owned() } else { counts.join(", ") };
         return Some(End {
             status: DeploymentStatus::Done,
-            message: format!("ready: {}{}", counts.join(", "), tell_trial(deployment)),
+            message: format!("ready: {counts}{}", tell_trial(deployment)),
         });
     }
     let message = failing(ctx, goal, deployment)?;
