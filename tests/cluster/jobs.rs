@@ -116,6 +116,7 @@ fn an_app_of_jobs_runs_actions_backfills_stops_and_reports_a_lost_run() {
 }
 
 #[test]
+#[ignore = "long: just test-full"]
 fn jobs_run_on_workers_and_keep_their_schedule_when_the_leader_dies() {
     with_nodes(6, |stage| {
         stage.wait_for_voters(5);
