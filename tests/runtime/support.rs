@@ -37,7 +37,8 @@ impl Host {
 
     pub async fn with(wiring: Arc<dyn Wiring>) -> Self {
         static NEXT: AtomicU32 = AtomicU32::new(0);
-        let tag = format!("t{}x{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
+        // Leftovers are found by substring, so no tag may be a prefix of another.
+        let tag = format!("t{}x{:03}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
         let dir = tempfile::tempdir().expect("tempdir");
         lay_out_busybox(&dir.path().join("layer"));
         let config = Config {
