@@ -148,7 +148,11 @@ impl Machine {
             Some(Said::Failed(why)) => anyhow::bail!("could not make the machine {}: {why}", self.name),
             other => anyhow::bail!("could not make the machine {}: it said {other:?}", self.name),
         };
-        let cable = self.next_cable();
+        // Sockets that are still closing keep a dead machine's namespace alive. Their packets carry this
+        // machine's MAC address, and would draw its traffic to the old port of the switch.
+        wires::unplug(&self.cable()).with_context(|| format!("could not disconnect {}", self.name))?;
+        self.now().cables += 1;
+        let cable = self.cable();
         wires::plug(SWITCH, &cable, init, self.address, PREFIX_LEN)
             .with_context(|| format!("could not connect {}", self.name))?;
         for (peer, how) in self.now().cuts.clone() {
@@ -198,10 +202,9 @@ impl Machine {
         Ok(())
     }
 
-    fn next_cable(&self) -> String {
-        let mut now = self.now();
-        now.cables += 1;
-        format!("st{}x{}", self.address.octets()[3], now.cables)
+    /// The name of the latest cable.
+    fn cable(&self) -> String {
+        format!("st{}x{}", self.address.octets()[3], self.now().cables)
     }
 
     /// The machine dies: process 1 is killed, and the kernel kills all the rest.

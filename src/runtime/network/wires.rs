@@ -68,6 +68,11 @@ pub fn plug(switch: &str, cable: &str, pid: i32, address: Ipv4Addr, prefix_len: 
     links::wait_until(&mut socket, cable, |link| link.is_forwarding)
 }
 
+/// Removes a cable, if it still exists.
+pub(crate) fn unplug(cable: &str) -> io::Result<()> {
+    links::delete(&mut Socket::route()?, cable)
+}
+
 /// From now on what the machine of process `pid` sends to `peer` is lost. The other direction is
 /// a cut of its own.
 ///
