@@ -278,6 +278,8 @@ pub async fn join(choice: &Choice, address: SocketAddr, token: &Token) -> anyhow
 
 /// How long a server that lets go in the middle of it is asked again.
 const ASK_FOR: Duration = Duration::from_secs(20);
+/// Covers an election and the probes of the joining node's ports.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Asks until there is an answer: the servers take a request that they have seen for the same.
 async fn ask_to_join(
@@ -296,7 +298,13 @@ async fn ask_to_join(
             }
             Err(error) => return Err(error.into()),
         };
-        let status = match v1::access_client::AccessClient::new(channel).join(asked.clone()).await {
+        let mut client = v1::access_client::AccessClient::new(channel);
+        let Ok(reply) = tokio::time::timeout(REPLY_TIMEOUT, client.join(asked.clone())).await else {
+            bail!(
+                "{address} did not reply within {REPLY_TIMEOUT:?}: check the network and `nodectl node ls`"
+            );
+        };
+        let status = match reply {
             Ok(joined) => return Ok((joined.into_inner(), pinned)),
             Err(status) => status,
         };
