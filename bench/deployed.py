@@ -31,7 +31,10 @@ import common
 
 HOST = "site.localhost"
 LARGE_BYTES = 4_000_000
+ROUTES_PER_APP = 200
 WORKERS = len(os.sched_getaffinity(0))
+
+Client = Callable[..., str]
 
 NGINX = """
 daemon off; worker_processes {workers}; pid {folder}/nginx.pid;
@@ -202,7 +205,7 @@ def daemon(*command: str) -> Iterator[int]:
 
 
 @contextlib.contextmanager
-def start_proxies() -> Iterator[list[Proxy]]:
+def start_proxies() -> Iterator[tuple[Client, list[Proxy]]]:
     with contextlib.ExitStack() as stack:
         folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="bench-"))
         stack.enter_context(contextlib.chdir(folder))
@@ -232,7 +235,7 @@ def start_proxies() -> Iterator[list[Proxy]]:
             Proxy("HAProxy", haproxy, 8082, 8445),
         ]
         common.until("all proxies serve HTTPS", lambda: all(map(has_certificate, proxies)), 20)
-        yield proxies
+        yield client, proxies
 
 
 def report(title: str, rounds: list[list[float]]) -> None:
@@ -241,18 +244,36 @@ def report(title: str, rounds: list[list[float]]) -> None:
     print(f"| {title} | {medians} | {statistics.median(ratios):.2f} ({min(ratios):.2f}–{max(ratios):.2f}) |", flush=True)
 
 
+def add_routes(client: Client, first: int, count: int) -> None:
+    """Deploys apps without instances that have `count` host routes in all."""
+    for start in range(first, first + count, ROUTES_PER_APP):
+        numbers = range(start, min(start + ROUTES_PER_APP, first + count))
+        routes = "".join(f'[[route]]\nhost = "h{number}.example.com"\n' for number in numbers)
+        manifest = f'app = "routes-{start}"\nimage = "site"\n[process.web]\ncount = 0\n{routes}'
+        Path("routes.toml").write_text(manifest)
+        client("deploy", "-f", "routes.toml")
+
+
+def compare_table_sizes(client: Client, proxies: list[Proxy], rounds: int, seconds: int) -> None:
+    """Only nodectl's table grows. nginx's unchanged cost shows whether the machine drifted."""
+    for first, count in ((0, 10), (10, 9990)):
+        add_routes(client, first, count)
+        costs = [[cost(proxy, http1, seconds) for proxy in proxies] for _ in range(rounds)]
+        report(f"HTTP/1.1 with {first + count:,} routes in nodectl, µs per request", costs)
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--seconds", type=int, default=1, help="length of one measurement")
     parser.add_argument("--connections", type=int, default=1000, help="idle TLS connections")
-    parser.add_argument("--only", nargs="+", choices=["idle", *LOADS], default=["idle", *LOADS])
+    parser.add_argument("--only", nargs="+", choices=["idle", *LOADS, "routes"], default=["idle", *LOADS, "routes"])
     args = parser.parse_args()
     common.need("nginx", "haproxy", "wrk", "h2load", "openssl", "ss", "pgrep")
     common.own_network()
     open_files = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (open_files, open_files))
-    with start_proxies() as proxies:
+    with start_proxies() as (client, proxies):
         print(f"{common.machine()}\n\n| | {' | '.join(proxy.name for proxy in proxies)} | nodectl / nginx |")
         print("|---|---|---|---|---|")
         # First, because freed memory that an allocator keeps would hide the growth.
@@ -261,6 +282,8 @@ def main() -> None:
         for title, load in (LOADS[name] for name in args.only if name in LOADS):
             rounds = [[cost(proxy, load, args.seconds) for proxy in proxies] for _ in range(args.rounds)]
             report(title, rounds)
+        if "routes" in args.only:
+            compare_table_sizes(client, proxies, args.rounds, args.seconds)
 
 
 if __name__ == "__main__":
