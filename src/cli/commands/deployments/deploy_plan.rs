@@ -81,7 +81,7 @@ fn ask(question: &str) -> io::Result<bool> {
     Ok(matches!(answer.trim().to_ascii_lowercase().as_str(), "y" | "yes"))
 }
 
-/// What becomes of the app, in a line.
+/// Summarizes a plan in one line.
 pub fn headline(reply: &PlanReply) -> String {
     let PlanReply { app, release, reused, compared_with, .. } = reply;
     match (compared_with, reused) {

@@ -15,7 +15,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// What is said of a node when it is enrolled.
+/// The flags that describe a new node.
 #[derive(Args, Debug)]
 pub struct MemberArguments {
     /// Zone (failure domain) of the node
