@@ -11,6 +11,7 @@
 //! `ClusterState::apply` to say. Watches read views of the state as their clients take them:
 //! a slow client skips views, it never queues them. Start with `public/workloads/apps.rs`.
 
+mod auth;
 mod host;
 mod http;
 mod listen;
@@ -115,6 +116,7 @@ struct Api {
     projections: peer::projection::Projections,
     node: Option<NodeId>,
     dialer: Option<Dialer>,
+    audit: public::audit::Recorder,
     /// Places for strangers who present tokens.
     strangers: Arc<Semaphore>,
     /// Cancelled when the server stops: watches end then, so that they don't hold it up.
@@ -158,6 +160,7 @@ pub fn routes(deps: Deps, stopping: CancellationToken) -> Result<Routes, ServeEr
     let deps_host = deps.machine;
     let tasks = deps_host.create_task_runner().map(Arc::new);
     let api = Api {
+        audit: public::audit::Recorder::spawn(deps.store.clone(), &stopping),
         store: deps.store,
         host: deps.host,
         uploads: Arc::new(uploads),
@@ -219,6 +222,9 @@ pub fn routes(deps: Deps, stopping: CancellationToken) -> Result<Routes, ServeEr
         .add_service(bounded!(v1::uptests_server::UptestsServer<Api>))
         .add_service(bounded!(v1::usage_server::UsageServer<Api>))
         .add_service(bounded!(v1::alerts_server::AlertsServer<Api>))
+        .add_service(bounded!(v1::tenants_server::TenantsServer<Api>))
+        .add_service(bounded!(v1::audit_server::AuditServer<Api>))
+        .add_service(bounded!(v1::network_server::NetworkServer<Api>))
         .add_service(bounded_machine)
         .add_service(health)
         .add_service(reflection().build_v1().expect("the descriptors are our own, checked by the build"))
@@ -280,6 +286,9 @@ const PUBLIC_SERVICES: &[&str] = &[
     "nodectl.v1.Uptests",
     "nodectl.v1.Usage",
     "nodectl.v1.Alerts",
+    "nodectl.v1.Tenants",
+    "nodectl.v1.Audit",
+    "nodectl.v1.Network",
     "nodectl.v1.Upgrades",
     "grpc.health.v1.Health",
     "grpc.reflection.v1.ServerReflection",

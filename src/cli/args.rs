@@ -97,6 +97,27 @@ pub enum Verb {
     /// Manage join, login and metrics tokens
     #[command(subcommand)]
     Token(TokenVerb),
+    /// Manage tenants, their quotas and invitations
+    #[command(subcommand)]
+    Tenant(super::commands::teams::tenant::TenantVerb),
+    /// List and remove users, and change their roles
+    #[command(subcommand)]
+    User(super::commands::teams::user::UserVerb),
+    /// Show who changed what, when and from where
+    Audit(super::commands::teams::audit::AuditArguments),
+    /// Control which apps may connect to each other and to outside networks
+    #[command(subcommand)]
+    Network(super::commands::routing::network::NetworkVerb),
+    /// Deploy a directory of manifests in dependency order
+    Apply(super::commands::deployments::apply::ApplyArguments),
+    /// Check manifests without a cluster
+    Validate(super::commands::deployments::validate::ValidateArguments),
+    /// List and switch between the clusters that you are logged in to
+    #[command(subcommand)]
+    Context(super::commands::regions::context::ContextVerb),
+    /// Deploy one image through several environments
+    #[command(subcommand)]
+    Pipeline(super::commands::regions::pipeline::PipelineVerb),
     /// Deploy an app from a directory, a manifest or an image
     #[command(
         long_about = "Deploy an app and follow its rollout to the end.\n\nIf DIR has a nodectl.toml, \

@@ -10,7 +10,7 @@ const GROUPS: &[(&str, &[&str])] = &[
         "Deploy",
         &[
             "deploy", "plan", "releases", "rollback", "promote", "pause", "resume", "abort", "traffic",
-            "import", "git", "key",
+            "apply", "validate", "pipeline", "import", "git", "key",
         ],
     ),
     (
@@ -33,7 +33,7 @@ const GROUPS: &[(&str, &[&str])] = &[
             "doctor",
         ],
     ),
-    ("Networking", &["route", "cert", "ingress"]),
+    ("Networking", &["route", "cert", "ingress", "network"]),
     ("Images", &["build", "image", "registry"]),
     (
         "Manage the cluster",
@@ -51,6 +51,7 @@ const GROUPS: &[(&str, &[&str])] = &[
             "upgrade",
         ],
     ),
+    ("Teams and regions", &["tenant", "user", "audit", "context"]),
     ("Backup and recovery", &["backup", "restore", "recover"]),
     ("Local development", &["dev", "chaos"]),
 ];

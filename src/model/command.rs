@@ -206,6 +206,8 @@ pub enum Action {
     },
     /// Changes several cluster settings atomically.
     ChangeSettings(Vec<SettingChange>),
+    ChangeTenant(super::tenant::change::TenantChange),
+    Audit(super::audit::AuditBatch),
     /// Changes settings and emits events, or does neither.
     Record {
         changes: Vec<SettingChange>,

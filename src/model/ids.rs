@@ -59,7 +59,7 @@ macro_rules! label {
 }
 
 label!(
-    /// Who owns apps; `default` until tenants exist.
+    /// A team's namespace for apps, images, config and secrets.
     TenantName, "tenant");
 label!(
     /// What the user names.
@@ -81,9 +81,20 @@ label!(
     ConfigSetName, "config set");
 
 impl TenantName {
-    /// The tenant of everything until tenants are a feature.
+    /// The tenant that always exists, and that administrators act in unless they name another.
     pub fn default_tenant() -> Self {
         Self("default".into())
+    }
+
+    pub(crate) fn is_default(&self) -> bool {
+        self.as_str() == "default"
+    }
+}
+
+impl AppName {
+    /// Sorts before every valid name: the start of a range.
+    pub(in crate::model) fn lowest() -> Self {
+        Self("".into())
     }
 }
 
@@ -94,6 +105,14 @@ pub struct AppKey {
     pub app: AppName,
 }
 
+impl AppKey {
+    /// The name that is unique in the cluster: `shop` in the default tenant, else `billing/shop`.
+    pub(crate) fn qualified(&self) -> String {
+        if self.tenant.is_default() { self.app.to_string() } else { format!("{}/{}", self.tenant, self.app) }
+    }
+}
+
+/// The name within the tenant.
 impl fmt::Display for AppKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.app)

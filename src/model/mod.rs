@@ -4,6 +4,7 @@
 
 pub mod app;
 mod apply;
+pub(crate) mod audit;
 pub mod cluster;
 pub mod command;
 pub mod edge;
@@ -21,6 +22,7 @@ pub mod routes;
 pub mod state;
 pub mod syntax;
 pub(crate) mod task; // one-off commands and builds
+pub(crate) mod tenant;
 pub mod time;
 
 pub use apply::configs::{Configured, Missing};

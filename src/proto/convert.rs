@@ -9,6 +9,7 @@
 
 mod alert;
 mod app;
+mod audit;
 mod autoscale;
 mod command;
 mod config;
@@ -18,12 +19,14 @@ mod instance;
 mod job;
 pub(crate) mod maintenance;
 pub(crate) mod members;
+mod network;
 mod node;
 mod outcome;
 mod placement;
 pub mod routes;
 pub mod secret;
 pub(crate) mod settings;
+pub(crate) mod tenant;
 #[cfg(test)]
 mod tests;
 pub mod trial;

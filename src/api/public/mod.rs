@@ -1,16 +1,19 @@
 //! The services that operators call, grouped by subject.
 
 pub(super) mod alerts;
+pub(super) mod audit;
 pub(super) mod cluster;
 pub(super) mod distribution;
 pub(super) mod git;
 pub(super) mod images;
 pub(super) mod ingress;
 pub(super) mod jobs;
+pub(super) mod network;
 pub(super) mod prefetch;
 pub(super) mod registry;
 pub(super) mod routing;
 pub(super) mod tasks;
+pub(super) mod tenants;
 pub(super) mod upload;
 pub(super) mod uptests;
 pub(super) mod usage;

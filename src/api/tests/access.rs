@@ -101,6 +101,7 @@ async fn world() -> World {
         expires_at: None,
         uses_left: None,
         used: 0,
+        grant: None,
     };
     store.apply("test", Action::CreateToken(token)).unwrap();
     let login = Action::Login { token: "t".into(), secret_hash: [1; 32], operator: 3, name: "ann".into() };
@@ -309,6 +310,7 @@ async fn metrics_are_for_people_and_for_who_shows_a_token_for_them() {
             expires_at: expires_ms.map(crate::model::time::Timestamp::from_unix_ms),
             uses_left: None,
             used: 0,
+            grant: None,
         };
         world.store.apply("test", Action::CreateToken(token)).unwrap();
         written.reveal()

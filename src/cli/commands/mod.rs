@@ -6,5 +6,7 @@ pub(super) mod deployments;
 pub(super) mod images;
 pub(super) mod monitoring;
 pub(super) mod nodes;
+pub(super) mod regions;
 pub(super) mod routing;
+pub(super) mod teams;
 pub(super) mod version;

@@ -8,6 +8,7 @@ pub mod config;
 mod container;
 pub mod describe;
 pub mod job;
+pub mod network;
 pub mod placement;
 pub mod secret;
 pub mod uptest;
@@ -113,6 +114,7 @@ pub struct AppSpec {
     pub tcp: Vec<TcpSpec>,
     pub jobs: Vec<job::JobSpec>,
     pub alerts: Option<alert::AlertSpec>,
+    pub network: network::NetworkSpec,
 }
 
 impl AppSpec {

@@ -16,6 +16,7 @@ pub(super) mod volumes;
 
 use super::app::{App, DeploymentStatus};
 use super::cluster::node::{Node, NodeStatus};
+use super::cluster::settings::SettingChange;
 use super::command::{Action, Command, NodeFacts, Outcome, Rejection, Reply, Touched};
 use super::event::{Event, EventKind};
 use super::ids::{AppKey, NodeId, ProcessName};
@@ -163,9 +164,13 @@ impl ClusterState {
             Action::RemoveSecret { id } => self.remove_secret(fx, id),
             Action::Reseal { items } => self.reseal(fx, items),
             Action::ChangeSettings(changes) => {
-                self.change_settings(changes).inspect(|_| self.touch_domain_users(fx, changes))
+                self.change_settings(changes).inspect(|_| self.touch_setting_users(fx, changes))
             }
-            Action::Record { changes, notices } => self.record(fx, changes, notices),
+            Action::Record { changes, notices } => {
+                self.record(fx, changes, notices).inspect(|_| self.touch_setting_users(fx, changes))
+            }
+            Action::ChangeTenant(change) => self.change_tenant(fx, change),
+            Action::Audit(batch) => self.append_audit(batch),
             Action::SetImage { tenant, name, image } => {
                 fx.event(
                     EventKind::ImageChanged,
@@ -202,6 +207,11 @@ impl ClusterState {
                 Ok(Reply::Done)
             }
         }
+    }
+
+    fn touch_setting_users(&self, fx: &mut Effects<'_>, changes: &[SettingChange]) {
+        self.touch_domain_users(fx, changes);
+        self.touch_policy_users(fx, changes);
     }
 
     fn init_cluster(

@@ -218,6 +218,7 @@ fn read(top: &Section<'_>, file: &str) -> Option<Manifest> {
         tcp,
         jobs: Vec::new(),
         alerts: alert::read(top),
+        network: Default::default(),
     };
     job::read(top, &mut spec, &mut notes);
     site::read_spa(top, &mut spec);

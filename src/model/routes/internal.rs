@@ -1,7 +1,7 @@
 //! Internal app addresses and their services. An address is the same on every node and stable for
 //! the app's lifetime. Pure; the proxy and `discovery` serve them.
 
-use super::super::ids::ProcessName;
+use super::super::ids::{AppKey, ProcessName};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -70,6 +70,11 @@ pub fn parse_host(host: &str) -> Option<(Option<&str>, &str)> {
     };
     let is_label = |text: &str| !text.is_empty() && !text.contains('.');
     (is_label(app) && process.is_none_or(is_label)).then_some((process, app))
+}
+
+/// The name at which containers of any tenant reach an app.
+pub(crate) fn qualified_host(key: &AppKey) -> String {
+    format!("{}.{}.tenant.{DOMAIN}", key.app, key.tenant)
 }
 
 #[cfg(test)]

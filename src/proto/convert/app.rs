@@ -140,6 +140,7 @@ impl From<&AppSpec> for v1::AppSpec {
             tcp: spec.tcp.iter().map(Into::into).collect(),
             jobs: spec.jobs.iter().map(Into::into).collect(),
             alerts: spec.alerts.as_ref().map(Into::into),
+            network: (spec.network != Default::default()).then(|| (&spec.network).into()),
         }
     }
 }
@@ -162,7 +163,8 @@ impl TryFrom<v1::AppSpec> for AppSpec {
         let secrets = refs_from_wire(spec.secrets)?;
         let jobs = list(spec.jobs, "jobs")?;
         let alerts = spec.alerts.map(TryInto::try_into).transpose().within("alerts")?;
-        Ok(AppSpec { processes, routes, env: spec.env, secrets, config, deploy, tcp, jobs, alerts })
+        let network = spec.network.map(TryInto::try_into).transpose().within("network")?.unwrap_or_default();
+        Ok(AppSpec { processes, routes, env: spec.env, secrets, config, deploy, tcp, jobs, alerts, network })
     }
 }
 

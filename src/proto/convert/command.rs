@@ -131,6 +131,8 @@ fn action_to_wire(action: &Action) -> Wire {
         Action::CancelDeployment { app } => {
             Wire::CancelDeployment(v1::CancelDeployment { app: Some(app.into()) })
         }
+        Action::ChangeTenant(change) => Wire::ChangeTenant(change.into()),
+        Action::Audit(batch) => Wire::Audit(batch.into()),
         Action::Autoscale(decisions) => {
             Wire::Autoscale(v1::ScalingDecisions { decisions: decisions.iter().map(Into::into).collect() })
         }
@@ -295,6 +297,8 @@ fn action_from_wire(action: Wire) -> Result<Action, Error> {
         Wire::CancelDeployment(a) => {
             Action::CancelDeployment { app: required(a.app, "cancel_deployment.app")? }
         }
+        Wire::ChangeTenant(a) => Action::ChangeTenant(a.try_into().within("change_tenant")?),
+        Wire::Audit(a) => Action::Audit(a.try_into().within("audit")?),
         Wire::Autoscale(a) => Action::Autoscale(list(a.decisions, "autoscale.decisions")?),
         Wire::ResumeAutoscaling(a) => resume_from_wire(a).within("resume_autoscaling")?,
         Wire::Promote(a) => Action::Promote { app: required(a.app, "promote.app")? },

@@ -1,6 +1,6 @@
 //! Protobuf conversions for tokens, operators and requested roles.
 
-use super::{Error, hex_u128, ms, timestamp};
+use super::{Error, Within, hex_u128, list, ms, timestamp};
 use crate::model::cluster::members::{Operator, RequestedRole, Timing, Token, TokenKind};
 use crate::proto::v1;
 
@@ -15,6 +15,7 @@ impl From<&Token> for v1::Token {
             expires_at_ms: token.expires_at.map(ms),
             uses_left: token.uses_left,
             used: token.used,
+            grant: token.grant.as_ref().map(Into::into),
         }
     }
 }
@@ -31,6 +32,7 @@ impl TryFrom<v1::Token> for Token {
             expires_at: token.expires_at_ms.map(timestamp),
             uses_left: token.uses_left,
             used: token.used,
+            grant: token.grant.map(TryInto::try_into).transpose().within("grant")?,
         })
     }
 }
@@ -69,6 +71,10 @@ impl From<&Operator> for v1::Operator {
             name: operator.name.clone(),
             token_id: operator.token.clone(),
             created_at_ms: ms(operator.created_at),
+            memberships: operator
+                .memberships
+                .as_ref()
+                .map(|all| v1::Memberships { items: all.iter().map(Into::into).collect() }),
         }
     }
 }
@@ -81,6 +87,7 @@ impl TryFrom<v1::Operator> for Operator {
             name: operator.name,
             token: operator.token_id,
             created_at: timestamp(operator.created_at_ms),
+            memberships: operator.memberships.map(|all| list(all.items, "memberships")).transpose()?,
         })
     }
 }

@@ -435,6 +435,7 @@ fn spec() -> impl Strategy<Value = AppSpec> {
             tcp,
             jobs: Vec::new(),
             alerts: None,
+            network: Default::default(),
         })
 }
 
@@ -673,6 +674,7 @@ fn token() -> impl Strategy<Value = Token> {
             expires_at,
             uses_left,
             used,
+            grant: None,
         },
     )
 }

@@ -109,6 +109,7 @@ impl Spec {
             tcp: vec![],
             jobs: Vec::new(),
             alerts: None,
+            network: Default::default(),
         }
     }
 }

@@ -414,6 +414,7 @@ impl Script {
                 tcp: vec![],
                 jobs: Vec::new(),
                 alerts: None,
+                network: Default::default(),
             },
             force,
         );

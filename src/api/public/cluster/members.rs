@@ -211,6 +211,7 @@ impl Api {
             expires_at: life.map(|life| self.store.now().saturating_add(life)),
             uses_left: message.uses,
             used: 0,
+            grant: None,
         };
         self.store.propose(&self.by(), Action::CreateToken(record.clone())).await?;
         // Told from what was proposed: it is made, though this node's own store may fail just now and

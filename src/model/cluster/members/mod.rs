@@ -9,6 +9,7 @@ use crate::model::event::EventKind;
 use crate::model::ids::{NodeId, NodeName, ProcessKey, RaftId};
 use crate::model::resources::Resources;
 use crate::model::state::ClusterState;
+use crate::model::tenant::rights::{Grant, Membership};
 use crate::model::time::Timestamp;
 use std::sync::Arc;
 
@@ -53,6 +54,8 @@ pub struct Token {
     /// `None`: any number.
     pub uses_left: Option<u32>,
     pub used: u32,
+    /// Limits an operator or push token to one tenant. `None` is the whole cluster.
+    pub grant: Option<Grant>,
 }
 
 /// A person who logged in, or a program.
@@ -64,6 +67,8 @@ pub struct Operator {
     /// Of the token that it came with; revoked with it.
     pub token: String,
     pub created_at: Timestamp,
+    /// `None` for an administrator.
+    pub memberships: Option<Vec<Membership>>,
 }
 
 /// The role that a joining node asks for.
@@ -300,9 +305,17 @@ impl ClusterState {
         if self.operators.contains_key(&operator) {
             return Err(Rejection::Conflict("an operator with this id has logged in already".into()));
         }
+        let grant = self.tokens.get(token).and_then(|token| token.grant.clone());
         self.use_token(token, secret_hash, &[TokenKind::Operator])?;
         let created_at = fx.command.at;
-        let made = Operator { id: operator, name: name.to_owned(), token: token.to_owned(), created_at };
+        let memberships = grant.map(|grant| vec![Membership { grant, token: token.to_owned() }]);
+        let made = Operator {
+            id: operator,
+            name: name.to_owned(),
+            token: token.to_owned(),
+            created_at,
+            memberships,
+        };
         self.operators.insert(operator, Arc::new(made));
         fx.event(
             EventKind::AccessChanged,

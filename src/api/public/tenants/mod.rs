@@ -1,0 +1,10 @@
+//! Manages tenants, quotas and users.
+
+use crate::api::Api;
+use crate::api::auth::Rules;
+use crate::proto::v1;
+
+pub(in crate::api) const RULES: Rules = &[];
+
+#[tonic::async_trait]
+impl v1::tenants_server::Tenants for Api {}

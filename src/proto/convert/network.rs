@@ -1,0 +1,46 @@
+//! Protobuf conversions for an app's dependencies and connection limits.
+
+use super::{Error, list, name};
+use crate::model::app::network::{Dependency, NetworkSpec};
+use crate::model::ids::{AppName, TenantName};
+use crate::proto::v1;
+
+impl From<&NetworkSpec> for v1::NetworkSpec {
+    fn from(spec: &NetworkSpec) -> Self {
+        Self {
+            depends_on: spec.depends_on.iter().map(Into::into).collect(),
+            declared_callers_only: spec.declared_callers_only,
+            egress: spec
+                .egress
+                .as_ref()
+                .map(|groups| v1::EgressSpec { groups: groups.iter().cloned().collect() }),
+        }
+    }
+}
+
+impl TryFrom<v1::NetworkSpec> for NetworkSpec {
+    type Error = Error;
+    fn try_from(spec: v1::NetworkSpec) -> Result<Self, Error> {
+        Ok(Self {
+            depends_on: list(spec.depends_on, "depends_on")?,
+            declared_callers_only: spec.declared_callers_only,
+            egress: spec.egress.map(|egress| egress.groups.into_iter().collect()),
+        })
+    }
+}
+
+impl From<&Dependency> for v1::Dependency {
+    fn from(dependency: &Dependency) -> Self {
+        Self { tenant: dependency.tenant.as_ref().map(ToString::to_string), app: dependency.app.to_string() }
+    }
+}
+
+impl TryFrom<v1::Dependency> for Dependency {
+    type Error = Error;
+    fn try_from(dependency: v1::Dependency) -> Result<Self, Error> {
+        Ok(Self {
+            tenant: dependency.tenant.map(|tenant| name(TenantName::new(&tenant), "tenant")).transpose()?,
+            app: name(AppName::new(&dependency.app), "app")?,
+        })
+    }
+}

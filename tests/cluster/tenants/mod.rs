@@ -1,0 +1,10 @@
+//! Several teams in one cluster.
+
+mod access;
+mod audit;
+mod dependencies;
+mod egress;
+mod hosts;
+mod images;
+mod network;
+mod users;
