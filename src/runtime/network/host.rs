@@ -2,6 +2,7 @@
 //! container's veth. Each function does one step; `mod.rs` knows who is attached and in what
 //! order the steps go.
 
+use super::egress::{self, EgressLimits};
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
@@ -46,6 +47,8 @@ struct Redirects {
     served: Option<BTreeSet<SocketAddrV4>>,
     /// Likewise.
     members: Option<BTreeSet<Ipv4Addr>>,
+    /// Likewise.
+    egress: Option<EgressLimits>,
 }
 
 /// The tables as they should be.
@@ -100,7 +103,7 @@ impl Host {
             veth_prefix: format!("nv{}-", config.tag),
             allowed_gateway_ports: config.allowed_gateway_ports.clone(),
             people: config.people_ports.iter().copied().collect(),
-            inside: Mutex::new(Redirects { to: config.inside, served: None, members: None }),
+            inside: Mutex::new(Redirects { to: config.inside, ..Redirects::default() }),
             known_bridges: Mutex::default(),
         })
     }
@@ -168,6 +171,13 @@ impl Host {
             .map_err(kernel("write the other nodes' addresses"))
     }
 
+    pub fn set_egress(&self, limits: EgressLimits) -> Result<(), Error> {
+        let sets = egress::sets(Some(&limits));
+        self.inside().egress = Some(limits);
+        nft::refill_sets(&mut netfilter()?, Family::Inet, &self.table, &sets)
+            .map_err(kernel("update the firewall's egress limits"))
+    }
+
     fn known_bridges(&self) -> MutexGuard<'_, Option<BTreeSet<String>>> {
         self.known_bridges.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -184,6 +194,7 @@ impl Host {
             inside: inside.to,
             served: inside.served.as_ref(),
             members: inside.members.as_ref(),
+            egress: inside.egress.as_ref(),
             people: &self.people,
             other_bridges: other_bridges.clone(),
             slots,

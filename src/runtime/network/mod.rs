@@ -10,7 +10,7 @@
 //!  links    rtnetlink: bridge, veth, …      rules    the firewall as a value (pure)
 //!  netlink  framing, for links and nft      rule     one rule's matches and verdict
 //!  records  what survives kill -9           nft      tables of rules, as the kernel wants them
-//!                                           watch    hears of changes to the host's firewall
+//!  egress   limits on outside networks      watch    hears of changes to the host's firewall
 //! ```
 //!
 //! `wires`, and `slow` beside it, are for others: several machines of one host on a network of their
@@ -20,6 +20,7 @@
 //! work is done on short-lived plain threads: netlink answers at once, but takes the kernel's
 //! networking lock, which a removal elsewhere may hold for a while.
 
+mod egress;
 mod foreign;
 mod forwarding;
 mod host;
@@ -45,6 +46,7 @@ use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+pub(crate) use egress::EgressLimits;
 pub use foreign::Warning;
 use host::Host;
 use inside::Namespace;
@@ -322,6 +324,15 @@ impl Network {
     /// The kernel refuses the set; what was in it stays.
     pub async fn set_members(&self, members: BTreeSet<Ipv4Addr>) -> Result<(), Error> {
         self.with(move |shared| shared.write_set(|host| host.set_members(members))).await
+    }
+
+    /// Replaces the egress limits of all containers, also for their open connections. Until the first
+    /// call, the limits of the previous node process apply.
+    ///
+    /// # Errors
+    /// The kernel refuses the update; the previous limits stay.
+    pub(crate) async fn set_egress(&self, limits: EgressLimits) -> Result<(), Error> {
+        self.with(move |shared| shared.write_set(|host| host.set_egress(limits))).await
     }
 
     /// `None` while the key is not, or not wholly, attached.

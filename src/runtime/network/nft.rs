@@ -131,6 +131,12 @@ pub fn set_elements(
     transact(socket, refill(family, table, set, keys))
 }
 
+/// Replaces the elements of several sets in one transaction.
+pub fn refill_sets(socket: &mut Socket, family: Family, table: &str, sets: &[Set]) -> io::Result<()> {
+    let filled = sets.iter().filter_map(|set| Some(refill(family, table, set.name, set.elements.as_ref()?)));
+    transact(socket, filled.flatten().collect())
+}
+
 /// Deletes one element; it is no error if it, its set or its table is gone.
 pub fn delete_element(
     socket: &mut Socket,

@@ -115,6 +115,21 @@ impl Rule {
         self.load_bytes(address.0, address.1, 4, REGISTER).in_set(set)
     }
 
+    /// (source address, destination address under `mask`, `mask`) is in the set.
+    pub fn network_in_set(
+        self,
+        source: (Layer, u32),
+        destination: (Layer, u32),
+        mask: [u8; 4],
+        set: &str,
+    ) -> Rule {
+        self.load_bytes(source.0, source.1, 4, REGISTER)
+            .load_bytes(destination.0, destination.1, 4, REGISTER + 1)
+            .mask_register(&mask, REGISTER + 1)
+            .put(&mask, REGISTER + 2)
+            .in_set(set)
+    }
+
     /// The connection was led elsewhere than where it was made to.
     pub fn led(self) -> Rule {
         const DESTINATION_NAT: u32 = 1 << 5;
@@ -143,6 +158,11 @@ impl Rule {
 
     pub fn jump(self, chain: &str) -> Rule {
         self.verdict(-3, Some(chain))
+    }
+
+    /// nft's `return`.
+    pub fn leave_chain(self) -> Rule {
+        self.verdict(-5, None)
     }
 
     /// Answers with ICMP "administratively prohibited": the app learns at once, not by a timeout.
@@ -192,10 +212,14 @@ impl Rule {
     }
 
     fn mask(self, mask: &[u8; 4]) -> Rule {
+        self.mask_register(mask, REGISTER)
+    }
+
+    fn mask_register(self, mask: &[u8; 4], register: u32) -> Rule {
         let value = |bytes: &[u8]| Attributes::new().attribute(1, bytes);
         let operation = Attributes::new()
-            .be32(1, REGISTER)
-            .be32(2, REGISTER)
+            .be32(1, register)
+            .be32(2, register)
             .be32(3, 4)
             .nested(4, value(mask))
             .nested(5, value(&[0; 4]));

@@ -15,6 +15,7 @@
 //! port's owner; the `inet` one then may believe source addresses. Isolation of ports from each
 //! other is the bridge's own (see `links::restrict_port`).
 
+use super::egress::{self, EgressLimits};
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddrV4};
 
@@ -41,8 +42,8 @@ const ETHERTYPE_ARP: u16 = 0x0806;
 const ETHERNET_SOURCE: (Layer, u32) = (Layer::Link, 6);
 const ARP_SENDER_MAC: (Layer, u32) = (Layer::Network, 8);
 const ARP_SENDER_ADDRESS: (Layer, u32) = (Layer::Network, 14);
-const IPV4_SOURCE: (Layer, u32) = (Layer::Network, 12);
-const IPV4_DESTINATION: (Layer, u32) = (Layer::Network, 16);
+pub(super) const IPV4_SOURCE: (Layer, u32) = (Layer::Network, 12);
+pub(super) const IPV4_DESTINATION: (Layer, u32) = (Layer::Network, 16);
 const ICMP: u8 = 1;
 const ICMP_ECHO_REQUEST: u8 = 8;
 
@@ -65,6 +66,8 @@ pub struct Facts<'a> {
     pub served: Option<&'a BTreeSet<SocketAddrV4>>,
     /// `None`: as it was.
     pub members: Option<&'a BTreeSet<Ipv4Addr>>,
+    /// `None`: as it was.
+    pub egress: Option<&'a EgressLimits>,
     /// At which nodes serve people, and so containers, too.
     pub people: &'a BTreeSet<u16>,
     pub other_bridges: BTreeSet<String>,
@@ -158,7 +161,10 @@ fn inet_table(facts: &Facts) -> Table {
     Table {
         family: Family::Inet,
         name: facts.table.to_owned(),
-        sets: vec![services, other_bridges, served, members],
+        sets: [services, other_bridges, served, members]
+            .into_iter()
+            .chain(egress::sets(facts.egress))
+            .collect(),
         chains: vec![
             prerouting(facts),
             apps(facts),
@@ -167,6 +173,7 @@ fn inet_table(facts: &Facts) -> Table {
             forward(facts),
             Chain { name: "to_node", base: None, rules: to_node(facts) },
             Chain { name: "to_world", base: None, rules: to_world(facts) },
+            egress::chain(),
             postrouting(facts),
         ],
     }
@@ -314,6 +321,7 @@ fn to_world(facts: &Facts) -> Vec<Rule> {
     let mut rules = vec![
         // It would pass NAT by and show the world the container's own address.
         Rule::new().connection_is(INVALID).drop(),
+        egress::jump(),
         // 169.254.169.254 is where most clouds do what [`METADATA`] says.
         address_in(Rule::new(), IPV4_DESTINATION, link_local).reject(),
         address_in(Rule::new(), IPV4_DESTINATION, multicast).drop(),

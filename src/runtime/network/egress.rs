@@ -1,0 +1,54 @@
+//! Firewall rules that limit containers to given outside networks. Pure.
+//!
+//! The rules never change; two sets hold the limits, so an update is one transaction and outlives the
+//! node process. A packet of a limited container costs one hash lookup for each prefix length,
+//! however many containers and networks there are. Other containers pay for one lookup.
+
+use super::nft::{Chain, Set};
+use super::rule::Rule;
+use super::rules::{IPV4_DESTINATION, IPV4_SOURCE};
+use ipnet::Ipv4Net;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+
+/// The allowed networks by container address. A container without an entry has no limit.
+pub(crate) type EgressLimits = BTreeMap<Ipv4Addr, Vec<Ipv4Net>>;
+
+const CHAIN: &str = "egress";
+/// The addresses of limited containers.
+const LIMITED: &str = "egress_limited";
+/// Triples of a container's address, a network's address and its mask.
+const ALLOWED: &str = "egress_allowed";
+/// The number of nft's type `ipv4_addr`.
+const ADDRESS: u32 = 7;
+
+/// Sends the packets of limited containers through [`chain`].
+pub(super) fn jump() -> Rule {
+    Rule::new().ipv4_only().address_in_set(IPV4_SOURCE, LIMITED).jump(CHAIN)
+}
+
+/// An allowed packet returns to the calling chain, so a limit never opens what that chain blocks.
+pub(super) fn chain() -> Chain {
+    let allow = |prefix_len| {
+        let mask = u32::MAX.checked_shl(32 - prefix_len).unwrap_or(0).to_be_bytes();
+        Rule::new().ipv4_only().network_in_set(IPV4_SOURCE, IPV4_DESTINATION, mask, ALLOWED).leave_chain()
+    };
+    let rules = (0..=32).rev().map(allow).chain([Rule::new().reject()]).collect();
+    Chain { name: CHAIN, base: None, rules }
+}
+
+/// Without `limits`, the sets keep the elements that they have in the kernel.
+pub(super) fn sets(limits: Option<&EgressLimits>) -> [Set; 2] {
+    let limited = limits.map(|limits| limits.keys().map(|address| address.octets().to_vec()).collect());
+    let allowed = limits.map(|limits| {
+        let pairs =
+            limits.iter().flat_map(|(address, networks)| networks.iter().map(move |to| (address, to)));
+        let keys =
+            pairs.map(|(from, to)| [from.octets(), to.network().octets(), to.netmask().octets()].concat());
+        keys.collect::<BTreeSet<_>>().into_iter().collect()
+    });
+    [
+        Set { name: LIMITED, key_types: &[ADDRESS], key_len: 4, elements: limited },
+        Set { name: ALLOWED, key_types: &[ADDRESS; 3], key_len: 12, elements: allowed },
+    ]
+}
