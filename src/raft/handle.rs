@@ -19,7 +19,6 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::error::Fatal;
 use openraft::{Instant as _, RaftMetrics, ServerState};
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, Weak};
@@ -124,7 +123,7 @@ pub(super) struct StoreResources {
     pub queue: Queue,
     /// Resolves when the disk's files are closed.
     pub released: oneshot::Receiver<()>,
-    pub _lock: File,
+    pub _lock: super::open::DirectoryLock,
 }
 
 impl Drop for Open {

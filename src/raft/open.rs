@@ -66,7 +66,7 @@ const FORMAT: u16 = 2;
 
 /// A store that was opened and found sound.
 pub(super) struct Store {
-    lock: File,
+    lock: DirectoryLock,
     pub disk: Arc<dyn Disk>,
     released: oneshot::Receiver<()>,
     mark: Watermark,
@@ -126,7 +126,17 @@ pub(super) fn finish(dir: &Path, identity: &v1::StoreIdentity) -> io::Result<()>
     write_version(dir)
 }
 
-fn lock(dir: &Path) -> Result<File, Error> {
+/// The exclusive lock on a store's directory.
+pub(super) struct DirectoryLock(File);
+
+impl Drop for DirectoryLock {
+    /// Closing is not enough: a child process shares the lock from its fork until its exec.
+    fn drop(&mut self) {
+        _ = self.0.unlock();
+    }
+}
+
+fn lock(dir: &Path) -> Result<DirectoryLock, Error> {
     let path = dir.join("lock");
     let file = File::options()
         .create(true)
@@ -135,7 +145,7 @@ fn lock(dir: &Path) -> Result<File, Error> {
         .open(&path)
         .map_err(Error::io(format!("open {}", path.display())))?;
     match file.try_lock() {
-        Ok(()) => Ok(file),
+        Ok(()) => Ok(DirectoryLock(file)),
         Err(std::fs::TryLockError::WouldBlock) => Err(Error::Locked { dir: dir.to_owned() }),
         Err(std::fs::TryLockError::Error(e)) => Err(Error::io(format!("lock {}", path.display()))(e)),
     }
@@ -232,7 +242,7 @@ impl Store {
 }
 
 pub(super) struct Parts {
-    pub lock: File,
+    pub lock: DirectoryLock,
     pub disk: Arc<dyn Disk>,
     pub released: oneshot::Receiver<()>,
     pub queue: writer::Queue,
@@ -288,5 +298,20 @@ fn engine_config(config: &Config) -> openraft::Config {
         // The remaining defaults affect batching, queue sizes and timing, not safety. `network.rs`
         // replaces the snapshot timeout, the chunk size and the backoff, and reads never use leases.
         ..openraft::Config::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_inherited_descriptor_does_not_keep_a_closed_store_locked() {
+        let dir = tempfile::tempdir().unwrap();
+        let held = lock(dir.path()).unwrap();
+        let _inherited = held.0.try_clone().unwrap();
+        assert!(matches!(lock(dir.path()), Err(Error::Locked { .. })));
+        drop(held);
+        assert!(lock(dir.path()).is_ok());
     }
 }

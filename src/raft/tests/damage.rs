@@ -3,7 +3,7 @@
 
 use super::super::open::open_store;
 use super::super::types::open_entry;
-use super::super::{Config, Error, open};
+use super::super::{Config, Error, Handle, open};
 use super::support::deploy;
 use crate::model::ClusterState;
 use crate::model::command::Action;
@@ -12,9 +12,12 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+const SNAPSHOT_EVERY: u64 = 60;
 
 fn config(dir: &Path) -> Config {
-    Config { snapshot_every_entries: 60, segment_bytes: 128 << 10, ..Config::new(dir) }
+    Config { snapshot_every_entries: SNAPSHOT_EVERY, segment_bytes: 128 << 10, ..Config::new(dir) }
 }
 
 /// A store with two snapshots, a purged log, entries of one byte to some chunks; and the state
@@ -28,10 +31,21 @@ async fn real_store(dir: &Path) -> ClusterState {
     for n in 0..200u64 {
         let payload_bytes = [1, 100, 700, 9000][n as usize % 4];
         store.propose("test", deploy(&format!("app-{}", n % 5), n, payload_bytes)).await.expect("deployed");
+        wait_for_due_snapshot(&store).await;
     }
     let state = store.view().state;
     store.shutdown().await;
     state
+}
+
+/// Snapshots are written in the background. Waiting for each one gives the same files on every run.
+async fn wait_for_due_snapshot(store: &Handle) {
+    let is_due = || store.view().state.index >= store.metrics().snapshot_index.unwrap_or(0) + SNAPSHOT_EVERY;
+    let deadline = Instant::now() + Duration::from_secs(60);
+    while is_due() {
+        assert!(Instant::now() < deadline, "no snapshot was taken");
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
 }
 
 fn files(dir: &Path) -> Vec<PathBuf> {
@@ -209,11 +223,12 @@ async fn the_older_snapshot_and_the_log_stand_in_for_a_damaged_newest() {
     let dir = tempfile::tempdir().expect("a folder");
     let whole = real_store(dir.path()).await;
     let mut snapshots = files(&dir.path().join("snapshots"));
-    // A third, if the store was closed between the making of one and the removal of the oldest.
-    assert!(snapshots.len() >= 2);
+    assert_eq!(snapshots.len(), 2);
     let newest = snapshots.pop().expect("two");
     fs::write(&newest, "not a snapshot").expect("written");
-    let store = open(config(dir.path())).await.expect("opened");
+    // With the short interval, the start would write a new, sound snapshot.
+    let without_snapshots = Config { snapshot_every_entries: 10_000, ..config(dir.path()) };
+    let store = open(without_snapshots).await.expect("opened");
     assert_eq!(store.view().state, whole);
     store.shutdown().await;
     for older in &snapshots {
