@@ -29,7 +29,7 @@ pub(super) fn jump() -> Rule {
 
 /// An allowed packet returns to the calling chain, so a limit never opens what that chain blocks.
 pub(super) fn chain() -> Chain {
-    let allow = |prefix_len| {
+    let allow = |prefix_len: u32| {
         let mask = u32::MAX.checked_shl(32 - prefix_len).unwrap_or(0).to_be_bytes();
         Rule::new().ipv4_only().network_in_set(IPV4_SOURCE, IPV4_DESTINATION, mask, ALLOWED).leave_chain()
     };
