@@ -25,7 +25,9 @@ mod support {
             let key = AppKey { tenant: TenantName::default_tenant(), app: AppName::new(app).unwrap() };
             let main = if app == "db" { "postgres" } else { "web" };
             let tcp = tcp.map(|port| (port, name(main))).into_iter().collect();
-            table.internal.insert(key.clone(), Internal { number, main: Some(name(main)), tcp });
+            table
+                .internal
+                .insert(key.clone(), Internal { number, main: Some(name(main)), tcp, ..Internal::default() });
             let processes: &[&str] = if app == "db" { &["postgres"] } else { &["web", "api"] };
             for process in processes {
                 table

@@ -244,6 +244,7 @@ mod tests {
             number: 7,
             main: Some(web.clone()),
             tcp: [(5432, web), (1, ProcessName::new("gone").unwrap())].into(),
+            ..Default::default()
         };
         let rule = |host: &str, path: &str, app, process| model::Rule {
             host: Some(host.into()),

@@ -39,6 +39,7 @@ impl Changed {
             changed.apps.extend(new.apps.keys().cloned());
         }
         changed.apps.extend(differing(&old.apps, &new.apps).map(|(key, _)| key.clone()));
+        changed.apps.extend(new.policy_changes_since(old));
         changed.nodes.extend(differing(&old.nodes, &new.nodes).map(|(id, _)| *id));
         // Who leaves a node is waited for only while that is up.
         let leaving = changed.nodes.iter().flat_map(|node| new.instances_on(*node));

@@ -224,8 +224,13 @@ pub(super) fn app_part(state: &ClusterState, key: &AppKey) -> Option<AppPart> {
         standing.service.sticky = is_sticky;
         services.insert(name.clone(), standing);
     }
-    let internal =
-        Internal { number: app.number, main: main_process(spec).cloned(), tcp: tcp_services(app, spec) };
+    let internal = Internal {
+        number: app.number,
+        main: main_process(spec).cloned(),
+        tcp: tcp_services(app, spec),
+        callers: state.caller_policy(key),
+        egress: state.egress_ranges(app),
+    };
     let mut rules = rules(key, spec);
     rules.extend(state.domain_rules(key, spec));
     Some(AppPart { rules, internal, services })

@@ -2,6 +2,8 @@
 //! the app's lifetime. Pure; the proxy and `discovery` serve them.
 
 use super::super::ids::{AppKey, ProcessName};
+use super::policy::CallerPolicy;
+use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -28,6 +30,12 @@ pub struct Internal {
     pub main: Option<ProcessName>,
     /// Byte streams, by their port.
     pub tcp: BTreeMap<u16, ProcessName>,
+    /// The containers that may connect to the address.
+    #[serde(default)]
+    pub callers: CallerPolicy,
+    /// The outside networks that the app's containers may reach; `None` is no limit.
+    #[serde(default, with = "ranges_as_text")]
+    pub egress: Option<Vec<Ipv4Net>>,
 }
 
 impl Internal {
@@ -75,6 +83,22 @@ pub fn parse_host(host: &str) -> Option<(Option<&str>, &str)> {
 /// The name at which containers of any tenant reach an app.
 pub(crate) fn qualified_host(key: &AppKey) -> String {
     format!("{}.{}.tenant.{DOMAIN}", key.app, key.tenant)
+}
+
+mod ranges_as_text {
+    use ipnet::Ipv4Net;
+    use serde::de::Error;
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+    pub fn serialize<S: Serializer>(ranges: &Option<Vec<Ipv4Net>>, to: S) -> Result<S::Ok, S::Error> {
+        ranges.as_ref().map(|ranges| ranges.iter().map(Ipv4Net::to_string).collect::<Vec<_>>()).serialize(to)
+    }
+
+    pub fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Vec<Ipv4Net>>, D::Error> {
+        let Some(texts) = Option::<Vec<String>>::deserialize(from)? else { return Ok(None) };
+        let ranges: Result<Vec<Ipv4Net>, _> = texts.iter().map(|text| text.parse()).collect();
+        ranges.map(Some).map_err(D::Error::custom)
+    }
 }
 
 #[cfg(test)]

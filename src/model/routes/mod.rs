@@ -7,6 +7,7 @@ pub mod internal;
 pub mod matcher;
 pub mod options;
 pub mod path;
+pub(crate) mod policy;
 
 use super::ids::{AppKey, InstanceId, NodeId, ProcessKey, ReleaseNumber, ViewVersion, Zone};
 use super::planted::{Bug, is_planted};
@@ -357,6 +358,7 @@ mod tests {
             number,
             main: port.map(|_| ProcessName::new("web").unwrap()),
             tcp: port.into_iter().map(|port| (port, ProcessName::new("web").unwrap())).collect(),
+            ..Internal::default()
         });
         let internal =
             proptest::collection::btree_map(app.clone().prop_map(|app| key(app).app), internal, 0..4);

@@ -7,6 +7,7 @@ use crate::model::ids::{
 use crate::model::project::{Assignment, Assignments};
 use crate::model::routes::internal::Internal;
 use crate::model::routes::options::RouteOptions;
+use crate::model::routes::policy::CallerPolicy;
 use crate::model::routes::{Backend, BackendLocation, Peer, RoutingTable, Rule, Service, TableDelta};
 use crate::proto::v1;
 use std::collections::BTreeMap;
@@ -161,7 +162,19 @@ fn internal_to_wire((app, internal): (&AppKey, &Internal)) -> v1::WireInternal {
         number: internal.number.into(),
         main: internal.main.as_ref().map(ToString::to_string),
         tcp: internal.tcp.iter().map(|(port, process)| ((*port).into(), process.to_string())).collect(),
+        callers_json: internal.callers.encode(),
+        egress: internal
+            .egress
+            .as_ref()
+            .map(|ranges| v1::WireEgress { ranges: ranges.iter().map(ToString::to_string).collect() }),
     }
+}
+
+fn egress(wire: v1::WireEgress) -> Result<Vec<ipnet::Ipv4Net>, Error> {
+    wire.ranges
+        .iter()
+        .map(|text| text.parse().map_err(|_| Error::new("egress", "has an invalid range")))
+        .collect()
 }
 
 fn internals(wire: Vec<v1::WireInternal>) -> Result<BTreeMap<AppKey, Internal>, Error> {
@@ -172,6 +185,9 @@ fn internals(wire: Vec<v1::WireInternal>) -> Result<BTreeMap<AppKey, Internal>, 
             number: narrow(wire.number, "number")?,
             main: wire.main.as_deref().map(process).transpose()?,
             tcp: tcp.collect::<Result<_, Error>>()?,
+            callers: CallerPolicy::decode(&wire.callers_json)
+                .map_err(|error| Error::new("callers_json", format!("is invalid: {error}")))?,
+            egress: wire.egress.map(egress).transpose()?,
         };
         Ok((required(wire.app, "app")?, internal))
     };

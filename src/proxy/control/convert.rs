@@ -7,6 +7,7 @@ use crate::model::ids::{
 };
 use crate::model::routes::internal::Internal;
 use crate::model::routes::options::RouteOptions;
+use crate::model::routes::policy::CallerPolicy;
 use crate::model::routes::{Backend, BackendLocation, Peer, RoutingTable, Rule, Service, TableDelta};
 use crate::pki::Credentials;
 use crate::proxy::Limits;
@@ -28,6 +29,8 @@ pub enum Malformed {
     Id(usize),
     #[error("invalid route options: {0}")]
     Options(#[from] serde_json::Error),
+    #[error("invalid network policy: {0}")]
+    Policy(serde_json::Error),
     #[error(transparent)]
     Identity(#[from] crate::pki::Error),
 }
@@ -70,6 +73,7 @@ fn internal_to_wire((app, internal): (&AppKey, &Internal)) -> wire::Internal {
         number: internal.number.into(),
         main: internal.main.as_ref().map(ToString::to_string),
         tcp: tcp.collect(),
+        callers_json: internal.callers.encode(),
     }
 }
 
@@ -81,6 +85,9 @@ fn internals_from_wire(wire: Vec<wire::Internal>) -> Result<BTreeMap<AppKey, Int
             number: narrow(wire.number)?,
             main: wire.main.as_deref().map(ProcessName::new).transpose()?,
             tcp: tcp.collect::<Result<_, Malformed>>()?,
+            callers: CallerPolicy::decode(&wire.callers_json).map_err(Malformed::Policy)?,
+            // The firewall limits egress, so the proxy is not told.
+            egress: None,
         };
         Ok((app_from_wire(&wire.app)?, internal))
     };
@@ -349,7 +356,9 @@ mod tests {
         let zone = Zone::new("a").unwrap();
         let peer = Peer { hops: vec!["10.0.0.1:7443".into()], zone: zone.clone(), up: true };
         let web = key("a").process;
-        let internal = Internal { number: 7, main: Some(web.clone()), tcp: [(5432, web)].into() };
+        let callers = CallerPolicy { declared_only: true, allowed: ["billing/api".parse().unwrap()].into() };
+        let internal =
+            Internal { number: 7, main: Some(web.clone()), tcp: [(5432, web)].into(), callers, egress: None };
         let table = RoutingTable {
             version: ViewVersion { incarnation: 1, index: 9, own: 0 },
             rules: vec![

@@ -148,6 +148,9 @@ pub struct Internal {
     pub main: Option<String>,
     #[prost(btree_map = "uint32, string", tag = "4")]
     pub tcp: std::collections::BTreeMap<u32, String>,
+    /// `CallerPolicy::encode`.
+    #[prost(string, tag = "5")]
+    pub callers_json: String,
 }
 
 #[derive(Clone, PartialEq, Message)]

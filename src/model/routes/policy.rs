@@ -1,0 +1,155 @@
+//! Decides whether a container may connect to an app. The API and the proxy share this rule.
+//!
+//! The callee's half, [`CallerPolicy`], travels in the routing table. The caller's half, [`Caller`],
+//! is fixed when its container starts, so each container is judged by its own release.
+
+use crate::model::ids::{AppKey, AppName, NameError, TenantName};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use std::fmt;
+use std::str::FromStr;
+
+/// The identity of a container when it connects to an app.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Caller {
+    pub tenant: TenantName,
+    /// `None` for a build.
+    pub app: Option<AppName>,
+    pub depends_on: BTreeSet<AppKey>,
+}
+
+/// The callers that an app accepts. The default is every app of its own tenant.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct CallerPolicy {
+    /// A caller must also list the app in `depends_on`.
+    pub declared_only: bool,
+    /// Callers in other tenants.
+    pub allowed: BTreeSet<Source>,
+}
+
+/// A tenant, or one of its apps: `billing` or `billing/api`.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Source {
+    pub tenant: TenantName,
+    pub app: Option<AppName>,
+}
+
+/// The rule that denies a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Refusal {
+    /// The caller is in another tenant and has no allowance.
+    NotAllowed,
+    /// The callee accepts only declared callers.
+    NotDeclared,
+}
+
+impl Caller {
+    /// A container that belongs to no app, such as a build step.
+    pub(crate) fn of_tenant(tenant: TenantName) -> Self {
+        Self { tenant, app: None, depends_on: BTreeSet::new() }
+    }
+}
+
+impl CallerPolicy {
+    /// Checks a connection to `callee`, the app that has this policy.
+    pub(crate) fn check(&self, caller: &Caller, callee: &AppKey) -> Result<(), Refusal> {
+        if caller.tenant == callee.tenant {
+            if caller.app.as_ref() == Some(&callee.app) {
+                return Ok(());
+            }
+        } else if self.allowance_for(caller).is_none() {
+            return Err(Refusal::NotAllowed);
+        }
+        if self.declared_only && !caller.depends_on.contains(callee) {
+            return Err(Refusal::NotDeclared);
+        }
+        Ok(())
+    }
+
+    /// Whether `caller` may learn that `callee` exists.
+    pub(crate) fn is_visible_to(&self, caller: &Caller, callee: &AppKey) -> bool {
+        caller.tenant == callee.tenant
+            || caller.depends_on.contains(callee)
+            || self.allowance_for(caller).is_some()
+    }
+
+    /// The allowance that covers a caller in another tenant.
+    pub(crate) fn allowance_for(&self, caller: &Caller) -> Option<&Source> {
+        let find = |app| self.allowed.get(&Source { tenant: caller.tenant.clone(), app });
+        find(None).or_else(|| find(caller.app.clone()))
+    }
+
+    /// The form in the routing table's protocols: JSON, and empty for the default.
+    pub(crate) fn encode(&self) -> String {
+        if *self == Self::default() {
+            return String::new();
+        }
+        serde_json::to_string(self).expect("a policy serializes to JSON")
+    }
+
+    pub(crate) fn decode(json: &str) -> Result<Self, serde_json::Error> {
+        if json.is_empty() { Ok(Self::default()) } else { serde_json::from_str(json) }
+    }
+}
+
+impl super::RoutingTable {
+    /// Whether the caller's identity matters for any connection.
+    pub(crate) fn has_caller_policy(&self) -> bool {
+        self.internal.iter().any(|(app, internal)| !app.tenant.is_default() || internal.callers.declared_only)
+    }
+}
+
+impl FromStr for Source {
+    type Err = NameError;
+
+    fn from_str(text: &str) -> Result<Self, NameError> {
+        let (tenant, app) = text.split_once('/').map_or((text, None), |(tenant, app)| (tenant, Some(app)));
+        Ok(Self { tenant: TenantName::new(tenant)?, app: app.map(AppName::new).transpose()? })
+    }
+}
+
+impl fmt::Display for Source {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.app {
+            Some(app) => write!(f, "{}/{app}", self.tenant),
+            None => write!(f, "{}", self.tenant),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_connection_needs_an_allowance_across_tenants_and_a_declaration_where_required() {
+        let callee =
+            AppKey { tenant: TenantName::new("billing").unwrap(), app: AppName::new("api").unwrap() };
+        let (not_allowed, not_declared) = (Err(Refusal::NotAllowed), Err(Refusal::NotDeclared));
+        for (from, declares, allowed, declared_only, expected) in [
+            ("billing/web", false, "", false, Ok(())),
+            ("billing", false, "", false, Ok(())),
+            ("billing/web", false, "", true, not_declared),
+            ("billing", false, "", true, not_declared),
+            ("billing/web", true, "", true, Ok(())),
+            ("billing/api", false, "", true, Ok(())),
+            ("store/api", false, "", false, not_allowed),
+            ("store/web", true, "", false, not_allowed),
+            ("store/web", false, "store", false, Ok(())),
+            ("store/web", false, "store/web", false, Ok(())),
+            ("store/web", false, "store/cart other other/web", false, not_allowed),
+            ("store", false, "store/web", false, not_allowed),
+            ("store/api", false, "store", true, not_declared),
+            ("store/web", true, "store", true, Ok(())),
+        ] {
+            let Source { tenant, app } = from.parse().unwrap();
+            let depends_on = declares.then(|| callee.clone()).into_iter().collect();
+            let sources = allowed.split_whitespace().map(|source| source.parse().unwrap());
+            let policy = CallerPolicy { declared_only, allowed: sources.collect() };
+            let verdict = policy.check(&Caller { tenant, app, depends_on }, &callee);
+            assert_eq!(verdict, expected, "{from} (declares: {declares}) against {policy:?}");
+            assert_eq!(CallerPolicy::decode(&policy.encode()).unwrap(), policy);
+        }
+    }
+}

@@ -1,0 +1,205 @@
+//! A tenant's network policy: allowances for other tenants, tenant-wide options and CIDR groups.
+//!
+//! This file reads the policy, `edit.rs` changes it, and `routes::policy` has the rule that the
+//! proxy applies. The records are settings:
+//!
+//! ```text
+//! network/TENANT/options                   TenantOptions, as JSON
+//! network/TENANT/group/NAME                CIDR ranges, separated by spaces
+//! network/TENANT/allow/APP/TENANT[/APP]    empty
+//! ```
+
+use crate::model::ClusterState;
+use crate::model::app::network::NetworkSpec;
+use crate::model::app::{App, Release};
+use crate::model::apply::Effects;
+use crate::model::cluster::settings::SettingChange;
+use crate::model::ids::{AppKey, AppName, TenantName};
+use crate::model::project::common::differing;
+use crate::model::routes::policy::{Caller, CallerPolicy, Refusal, Source};
+use ipnet::Ipv4Net;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use std::fmt;
+use std::sync::Arc;
+
+const PREFIX: &str = "network/";
+
+/// Options for every app of a tenant.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct TenantOptions {
+    pub declared_callers_only: bool,
+    /// The only CIDR groups that the tenant's apps may reach; `None` is no limit.
+    pub egress: Option<BTreeSet<String>>,
+}
+
+/// A denied connection. The text gives the reason and the remedy, and does not reveal whether an
+/// app of another tenant exists.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Denial {
+    pub caller: AppKey,
+    pub callee: AppKey,
+    pub refusal: Refusal,
+}
+
+impl fmt::Display for Denial {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { caller, callee, refusal } = self;
+        let name = relative_name(callee, &caller.tenant);
+        match refusal {
+            Refusal::NotAllowed => write!(
+                f,
+                "{name} is in another tenant and does not allow connections from {from}; an owner of \
+                 {tenant} can run `nodectl network allow {callee} --from {from} --tenant {tenant}`",
+                from = relative_name(caller, &callee.tenant),
+                tenant = callee.tenant,
+            ),
+            Refusal::NotDeclared => write!(
+                f,
+                "{name} accepts only declared callers; add \"{name}\" to depends_on in the manifest of \
+                 {caller} and deploy it"
+            ),
+        }
+    }
+}
+
+/// An app's name as a manifest in `viewer` spells it: `db`, or `billing/api`.
+pub(crate) fn relative_name(key: &AppKey, viewer: &TenantName) -> String {
+    if key.tenant == *viewer { key.app.to_string() } else { format!("{}/{}", key.tenant, key.app) }
+}
+
+/// The identity of the containers of a release that has `spec`.
+pub(crate) fn caller_of(app: &AppKey, spec: &NetworkSpec) -> Caller {
+    let depends_on = spec.depends_on.iter().map(|dependency| dependency.key(&app.tenant)).collect();
+    Caller { tenant: app.tenant.clone(), app: Some(app.app.clone()), depends_on }
+}
+
+impl ClusterState {
+    /// Checks the policy for a connection from a release of `caller`. `callee` need not exist.
+    pub(crate) fn check_connection(
+        &self,
+        caller: &AppKey,
+        caller_spec: &NetworkSpec,
+        callee: &AppKey,
+    ) -> Result<(), Denial> {
+        let verdict = self.caller_policy(callee).check(&caller_of(caller, caller_spec), callee);
+        verdict.map_err(|refusal| Denial { caller: caller.clone(), callee: callee.clone(), refusal })
+    }
+
+    /// Checks that the egress groups of `spec` exist and are within the tenant's limit.
+    pub(crate) fn check_egress(&self, tenant: &TenantName, spec: &NetworkSpec) -> Result<(), String> {
+        let limit = self.network_options(tenant).egress;
+        for name in spec.egress.iter().flatten() {
+            if self.cidr_group(tenant, name).is_none() {
+                return Err(format!(
+                    "there is no CIDR group {name:?}; an owner can create it with \
+                     `nodectl network group set {name} CIDR`"
+                ));
+            }
+            if limit.as_ref().is_some_and(|limit| !limit.contains(name)) {
+                return Err(format!(
+                    "CIDR group {name:?} is outside the tenant's egress limit; see `nodectl network ls`"
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// The callers that an app accepts. During a deployment the stricter release decides.
+    pub(crate) fn caller_policy(&self, key: &AppKey) -> CallerPolicy {
+        let mut releases = self.app(key).into_iter().flat_map(|app| self.current_releases(app));
+        let allowances = self.settings_under(&allowance_prefix(key));
+        CallerPolicy {
+            declared_only: releases.any(|release| release.spec.network.declared_callers_only)
+                || self.network_options(&key.tenant).declared_callers_only,
+            allowed: allowances.filter_map(|(source, _)| source.parse().ok()).collect(),
+        }
+    }
+
+    pub(crate) fn network_options(&self, tenant: &TenantName) -> TenantOptions {
+        self.setting(&options_key(tenant)).and_then(|setting| setting.json()).unwrap_or_default()
+    }
+
+    /// The allowances for the apps of `tenant`, in name order.
+    pub(crate) fn allowances(&self, tenant: &TenantName) -> Vec<(AppName, Source)> {
+        let records = self.settings_under(&format!("{PREFIX}{tenant}/allow/"));
+        records.filter_map(|(key, _)| parse_allowance(key)).collect()
+    }
+
+    pub(crate) fn cidr_group(&self, tenant: &TenantName, name: &str) -> Option<Vec<Ipv4Net>> {
+        let setting = self.setting(&group_key(tenant, name))?;
+        Some(setting.value.split(' ').filter_map(|range| range.parse().ok()).collect())
+    }
+
+    /// The groups that limit the egress of an app: those of every release that may be running,
+    /// within the tenant's limit. `None` is no limit.
+    pub(crate) fn egress_groups(&self, app: &App) -> Option<BTreeSet<String>> {
+        let lists = self.live_releases(app).map(|release| release.spec.network.egress.as_ref());
+        let own = lists.collect::<Option<Vec<_>>>().filter(|lists| !lists.is_empty());
+        let own: Option<BTreeSet<String>> = own.map(|lists| lists.into_iter().flatten().cloned().collect());
+        match (own, self.network_options(&app.key.tenant).egress) {
+            (Some(own), Some(limit)) => Some(&own & &limit),
+            (own, limit) => own.or(limit),
+        }
+    }
+
+    /// The ranges of [`Self::egress_groups`], sorted and without overlaps.
+    pub(crate) fn egress_ranges(&self, app: &App) -> Option<Vec<Ipv4Net>> {
+        let groups = self.egress_groups(app)?;
+        let ranges = groups.iter().filter_map(|name| self.cidr_group(&app.key.tenant, name));
+        Some(Ipv4Net::aggregate(&ranges.flatten().collect()))
+    }
+
+    /// The releases of `app` that may have containers.
+    pub(crate) fn live_releases<'a>(&'a self, app: &'a App) -> impl Iterator<Item = &'a Arc<Release>> {
+        let placed = self.instances_of(&app.key).map(|instance| instance.release);
+        let numbers: BTreeSet<_> = placed.chain(app.target).chain(app.serving).collect();
+        numbers.into_iter().filter_map(|number| self.release(&app.key, number))
+    }
+
+    /// The settings to delete with `tenant`: its own policy, and other tenants' allowances for it.
+    pub(crate) fn network_settings_of(&self, tenant: &TenantName) -> Vec<String> {
+        let concerns = |key: &&str| {
+            let Some((owner, rest)) = key.split_once('/') else { return false };
+            let allowance = rest.strip_prefix("allow/").and_then(parse_allowance);
+            owner == tenant.as_str() || allowance.is_some_and(|(_, source)| source.tenant == *tenant)
+        };
+        let keys = self.settings_under(PREFIX).map(|(key, _)| key);
+        keys.filter(concerns).map(|key| format!("{PREFIX}{key}")).collect()
+    }
+
+    /// Marks the apps whose callers or egress depend on the settings in `changes`.
+    pub(in crate::model) fn touch_policy_users(&self, fx: &mut Effects<'_>, changes: &[SettingChange]) {
+        fx.touched.apps.extend(self.policy_users(changes.iter().map(|change| change.key.as_str())));
+    }
+
+    /// The apps whose policy may differ from the one in `old`.
+    pub(in crate::model) fn policy_changes_since(&self, old: &ClusterState) -> Vec<AppKey> {
+        self.policy_users(differing(&old.settings, &self.settings).map(|(key, _)| key.as_str()))
+    }
+
+    fn policy_users<'a>(&self, keys: impl Iterator<Item = &'a str>) -> Vec<AppKey> {
+        let tenant_of = |key: &str| TenantName::new(key.strip_prefix(PREFIX)?.split_once('/')?.0).ok();
+        let tenants: BTreeSet<TenantName> = keys.filter_map(tenant_of).collect();
+        tenants.iter().flat_map(|tenant| self.apps_of(tenant)).map(|app| app.key.clone()).collect()
+    }
+}
+
+fn options_key(tenant: &TenantName) -> String {
+    format!("{PREFIX}{tenant}/options")
+}
+
+fn group_key(tenant: &TenantName, name: &str) -> String {
+    format!("{PREFIX}{tenant}/group/{name}")
+}
+
+fn allowance_prefix(callee: &AppKey) -> String {
+    format!("{PREFIX}{}/allow/{}/", callee.tenant, callee.app)
+}
+
+/// Parses `APP/TENANT[/APP]`.
+fn parse_allowance(text: &str) -> Option<(AppName, Source)> {
+    let (app, source) = text.split_once('/')?;
+    Some((AppName::new(app).ok()?, source.parse().ok()?))
+}
