@@ -20,7 +20,7 @@ use super::commands::nodes::node::{LeaveArguments, NodeVerb};
 use super::commands::nodes::service::ServiceVerb;
 use super::commands::nodes::token::TokenVerb;
 use super::output::OutputOnly;
-use super::target::TargetOnly;
+use super::target::{TargetOnly, parse_context, parse_tenant};
 use clap::{Args, Parser, Subcommand};
 
 const FIRST_MINUTE: &str = "\
@@ -41,8 +41,28 @@ pub struct Arguments {
     /// API address: unix:///PATH or https://IP:PORT [default: your login or the local node]
     #[arg(long, global = true, env = "NODECTL_ADDR", hide_env_values = true, value_name = "ADDR")]
     pub addr: Option<String>,
+    // The ids differ from the flags so that a subcommand may have a field `context` or `tenant`.
+    /// The login to use, from `nodectl context ls` [default: the current context]
+    #[arg(id = CONTEXT_ID, long = "context", global = true, env = "NODECTL_CONTEXT", hide_env_values = true,
+        value_name = "NAME", value_parser = context_or_empty)]
+    pub(super) context: Option<String>,
+    /// The tenant to act in [default: the tenant of your login]
+    #[arg(id = "global_tenant", long = "tenant", global = true, env = "NODECTL_TENANT", hide_env_values = true,
+        value_name = "NAME", value_parser = tenant_or_empty)]
+    pub(super) tenant: Option<String>,
     #[command(subcommand)]
     pub verb: Option<Verb>,
+}
+
+pub(super) const CONTEXT_ID: &str = "global_context";
+
+/// An empty variable counts as unset.
+fn context_or_empty(text: &str) -> Result<String, String> {
+    if text.is_empty() { Ok(String::new()) } else { parse_context(text) }
+}
+
+fn tenant_or_empty(text: &str) -> Result<String, String> {
+    if text.is_empty() { Ok(String::new()) } else { parse_tenant(text) }
 }
 
 #[derive(Subcommand, Debug)]
@@ -69,7 +89,8 @@ pub enum Verb {
     #[command(after_help = "Example:\n  nodectl leave")]
     Leave(LeaveArguments),
     /// Log in to a cluster from this machine
-    #[command(after_help = "Example:\n  nodectl login 10.0.0.1 --token nodectl1-operator-…")]
+    #[command(after_help = "Examples:\n  nodectl login 10.0.0.1 --token nodectl1-operator-…\n  \
+        nodectl login eu.example.com --token nodectl1-operator-… --context eu --tenant billing")]
     Login(LoginArguments),
     /// Write an encrypted backup of the cluster's state and keys
     #[command(after_help = "Examples:\n  nodectl backup shop-2026-11.nodectl-backup\n  \

@@ -74,15 +74,15 @@ pub enum Parsed {
 
 /// A verb of the client, ready to run.
 pub struct Request {
-    addr: Option<String>,
+    client: client::Client,
     verb: Verb,
 }
 
 /// Reads the process's arguments and environment.
 pub fn parse() -> Parsed {
     let matches = help::command().try_get_matches();
-    let arguments = match matches.and_then(|matches| Arguments::from_arg_matches(&matches)) {
-        Ok(arguments) => arguments,
+    let (arguments, client) = match matches.and_then(|matches| read_arguments(&matches)) {
+        Ok(read) => read,
         Err(error) => {
             // Help on standard output ends with 0, wrong usage on standard error with 2; a
             // reader that has gone away changes neither.
@@ -119,8 +119,24 @@ pub fn parse() -> Parsed {
             Err(error) => Parsed::Over(failure::report(&error)),
         },
         Some(Verb::Oci(args)) => Parsed::Oci(args.args),
-        Some(verb) => Parsed::Client(Box::new(Request { addr: arguments.addr, verb })),
+        Some(verb) => Parsed::Client(Box::new(Request { client, verb })),
     }
+}
+
+/// Returns the arguments and the client that the global options select.
+fn read_arguments(matches: &clap::ArgMatches) -> Result<(Arguments, client::Client), clap::Error> {
+    let arguments = Arguments::from_arg_matches(matches)?;
+    let option = |id: &str, value: &Option<String>| {
+        let value = value.clone().filter(|value| !value.is_empty())?;
+        let is_flag = matches.value_source(id) == Some(clap::parser::ValueSource::CommandLine);
+        Some(client::address::Given { value, is_flag })
+    };
+    let (address, context) = client::address::choose(
+        option("addr", &arguments.addr),
+        option(args::CONTEXT_ID, &arguments.context),
+    );
+    let tenant = arguments.tenant.clone().filter(|tenant| !tenant.is_empty());
+    Ok((arguments, client::Client::selecting(address, context, tenant)))
 }
 
 /// The end of what main did for the command line.
@@ -180,7 +196,7 @@ impl Request {
             Ok(runtime) => runtime,
             Err(error) => return failure::report(&anyhow::Error::new(error)),
         };
-        let result = runtime.block_on(run(self.verb, client::Client::new(self.addr)));
+        let result = runtime.block_on(run(self.verb, self.client));
         // A thread may sit in a read of standard input that never returns: leave it behind.
         runtime.shutdown_background();
         match result {
@@ -206,7 +222,7 @@ async fn run(verb: Verb, client: client::Client) -> anyhow::Result<ExitCode> {
         Verb::Upgrade(args) => commands::nodes::upgrade::run(args, client).await?,
         Verb::Chaos(verb) => commands::nodes::chaos::run(verb, client).await?,
         Verb::Leave(args) => return commands::nodes::node::leave(args, client).await,
-        Verb::Login(args) => commands::nodes::login::login(args).await?,
+        Verb::Login(args) => commands::nodes::login::login(args, client).await?,
         Verb::Token(TokenVerb::Create(args)) => commands::nodes::token::create(args, client).await?,
         Verb::Token(TokenVerb::Ls(args)) => commands::nodes::token::list(args, client).await?,
         Verb::Token(TokenVerb::Revoke(args)) => commands::nodes::token::revoke(args, client).await?,

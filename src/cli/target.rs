@@ -87,6 +87,16 @@ pub fn parse_app(text: &str) -> Result<String, String> {
     parse_label("app", text)
 }
 
+/// Reads the name of a tenant.
+pub(super) fn parse_tenant(text: &str) -> Result<String, String> {
+    parse_label("tenant", text)
+}
+
+/// Reads the name of a context.
+pub(super) fn parse_context(text: &str) -> Result<String, String> {
+    parse_label("context", text)
+}
+
 /// Reads the name of a config set.
 ///
 /// # Errors

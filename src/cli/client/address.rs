@@ -1,6 +1,6 @@
-//! Resolves the API address: `--addr`, then the saved login, then the default socket.
+//! Resolves the API address: `--addr`, then the login of the context, then the default socket.
 
-use super::login::{self, Login};
+use super::login::{Contexts, LOCAL, Login};
 use crate::cli::failure::Failure;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -21,20 +21,47 @@ pub enum Address {
     },
 }
 
-/// The address that was given, else the default.
+/// The value of a global option.
+pub struct Given {
+    pub value: String,
+    /// False if it came from an environment variable.
+    pub is_flag: bool,
+}
+
+/// Returns the address and the context that apply. A flag overrides a variable that contradicts it.
+pub fn choose(address: Option<Given>, context: Option<Given>) -> (Option<String>, Option<String>) {
+    let (Some(address), Some(context)) = (&address, &context) else {
+        return (address.map(|given| given.value), context.map(|given| given.value));
+    };
+    let is_socket = address.value.starts_with("unix://");
+    match (address.is_flag, context.is_flag) {
+        (false, true) if !(is_socket && context.value == LOCAL) => (None, Some(context.value.clone())),
+        (true, false) if is_socket => (Some(address.value.clone()), None),
+        _ => (Some(address.value.clone()), Some(context.value.clone())),
+    }
+}
+
+/// The address that was given, else that of the context, else that of the current context.
 ///
 /// # Errors
 /// It is of a kind that does not exist, needs a login that is not there, or there is no home
 /// folder to find the default in.
-pub fn resolve(given: Option<&str>) -> anyhow::Result<Address> {
+pub fn resolve(given: Option<&str>, context: Option<&str>) -> anyhow::Result<Address> {
+    let contexts = Contexts::of_user();
+    let name = || context.map_or_else(|| contexts.current(), str::to_owned);
     match given {
-        None | Some("") => match login::read()? {
+        None | Some("") => match contexts.read(&name())? {
             Some(login) => Ok(Address::Mesh { addresses: login.addresses.clone(), login: Box::new(login) }),
             None => Ok(Address::Socket { socket: default_data_dir()?.join("api.sock"), named: false }),
         },
         Some(text) => match parse(text)? {
-            Parsed::Socket(socket) => Ok(Address::Socket { socket, named: true }),
-            Parsed::Mesh(address) => match login::read()? {
+            Parsed::Socket(socket) => match context.filter(|context| *context != LOCAL) {
+                None => Ok(Address::Socket { socket, named: true }),
+                Some(context) => Err(Failure::usage(format!("both context {context} and the socket {text} are selected"))
+                    .hint("use one of --context (NODECTL_CONTEXT) and --addr (NODECTL_ADDR)")
+                    .into()),
+            },
+            Parsed::Mesh(address) => match contexts.read(&name())? {
                 Some(login) => Ok(Address::Mesh { addresses: vec![address.to_string()], login: Box::new(login) }),
                 None => Err(Failure::new(format!("you are not logged in at {address}"))
                     .hint(format!(
@@ -100,6 +127,28 @@ pub fn default_data_dir() -> anyhow::Result<PathBuf> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_flag_overrides_a_variable_that_contradicts_it() {
+        let (socket, server) = ("unix:///a/api.sock", "https://10.0.0.1");
+        for (address, context, expected) in [
+            ((socket, false), ("eu", true), (None, Some("eu"))),
+            ((server, false), ("eu", true), (None, Some("eu"))),
+            ((socket, false), (LOCAL, true), (Some(socket), Some(LOCAL))),
+            ((socket, true), ("eu", false), (Some(socket), None)),
+            ((server, true), ("eu", false), (Some(server), Some("eu"))),
+        ] {
+            let given = |(value, is_flag): (&str, bool)| Some(Given { value: value.to_owned(), is_flag });
+            let chosen = choose(given(address), given(context));
+            assert_eq!((chosen.0.as_deref(), chosen.1.as_deref()), expected, "{address:?} {context:?}");
+        }
+    }
+
+    #[test]
+    fn a_socket_and_a_login_cannot_both_be_selected() {
+        let error = resolve(Some("unix:///a/api.sock"), Some("eu")).err().expect("a conflict");
+        assert!(error.to_string().starts_with("both context eu and the socket"), "{error}");
+    }
 
     #[test]
     fn sockets_and_servers_are_told_apart_and_nothing_else_is_taken() {

@@ -1,70 +1,241 @@
-//! The saved login: certificate, key and server addresses.
+//! Saved logins, called contexts: a certificate, its key, server addresses and a default tenant.
+//!
+//! ```text
+//! ~/.config/nodectl/login/          the context `default`
+//!                   contexts/NAME/  any other context
+//!                   current-context the name that `context use` chose
+//! ```
 
 use crate::cli::failure::Failure;
+use crate::cli::target::parse_context;
 use crate::pki::{Credentials, Keyring};
 use anyhow::Context;
 use serde::{Deserialize, Serialize};
+use std::io;
 use std::path::{Path, PathBuf};
 
-/// The credentials and server addresses that `nodectl login` saved.
+/// The context of a login that was given no name.
+pub const DEFAULT: &str = "default";
+/// The built-in context for this machine's node, which needs no login.
+pub const LOCAL: &str = "local";
+
+const CURRENT_FILE: &str = "current-context";
+const SETTINGS_FILE: &str = "context.toml";
+const CERTIFICATE_FILE: &str = "node.pem";
+
+/// The credentials and settings that `nodectl login` saved.
 pub struct Login {
     pub credentials: Credentials,
     pub addresses: Vec<String>,
+    /// The tenant of commands without `--tenant`.
+    pub tenant: Option<String>,
     dir: PathBuf,
 }
 
 #[derive(Serialize, Deserialize, Default)]
-struct Servers {
+struct Settings {
     addresses: Vec<String>,
-}
-
-/// Where logins are kept: a folder of the user's own.
-///
-/// # Errors
-/// There is no home folder.
-fn folder() -> anyhow::Result<PathBuf> {
-    let absolute =
-        |name: &str| std::env::var_os(name).map(PathBuf::from).filter(|path| Path::is_absolute(path));
-    if let Some(config) = absolute("XDG_CONFIG_HOME") {
-        return Ok(config.join("nodectl"));
-    }
-    match absolute("HOME") {
-        Some(home) => Ok(home.join(".config/nodectl")),
-        None => Err(Failure::new("cannot store the login: HOME is not set").into()),
-    }
-}
-
-/// The login of this user; `None` without one.
-///
-/// # Errors
-/// It is damaged.
-pub fn read() -> anyhow::Result<Option<Login>> {
-    let Ok(folder) = folder() else { return Ok(None) };
-    let dir = folder.join("login");
-    if !dir.join("node.pem").exists() {
-        return Ok(None);
-    }
-    let credentials =
-        Keyring::open(&dir)?.credentials().context("the saved login is invalid: log in again")?;
-    let text = std::fs::read_to_string(dir.join("context.toml")).unwrap_or_default();
-    let context: Servers = toml::from_str(&text).unwrap_or_default();
-    Ok(Some(Login { credentials, addresses: context.addresses, dir }))
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    tenant: Option<String>,
 }
 
 impl Login {
-    /// Takes the place of the credentials that are about to expire.
-    ///
-    /// # Errors
-    /// The disk's.
+    /// Replaces credentials that are about to expire.
     pub fn renewed(&self, credentials: &Credentials) -> anyhow::Result<()> {
         Ok(Keyring::open(&self.dir)?.put_credentials(credentials)?)
     }
+
+    pub fn set_tenant(&self, tenant: Option<&str>) -> anyhow::Result<()> {
+        write_settings(&self.dir, &self.addresses, tenant)
+    }
+
+    pub fn cluster_id(&self) -> String {
+        format!("{:032x}", self.credentials.identity().cluster)
+    }
 }
 
-/// Saves a new login in place of the current one.
-pub fn save(credentials: &Credentials, addresses: &[String]) -> anyhow::Result<()> {
-    let dir = folder()?.join("login");
-    Keyring::open(&dir)?.put_credentials(credentials)?;
-    let text = toml::to_string(&Servers { addresses: addresses.to_vec() })?;
-    Ok(std::fs::write(dir.join("context.toml"), text)?)
+/// The contexts of this user.
+pub struct Contexts {
+    /// `None` without a home directory; then only [`LOCAL`] exists.
+    root: Option<PathBuf>,
+}
+
+impl Contexts {
+    pub fn of_user() -> Self {
+        let absolute =
+            |name: &str| std::env::var_os(name).map(PathBuf::from).filter(|path| Path::is_absolute(path));
+        let config = absolute("XDG_CONFIG_HOME").or_else(|| Some(absolute("HOME")?.join(".config")));
+        Self { root: config.map(|config| config.join("nodectl")) }
+    }
+
+    /// The names of the saved logins, sorted. [`LOCAL`] is not among them.
+    pub fn names(&self) -> Vec<String> {
+        let Some(root) = &self.root else { return Vec::new() };
+        let entries = std::fs::read_dir(root.join("contexts")).into_iter().flatten().flatten();
+        let mut names: Vec<String> =
+            entries.filter_map(|entry| entry.file_name().into_string().ok()).collect();
+        names.push(DEFAULT.to_owned());
+        names.retain(|name| self.is_saved(name));
+        names.sort();
+        names.dedup();
+        names
+    }
+
+    /// The context of commands without `--context`.
+    pub fn current(&self) -> String {
+        let chosen =
+            self.root.as_ref().and_then(|root| std::fs::read_to_string(root.join(CURRENT_FILE)).ok());
+        match chosen {
+            Some(name) => name.trim().to_owned(),
+            None if self.is_saved(DEFAULT) => DEFAULT.to_owned(),
+            None => LOCAL.to_owned(),
+        }
+    }
+
+    /// Returns the login of a context, or `None` for [`LOCAL`].
+    ///
+    /// # Errors
+    /// The context does not exist, or its files are damaged.
+    pub fn read(&self, name: &str) -> anyhow::Result<Option<Login>> {
+        if name == LOCAL {
+            return Ok(None);
+        }
+        self.require(name)?;
+        let dir = self.dir(name)?;
+        let invalid = || format!("the saved login of context {name} is invalid: log in again");
+        let credentials = Keyring::open(&dir)?.credentials().with_context(invalid)?;
+        let text = std::fs::read_to_string(dir.join(SETTINGS_FILE)).unwrap_or_default();
+        let Settings { addresses, tenant } = toml::from_str(&text).unwrap_or_default();
+        Ok(Some(Login { credentials, addresses, tenant, dir }))
+    }
+
+    /// Saves a login in place of any other of that name, and makes it current.
+    pub fn save(
+        &self,
+        name: &str,
+        credentials: &Credentials,
+        addresses: &[String],
+        tenant: Option<&str>,
+    ) -> anyhow::Result<()> {
+        let dir = self.dir(name)?;
+        Keyring::open(&dir)?.put_credentials(credentials)?;
+        write_settings(&dir, addresses, tenant)?;
+        self.select(name)
+    }
+
+    /// Makes a context current.
+    pub fn select(&self, name: &str) -> anyhow::Result<()> {
+        if name != LOCAL {
+            self.require(name)?;
+        }
+        let root = self.root()?;
+        let path = root.join(CURRENT_FILE);
+        let written = if name == DEFAULT {
+            // With no file, deleting the login directory still leads back to the local node.
+            std::fs::remove_file(&path)
+                .or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
+        } else {
+            std::fs::create_dir_all(root).and_then(|()| replace_file(&path, &format!("{name}\n")))
+        };
+        written.with_context(|| format!("could not write {}", path.display()))
+    }
+
+    /// Deletes a login. If it was current, [`LOCAL`] takes over, and never another cluster.
+    pub fn remove(&self, name: &str) -> anyhow::Result<()> {
+        if name == LOCAL {
+            return Err(Failure::usage("the context local is built in and cannot be removed").into());
+        }
+        self.require(name)?;
+        if self.current() == name {
+            self.select(LOCAL)?;
+        }
+        let dir = self.dir(name)?;
+        std::fs::remove_dir_all(&dir).with_context(|| format!("could not delete {}", dir.display()))
+    }
+
+    fn require(&self, name: &str) -> Result<(), Failure> {
+        if self.is_saved(name) {
+            return Ok(());
+        }
+        let mut known = self.names();
+        known.push(LOCAL.to_owned());
+        Err(Failure::new(format!("there is no context {name:?}; the contexts are: {}", known.join(", ")))
+            .hint(
+                "to add it: nodectl login ADDR --token … --context NAME\nto switch: nodectl context use NAME",
+            ))
+    }
+
+    fn is_saved(&self, name: &str) -> bool {
+        name != LOCAL && self.dir(name).is_ok_and(|dir| dir.join(CERTIFICATE_FILE).exists())
+    }
+
+    fn dir(&self, name: &str) -> Result<PathBuf, Failure> {
+        let name = parse_context(name).map_err(Failure::usage)?;
+        let root = self.root()?;
+        Ok(if name == DEFAULT { root.join("login") } else { root.join("contexts").join(name) })
+    }
+
+    fn root(&self) -> Result<&Path, Failure> {
+        self.root.as_deref().ok_or_else(|| Failure::new("cannot store the login: HOME is not set"))
+    }
+}
+
+fn write_settings(dir: &Path, addresses: &[String], tenant: Option<&str>) -> anyhow::Result<()> {
+    let settings = Settings { addresses: addresses.to_vec(), tenant: tenant.map(str::to_owned) };
+    let path = dir.join(SETTINGS_FILE);
+    replace_file(&path, &toml::to_string(&settings)?)
+        .with_context(|| format!("could not write {}", path.display()))
+}
+
+/// A concurrent command reads the old text or the new one, never an empty file.
+fn replace_file(path: &Path, text: &str) -> io::Result<()> {
+    let temporary = path.with_extension(format!("{}.tmp", std::process::id()));
+    std::fs::write(&temporary, text)?;
+    std::fs::rename(&temporary, path)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn contexts(home: &Path, names: &[&str]) -> Contexts {
+        let contexts = Contexts { root: Some(home.join("nodectl")) };
+        for name in names {
+            let dir = contexts.dir(name).unwrap();
+            std::fs::create_dir_all(&dir).unwrap();
+            std::fs::write(dir.join(CERTIFICATE_FILE), "").unwrap();
+        }
+        contexts
+    }
+
+    #[test]
+    fn the_login_directory_is_the_default_context() {
+        let home = tempfile::tempdir().unwrap();
+        assert_eq!(contexts(home.path(), &[]).current(), LOCAL);
+        let contexts = contexts(home.path(), &["eu", DEFAULT]);
+        assert!(home.path().join("nodectl/login/node.pem").exists());
+        assert_eq!(contexts.current(), DEFAULT);
+        assert_eq!(contexts.names(), [DEFAULT, "eu"]);
+    }
+
+    #[test]
+    fn removing_the_current_context_does_not_select_another_cluster() {
+        let home = tempfile::tempdir().unwrap();
+        let contexts = contexts(home.path(), &["eu", DEFAULT]);
+        contexts.select("eu").unwrap();
+        assert_eq!(contexts.current(), "eu");
+        contexts.remove("eu").unwrap();
+        assert_eq!(contexts.current(), LOCAL);
+        assert_eq!(contexts.names(), [DEFAULT]);
+    }
+
+    #[test]
+    fn an_unknown_context_is_refused_with_the_known_names() {
+        let home = tempfile::tempdir().unwrap();
+        let contexts = contexts(home.path(), &["eu"]);
+        for name in ["us", "../contexts/eu"] {
+            let error = contexts.remove(name).unwrap_err().to_string();
+            assert!(error.ends_with("the contexts are: eu, local"), "{error}");
+        }
+    }
 }

@@ -1,6 +1,7 @@
 //! Connects to a node on first use, over a Unix socket or the mesh, and explains connection errors.
 
 pub(super) mod address;
+mod channel;
 pub(super) mod follow;
 pub(super) mod login;
 pub(super) mod resolve;
@@ -21,13 +22,14 @@ use crate::proto::v1::ssh_keys_client::SshKeysClient;
 use crate::proto::v1::tokens_client::TokensClient;
 use crate::proto::v1::volumes_client::VolumesClient;
 use address::Address;
+pub use channel::Channel;
 use hyper_util::rt::TokioIo;
-use login::Login;
+use login::{Contexts, Login};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::net::UnixStream;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::{self, Endpoint};
 
 /// A request that only reads or changes the state. Long enough for an election in between.
 const ANSWER_WITHIN: Duration = Duration::from_secs(30);
@@ -36,13 +38,63 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(30);
 pub const RESEAL_WITHIN: Duration = Duration::from_secs(15 * 60);
 
 /// Where to connect; cheap, connects when asked to.
+#[derive(Clone)]
 pub struct Client {
     given: Option<String>,
+    context: Option<String>,
+    tenant: Option<String>,
 }
 
 impl Client {
     pub fn new(given: Option<String>) -> Self {
-        Self { given }
+        Self::selecting(given, None, None)
+    }
+
+    /// A client for the global options `--addr`, `--context` and `--tenant`.
+    pub(super) fn selecting(given: Option<String>, context: Option<String>, tenant: Option<String>) -> Self {
+        Self { given, context, tenant }
+    }
+
+    /// The same cluster, in another tenant.
+    pub(super) fn with_tenant(&self, tenant: impl Into<String>) -> Self {
+        Self { tenant: Some(tenant.into()), ..self.clone() }
+    }
+
+    /// Another cluster. `--tenant` still applies, and so does a socket for the local node.
+    pub(super) fn with_context(&self, context: &str) -> Self {
+        let given =
+            self.given.clone().filter(|given| context == login::LOCAL && given.starts_with("unix://"));
+        Self { given, context: Some(context.to_owned()), tenant: self.tenant.clone() }
+    }
+
+    /// The context from `--context`, else the current one.
+    pub(super) fn context(&self) -> String {
+        self.context.clone().unwrap_or_else(|| Contexts::of_user().current())
+    }
+
+    pub(super) fn given_context(&self) -> Option<&str> {
+        self.context.as_deref()
+    }
+
+    pub(super) fn has_given_address(&self) -> bool {
+        self.given.is_some()
+    }
+
+    /// The tenant from `--tenant` or its variable.
+    pub(super) fn given_tenant(&self) -> Option<&str> {
+        self.tenant.as_deref()
+    }
+
+    /// The given tenant, else the one saved in the login. With `None`, the server chooses.
+    pub(super) fn tenant(&self) -> anyhow::Result<Option<String>> {
+        Ok(self.tenant_at(&self.address()?))
+    }
+
+    fn tenant_at(&self, address: &Address) -> Option<String> {
+        self.tenant.clone().or_else(|| match address {
+            Address::Mesh { login, .. } => login.tenant.clone(),
+            Address::Socket { .. } => None,
+        })
     }
 
     /// Whether it is the cluster that answers, and not the node of this machine.
@@ -50,7 +102,7 @@ impl Client {
     /// # Errors
     /// The address is none.
     pub fn is_far(&self) -> anyhow::Result<bool> {
-        Ok(matches!(address::resolve(self.given.as_deref())?, Address::Mesh { .. }))
+        Ok(matches!(self.address()?, Address::Mesh { .. }))
     }
 
     pub async fn apps(&self) -> anyhow::Result<AppsClient<Channel>> {
@@ -93,25 +145,28 @@ impl Client {
         Ok(EventsClient::new(self.channel().await?))
     }
 
-    /// For what no node serves.
-    pub async fn any_channel(&self) -> anyhow::Result<Channel> {
-        self.channel().await
+    /// A connection that names no tenant.
+    pub async fn any_channel(&self) -> anyhow::Result<transport::Channel> {
+        Ok(self.channel().await?.transport)
     }
 
     /// The address in words, for messages.
     pub fn address(&self) -> anyhow::Result<Address> {
-        address::resolve(self.given.as_deref())
+        address::resolve(self.given.as_deref(), self.context.as_deref())
     }
 
     pub(super) async fn channel(&self) -> anyhow::Result<Channel> {
-        match self.address()? {
-            Address::Socket { socket, named } => by_socket(socket, named).await,
-            Address::Mesh { addresses, login } => by_mesh(addresses, &login).await,
-        }
+        let address = self.address()?;
+        let tenant = self.tenant_at(&address).map(http::HeaderValue::try_from).transpose()?;
+        let transport = match address {
+            Address::Socket { socket, named } => by_socket(socket, named).await?,
+            Address::Mesh { addresses, login } => by_mesh(addresses, &login).await?,
+        };
+        Ok(Channel::new(transport, tenant))
     }
 }
 
-async fn by_socket(socket: PathBuf, named: bool) -> anyhow::Result<Channel> {
+async fn by_socket(socket: PathBuf, named: bool) -> anyhow::Result<transport::Channel> {
     // Connect once by hand: its error is exact, tonic's is "transport error".
     let first = connect(&socket).await.map_err(|error| unreachable(&socket, named, &error))?;
     let mut first = Some(first);
@@ -136,7 +191,7 @@ async fn by_socket(socket: PathBuf, named: bool) -> anyhow::Result<Channel> {
 }
 
 /// The first of the servers that answers; the login is renewed on the way, well before its end.
-async fn by_mesh(addresses: Vec<String>, login: &Login) -> anyhow::Result<Channel> {
+async fn by_mesh(addresses: Vec<String>, login: &Login) -> anyhow::Result<transport::Channel> {
     let channel =
         crate::mesh::channel_to_any(addresses.clone(), &login.credentials).await.map_err(|error| {
             Failure::new(format!("could not reach any server: {error}")).hint(format!(
@@ -154,7 +209,7 @@ async fn by_mesh(addresses: Vec<String>, login: &Login) -> anyhow::Result<Channe
     Ok(channel)
 }
 
-async fn renew(channel: &Channel, login: &Login) -> anyhow::Result<()> {
+async fn renew(channel: &transport::Channel, login: &Login) -> anyhow::Result<()> {
     let fresh = crate::pki::Request::generate()?;
     let message = crate::proto::v1::RenewRequest {
         certificate_request: bytes::Bytes::copy_from_slice(fresh.der()),

@@ -3,14 +3,13 @@
 mod logs;
 mod show;
 
-use crate::cli::client::{Client, request};
+use crate::cli::client::{Channel, Client, request};
 use crate::cli::failure::{Failure, from_status};
 use crate::cli::output::{Out, OutputArguments};
 use crate::cli::target::{TargetArguments, choose_app, choose_optional, parse_app};
 use crate::proto::v1::{self, jobs_client::JobsClient};
 use clap::{Args, Subcommand};
 use std::process::ExitCode;
-use tonic::transport::Channel;
 
 /// The exit status of timeout(1).
 const TIMED_OUT: u8 = 124;
@@ -104,7 +103,7 @@ struct Target {
 }
 
 pub async fn run(verb: JobVerb, client: Client) -> anyhow::Result<ExitCode> {
-    let channel = client.any_channel().await?;
+    let channel = client.channel().await?;
     let mut jobs = JobsClient::new(channel.clone());
     match verb {
         JobVerb::Ls { app, output } => show::jobs(&Out::new(output), &list(channel, app).await?)?,

@@ -1,7 +1,7 @@
 //! `nodectl run` and `nodectl task`: one-off commands, and the history that they share with builds.
 
 use super::exec;
-use crate::cli::client::{Client, request};
+use crate::cli::client::{Channel, Client, request};
 use crate::cli::failure::{Failure, from_status, is_broken_pipe};
 use crate::cli::output::{Cell, Out, OutputArguments, Table, Tone, units};
 use crate::cli::signals::Signals;
@@ -16,7 +16,6 @@ use std::process::ExitCode;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_stream::{Stream, StreamExt};
 use tonic::Streaming;
-use tonic::transport::Channel;
 
 /// The exit status of timeout(1).
 const TIMED_OUT: u8 = 124;
@@ -158,7 +157,7 @@ fn exit_status(task: &v1::Task) -> anyhow::Result<u8> {
 }
 
 pub(in crate::cli) async fn connect(client: &Client) -> anyhow::Result<TasksClient<Channel>> {
-    Ok(TasksClient::new(client.any_channel().await?))
+    Ok(TasksClient::new(client.channel().await?))
 }
 
 /// Starts a task. Returns its record and its remaining events.

@@ -95,11 +95,11 @@ pub struct Target {
     force: bool,
 }
 
-type Service = VolumeDataClient<tonic::transport::Channel>;
+type Service = VolumeDataClient<crate::cli::client::Channel>;
 
 /// These calls have no deadline, because their duration depends on the volume's size.
 pub async fn run(verb: VolumeDataVerb, client: Client) -> anyhow::Result<()> {
-    let mut service = Service::new(client.any_channel().await?);
+    let mut service = Service::new(client.channel().await?);
     match verb {
         VolumeDataVerb::Export { volume, file, force } => export(service, volume, &file, force).await,
         VolumeDataVerb::Import { target, file } => {

@@ -147,7 +147,7 @@ pub async fn run(verb: ChaosVerb, client: Client) -> anyhow::Result<()> {
     let out = Out::new(common.output);
     let socket = socket(common.data_dir.as_deref(), &client)?;
     let channel = Client::new(Some(format!("unix://{}", socket.display())))
-        .any_channel()
+        .channel()
         .await
         .map_err(|_| not_running(&socket))?;
     let mut chaos = v1::chaos_client::ChaosClient::new(channel);

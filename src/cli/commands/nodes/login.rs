@@ -1,6 +1,8 @@
-//! `nodectl login`: exchanges a token for a client certificate.
+//! `nodectl login`: exchanges a token for a client certificate, and saves it as a context.
 
 use super::enrol::{address, read_token};
+use crate::cli::client::Client;
+use crate::cli::client::login::{Contexts, DEFAULT, LOCAL};
 use crate::cli::failure::Failure;
 use crate::cli::output::{Out, OutputArguments};
 use crate::cli::views;
@@ -24,8 +26,14 @@ pub struct LoginArguments {
     pub output: OutputArguments,
 }
 
-pub async fn login(args: LoginArguments) -> anyhow::Result<()> {
+pub async fn login(args: LoginArguments, options: Client) -> anyhow::Result<()> {
     let out = Out::new(args.output);
+    let context = options.given_context().unwrap_or(DEFAULT);
+    if context == LOCAL {
+        return Err(Failure::usage("the context name local is reserved for this machine's node")
+            .hint("choose another name with --context")
+            .into());
+    }
     let token = read_token(args.token)?;
     if token.kind != Kind::Operator {
         return Err(Failure::usage(format!(
@@ -59,12 +67,13 @@ pub async fn login(args: LoginArguments) -> anyhow::Result<()> {
     addresses.extend(reply.servers.into_iter().flat_map(|server| server.addresses));
     let mut seen = std::collections::BTreeSet::new();
     addresses.retain(|address| seen.insert(address.clone()));
-    crate::cli::client::login::save(&credentials, &addresses)?;
+    Contexts::of_user().save(context, &credentials, &addresses, options.given_tenant())?;
     let cluster = format!("{:032x}", credentials.identity().cluster);
     if out.is_json() {
         return out.json(&views::LoggedIn { cluster_id: cluster, addresses });
     }
-    out.line(format!("logged in to cluster {}; commands now use this cluster", &cluster[..8]))?;
+    let saved = if context == DEFAULT { String::new() } else { format!(" as context {context}") };
+    out.line(format!("logged in to cluster {}{saved}; commands now use this cluster", &cluster[..8]))?;
     out.next("nodectl cluster status");
     Ok(())
 }

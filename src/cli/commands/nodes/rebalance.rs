@@ -31,11 +31,11 @@ pub struct RebalanceArguments {
     output: OutputArguments,
 }
 
-type Service = RebalancerClient<tonic::transport::Channel>;
+type Service = RebalancerClient<crate::cli::client::Channel>;
 
 pub async fn run(args: RebalanceArguments, client: Client) -> anyhow::Result<()> {
     let out = Out::new(args.output);
-    let mut service = Service::new(client.any_channel().await?);
+    let mut service = Service::new(client.channel().await?);
     let change = v1::RebalancePolicy {
         automatic: args.auto.map(|auto| auto == "on"),
         delay_s: args.delay.map(|delay| delay.as_secs()),

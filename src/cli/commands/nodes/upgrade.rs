@@ -61,7 +61,7 @@ pub async fn run(args: UpgradeArguments, client: Client) -> anyhow::Result<()> {
     let target = |node: &str| UpgradeRequest { node: node.into(), sha256: sha256.clone(), feature_level: 0 };
 
     // One connection for all of this: the server that takes the upload also distributes it.
-    let mut server = UpgradesClient::new(client.any_channel().await?);
+    let mut server = UpgradesClient::new(client.channel().await?);
     let mut report = Report { sha256: sha256.clone(), ..Report::default() };
     for node in nodes {
         let status = server.status(request(target(&node))).await.map_err(|error| refused(&node, &error))?;
@@ -155,7 +155,7 @@ fn refused(node: &str, status: &tonic::Status) -> Failure {
 
 async fn restart(client: &Client, target: UpgradeRequest) -> anyhow::Result<UpgradeStatus> {
     let node = &target.node;
-    let activated = UpgradesClient::new(client.any_channel().await?).activate(request(target.clone())).await;
+    let activated = UpgradesClient::new(client.channel().await?).activate(request(target.clone())).await;
     // After any other error the node may be restarting all the same; its status tells.
     if let Err(status) = &activated
         && matches!(status.code(), Code::FailedPrecondition | Code::NotFound)
@@ -182,7 +182,7 @@ async fn restart(client: &Client, target: UpgradeRequest) -> anyhow::Result<Upgr
 
 /// The node's status, once it has finished restarting and the cluster sees it as up.
 async fn settled_status(client: &Client, target: &UpgradeRequest) -> Option<UpgradeStatus> {
-    let mut server = UpgradesClient::new(client.any_channel().await.ok()?);
+    let mut server = UpgradesClient::new(client.channel().await.ok()?);
     let status = server.status(request(target.clone())).await.ok()?.into_inner();
     let is_up =
         |members: Vec<Member>| members.iter().any(|member| member.name == target.node && member.is_up);

@@ -2,7 +2,7 @@
 
 mod receiver;
 
-use crate::cli::client::{Client, request};
+use crate::cli::client::{Channel, Client, request};
 use crate::cli::failure::from_status;
 use crate::cli::output::{Cell, Out, OutputArguments, ReadArguments, Table, Tone, plain, units};
 use crate::proto::v1;
@@ -11,7 +11,6 @@ use clap::{ArgGroup, Args, Subcommand};
 use serde_json::{Value, json};
 use std::process::ExitCode;
 use std::time::Duration;
-use tonic::transport::Channel;
 
 type Alerts = AlertsClient<Channel>;
 
@@ -78,7 +77,7 @@ pub struct UnsilenceArguments {
 }
 
 pub async fn run(verb: AlertVerb, client: Client) -> anyhow::Result<ExitCode> {
-    let mut alerts = AlertsClient::new(client.any_channel().await?);
+    let mut alerts = AlertsClient::new(client.channel().await?);
     match verb {
         AlertVerb::Ls(args) => list(args, alerts).await?,
         AlertVerb::Silence(args) => silence(args, alerts).await?,
