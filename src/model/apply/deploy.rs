@@ -254,46 +254,6 @@ impl ClusterState {
         all.then(|| Split { wanted: shared.clone(), live: shared.clone(), since: Some(at) })
     }
 
-    /// A host and path belong to one app.
-    pub(in crate::model) fn check_routes(&self, key: &AppKey, spec: &AppSpec) -> Result<(), Rejection> {
-        self.check_ingress(key, spec)?;
-        let own = format!("{key}.localhost");
-        for route in &spec.routes {
-            if !spec.processes.contains_key(&route.process) {
-                return Err(Rejection::Invalid(format!(
-                    "the route {}{} targets process {:?}, which the app does not have",
-                    route.host.as_deref().unwrap_or("*"),
-                    route.path,
-                    route.process.as_str()
-                )));
-            }
-            if let Some(host) = &route.host
-                && let Some(owner) = host.strip_suffix(".localhost")
-                && *host != own
-                && self.apps.keys().any(|other| other.app.as_str() == owner)
-            {
-                return Err(Rejection::Conflict(format!(
-                    "the host {host} belongs to app {owner}: choose another for the route"
-                )));
-            }
-            for (other, app) in &self.apps {
-                if other == key {
-                    continue;
-                }
-                for release in self.current_releases(app) {
-                    if release.spec.routes.iter().any(|r| r.host == route.host && r.path == route.path) {
-                        return Err(Rejection::Conflict(format!(
-                            "the route {}{} belongs to app {other}: choose another host or path, or remove it there",
-                            route.host.as_deref().unwrap_or("*"),
-                            route.path
-                        )));
-                    }
-                }
-            }
-        }
-        Ok(())
-    }
-
     /// Ends a deployment, and frees the app's lock. A failed one that may revert sets the
     /// target back to what served.
     pub(in crate::model) fn end_deployment(

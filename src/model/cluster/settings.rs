@@ -174,6 +174,7 @@ impl ClusterState {
             return Err(Rejection::Conflict("the encryption key was just rotated: try again".into()));
         }
         let SettingOp::Set { value, secret } = &change.op else { return Ok(()) };
+        self.check_certificate_claim(key, value)?;
         let secret_bytes =
             secret.as_ref().map_or(0, |secret| secret.text.bytes.len().saturating_sub(TAG_BYTES));
         if value.len().max(secret_bytes) > VALUE_BYTES_MAX {

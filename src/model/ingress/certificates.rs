@@ -2,11 +2,14 @@
 
 use crate::model::ClusterState;
 use crate::model::edge::wildcard_for;
+use crate::model::ids::TenantName;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// Followed by `manual/NAME` or `acme/HOST`. The secret is the private key in PEM.
+/// Followed by `manual/NAME`, `tenant/TENANT/NAME` or `acme/HOST`. The secret is the private key in PEM.
 pub(crate) const CERTIFICATES: &str = "ingress/cert/";
+/// Followed by `TENANT/NAME`: the uploads of tenants. Those under `manual/` belong to the cluster.
+pub(crate) const TENANT_CERTIFICATES: &str = "ingress/cert/tenant/";
 /// Followed by the host.
 pub(crate) const CHALLENGES: &str = "ingress/challenge/";
 /// Followed by the host. The secret is the private key of the ordered certificate. Orders are
@@ -18,6 +21,10 @@ const MANUAL_MARGIN_MS: u64 = 7 * 24 * 3600 * 1000;
 
 pub(crate) fn manual_key(name: &str) -> String {
     format!("{CERTIFICATES}manual/{name}")
+}
+
+pub(crate) fn tenant_key(tenant: &TenantName, name: &str) -> String {
+    format!("{TENANT_CERTIFICATES}{tenant}/{name}")
 }
 
 pub(crate) fn acme_key(host: &str) -> String {
@@ -71,7 +78,7 @@ pub(crate) struct OrderRecord {
 /// The stored certificates, indexed by the names that they cover.
 #[derive(Debug, Default)]
 pub(crate) struct CertificateIndex {
-    /// Each with its name, in key order.
+    /// Each with its name, in key order. The name of a tenant's upload is `TENANT/NAME`.
     pub all: Vec<(String, Certificate)>,
     by_host: BTreeMap<String, Vec<usize>>,
 }

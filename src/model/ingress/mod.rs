@@ -9,7 +9,7 @@ use super::apply::Effects;
 use super::cluster::settings::SettingChange;
 use super::command::Rejection;
 use super::edge::TcpTarget;
-use super::ids::{AppKey, AppName, NodeId};
+use super::ids::{AppKey, NodeId, TenantName};
 use super::internal::tcp_services;
 use super::project::common::differing;
 use super::project::public_process;
@@ -59,11 +59,12 @@ pub(super) fn domain_differs(old: &ClusterState, new: &ClusterState) -> bool {
 }
 
 impl ClusterState {
-    /// `APP.DOMAIN` with its certificate source, if there is a cluster domain and the app serves HTTP.
+    /// The app's host under the cluster domain with its certificate source, if there is a domain and the app
+    /// serves HTTP.
     pub(crate) fn domain_host(&self, app: &AppKey, spec: &AppSpec) -> Option<(String, TlsMode)> {
         let domain = IngressOption::Domain.get(self)?;
         public_process(spec)?;
-        let host = format!("{}.{domain}", app.app);
+        let host = app.default_host(domain);
         let tls = match IngressOption::DomainTls.get(self) {
             Some("off") => TlsMode::Off,
             Some("manual") => TlsMode::Manual,
@@ -88,6 +89,12 @@ impl ClusterState {
     /// [`Self::tls_hosts`] of all apps, including releases that are still being deployed.
     pub(crate) fn all_tls_hosts(&self) -> BTreeSet<(String, TlsMode)> {
         self.live_specs().flat_map(|(app, spec)| self.tls_hosts(app, spec)).collect()
+    }
+
+    /// [`Self::all_tls_hosts`] of one tenant.
+    pub(crate) fn tls_hosts_of(&self, tenant: &TenantName) -> BTreeSet<(String, TlsMode)> {
+        let specs = self.live_specs().filter(|(app, _)| app.tenant == *tenant);
+        specs.flat_map(|(app, spec)| self.tls_hosts(app, spec)).collect()
     }
 
     /// The hosts that get their certificates through ACME.
@@ -122,13 +129,17 @@ impl ClusterState {
             if let Some((other, _)) =
                 others().find(|(_, spec)| spec.tcp.iter().any(|tcp| tcp.public_port == Some(port)))
             {
+                let owner =
+                    if other.tenant == key.tenant { format!("app {other}") } else { "another tenant".into() };
                 return Err(Rejection::Conflict(format!(
-                    "public port {port} belongs to app {other}: choose another"
+                    "public port {port} belongs to {owner}: choose another"
                 )));
             }
         }
         if let Some((host, _)) = self.domain_host(key, spec)
-            && let Some((other, _)) = others().find(|(_, spec)| root_hosts(spec).any(|routed| routed == host))
+            && let Some((other, _)) = others().find(|(other, spec)| {
+                other.tenant == key.tenant && root_hosts(spec).any(|routed| routed == host)
+            })
         {
             return Err(domain_conflict(&host, key, other));
         }
@@ -137,16 +148,14 @@ impl ClusterState {
 
     /// Refuses a cluster domain that would give an app a host that another app routes.
     pub(crate) fn check_domain(&self, domain: &str) -> Result<(), Rejection> {
+        self.check_reservations(domain)?;
         self.live_specs().try_for_each(|(app, spec)| self.check_domain_routes(domain, app, spec))
     }
 
     fn check_domain_routes(&self, domain: &str, key: &AppKey, spec: &AppSpec) -> Result<(), Rejection> {
         let owner = |host: &str| {
-            let app = AppName::new(host.strip_suffix(domain)?.strip_suffix('.')?).ok()?;
-            let app = self
-                .apps
-                .get(&AppKey { app, ..key.clone() })
-                .filter(|app| app.key != *key && !app.removing)?;
+            let app = AppKey::of_default_host(&key.tenant, host, domain)?;
+            let app = self.apps.get(&app).filter(|app| app.key != *key && !app.removing)?;
             self.current_releases(app)
                 .any(|release| public_process(&release.spec).is_some())
                 .then_some(&app.key)

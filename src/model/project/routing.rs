@@ -5,13 +5,17 @@ use crate::model::app::{AppSpec, RouteSpec};
 use crate::model::ids::{AppKey, ProcessKey};
 use crate::model::routes::options::{RouteOptions, TlsMode};
 use crate::model::routes::{Rule, path_matches};
+use crate::model::tenant::hosts::LOCALHOST;
 use std::cmp::Reverse;
 use std::sync::Arc;
 
 /// Returns an app's rules in manifest order, followed by those for `APP.localhost`.
+///
+/// A route without a host matches any host in the default tenant, and only the app's own hosts in the others.
 pub(in crate::model) fn rules(key: &AppKey, spec: &AppSpec) -> Vec<Rule> {
-    let written = spec.routes.iter().map(|route| rule(key, route));
-    written.chain(implicit_rules(key, spec, &format!("{key}.localhost"))).collect()
+    let written = spec.routes.iter().filter(|route| route.host.is_some() || key.tenant.is_default());
+    let implicit = implicit_rules(key, spec, &key.default_host(LOCALHOST));
+    written.map(|route| rule(key, route)).chain(implicit).collect()
 }
 
 /// Returns the rules for a host that the app gets without a route, such as `APP.localhost`.
@@ -44,7 +48,7 @@ pub(in crate::model) fn implicit_rules(key: &AppKey, spec: &AppSpec, host: &str)
     }));
     // In an app with only hosts and prefixes, the whole implicit host goes to the main process.
     let without_host = || spec.routes.iter().filter(|route| route.host.is_none());
-    if without_host().any(|route| !route.options.is_default()) {
+    if !key.tenant.is_default() || without_host().any(|route| !route.options.is_default()) {
         routes.extend(without_host().cloned());
     }
     routes.extend(to_main().find(|route| is_catch_all(route)).cloned());

@@ -1,6 +1,7 @@
 //! Tenants: who may act in one, what it may use, and who may connect to its apps.
 
 pub(crate) mod change;
+pub(crate) mod hosts;
 pub(crate) mod network;
 pub(crate) mod rights;
 

@@ -1,6 +1,9 @@
 //! Finds the first matching rule without looking at rules of other hosts or prefixes.
 //!
 //! A lookup costs one hash probe per host label and path segment at most, whatever the number of rules.
+//!
+//! The most specific host decides the tenant: a request for another tenant's host never falls through to the
+//! default tenant's wildcards or rules without a host. Claims keep all other tenants' hosts from overlapping.
 
 use crate::model::routes::Rule;
 use std::collections::HashMap;
@@ -22,6 +25,8 @@ struct Paths {
     by_prefix: HashMap<Box<[u8]>, Vec<usize>>,
     /// Stops the probes early for a very long path.
     longest_prefix: usize,
+    /// The host belongs to a tenant other than the default one.
+    is_exclusive: bool,
 }
 
 impl Index {
@@ -36,6 +41,7 @@ impl Index {
                     index.wildcard.entry(suffix.into()).or_default()
                 }
             };
+            paths.is_exclusive |= !rule.to.app.tenant.is_default();
             match rule.path.strip_suffix('/').unwrap_or(&rule.path) {
                 "" => paths.root.push(position),
                 prefix => {
@@ -54,17 +60,23 @@ impl Index {
             let limit = best.unwrap_or(usize::MAX);
             best = positions.iter().copied().take_while(|at| *at < limit).find(|at| accepts(*at)).or(best);
         };
+        let mut is_exclusive = None;
+        let mut visit = |paths: &Paths| {
+            if *is_exclusive.get_or_insert(paths.is_exclusive) == paths.is_exclusive {
+                paths.visit(path, &mut consider);
+            }
+        };
         if let Some(paths) = self.exact.get(host) {
-            paths.visit(path, &mut consider);
+            visit(paths);
         }
         for start in host.len().saturating_sub(self.longest_wildcard).max(1)..host.len() {
             if host.as_bytes()[start] == b'.'
                 && let Some(paths) = self.wildcard.get(&host[start..])
             {
-                paths.visit(path, &mut consider);
+                visit(paths);
             }
         }
-        self.any_host.visit(path, &mut consider);
+        visit(&self.any_host);
         best
     }
 }
@@ -111,6 +123,15 @@ mod tests {
             });
             assert_eq!(checked, [9000]);
         }
+    }
+
+    #[test]
+    fn a_host_of_another_tenant_does_not_fall_through_to_the_default_tenant() {
+        let mut rules = [rule(Some("red.a"), "/x"), rule(Some("*.a"), "/y"), rule(None, "/")];
+        rules[0].to.app.tenant = TenantName::new("red").unwrap();
+        let find = |host, path: &str| Index::new(&rules).find(host, path.as_bytes(), |_| true);
+        assert_eq!([find("red.a", "/x"), find("red.a", "/y"), find("red.a", "/")], [Some(0), None, None]);
+        assert_eq!([find("b.a", "/y"), find("b.a", "/")], [Some(1), Some(2)]);
     }
 
     proptest! {
