@@ -342,7 +342,8 @@ impl Host {
         let launch = Launch {
             instance: instance.id,
             attempt,
-            name: instance.name(),
+            // The name decides the log directory, so it must differ between tenants.
+            name: format!("{}/{}.{}", instance.app.dotted(), instance.process, instance.slot),
             hostname: format!("{}-{}-{}", instance.app, instance.process, instance.slot),
             layers,
             image: with_overrides(image.config.config().clone().unwrap_or_default(), &process.container),
@@ -445,6 +446,9 @@ fn environment(
         env.insert("PORT".into(), port.to_string());
     }
     env.insert("NODECTL_APP".into(), instance.app.to_string());
+    if !instance.app.tenant.is_default() {
+        env.insert("NODECTL_TENANT".into(), instance.app.tenant.to_string());
+    }
     env.insert("NODECTL_PROCESS".into(), instance.process.to_string());
     env.insert("NODECTL_INSTANCE".into(), instance.name());
     env.insert("NODECTL_RELEASE".into(), format!("v{}", instance.release));

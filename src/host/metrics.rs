@@ -5,7 +5,7 @@ use crate::agent::containers;
 use crate::cluster::state_source::StateSource;
 use crate::model::cluster::condition::Condition;
 use crate::model::cluster::node::NodeStatus;
-use crate::model::ids::{InstanceId, NodeId, ProcessKey, RaftId};
+use crate::model::ids::{AppKey, InstanceId, NodeId, ProcessKey, RaftId};
 use crate::model::instance::{Instance, Phase};
 use crate::proxy::{self, Supervisor};
 use crate::raft;
@@ -214,10 +214,11 @@ async fn of_conditions(raft: &raft::Handle) -> [Family; 2] {
     for Condition { kind, node, app, .. } in conditions {
         let subject = node
             .map(|name| name.to_string())
-            .or(app.map(|key| key.to_string()))
+            .or(app.as_ref().map(ToString::to_string))
             .unwrap_or_else(|| "cluster".into());
-        let labels =
+        let mut labels =
             vec![("kind", kind.as_str().into()), ("severity", kind.severity().into()), ("subject", subject)];
+        labels.extend(app.as_ref().and_then(tenant_label));
         each = each.with(labels, Value::Gauge(1.0));
     }
     [count, each]
@@ -240,15 +241,15 @@ fn of_runtime(
     for (id, attempt, used) in usage {
         let Some(instance) = known.get(id) else { continue };
         let labels = || {
-            vec![
-                ("app", instance.app.app.to_string()),
-                ("process", instance.process.to_string()),
+            let mut labels = process_labels(&instance.process_key());
+            labels.extend([
                 ("instance", format!("{}.{}", instance.process, instance.slot)),
                 // Prometheus renames `instance`, and during a rollout two containers share its value.
                 ("slot", instance.slot.to_string()),
                 ("release", format!("v{}", instance.release)),
                 ("instance_id", instance.id.to_string()),
-            ]
+            ]);
+            labels
         };
         cpu = cpu.with(labels(), Value::Counter(used.cpu_us as f64 / 1e6));
         memory = memory.with(labels(), Value::Gauge(used.memory_bytes as f64));
@@ -277,7 +278,7 @@ fn of_runtime(
 }
 
 fn of_proxy(stats: &proxy::Stats) -> Vec<Family> {
-    let of = |key: &ProcessKey| vec![("app", key.app.app.to_string()), ("process", key.process.to_string())];
+    let of = process_labels;
     let mut requests =
         Family::new("nodectl_proxy_requests", "Requests answered for a process, by class of status", None);
     let mut in_flight = Family::new("nodectl_proxy_requests_in_flight", "Requests in flight", None);
@@ -359,8 +360,9 @@ fn of_releases(stats: &proxy::Stats) -> [Family; 3] {
     });
     for (key, release, stats) in releases {
         let labels = || {
-            let (app, process) = (key.app.app.to_string(), key.process.to_string());
-            vec![("app", app), ("process", process), ("release", format!("v{}", release.0))]
+            let mut labels = process_labels(key);
+            labels.push(("release", format!("v{}", release.0)));
+            labels
         };
         requests = requests.with(labels(), Value::Counter(stats.counted.requests as f64));
         errors = errors.with(labels(), Value::Counter(stats.counted.errors as f64));
@@ -372,6 +374,16 @@ fn of_releases(stats: &proxy::Stats) -> [Family; 3] {
         latency = latency.with(labels(), value);
     }
     [requests, errors, latency]
+}
+
+fn process_labels(key: &ProcessKey) -> Labels {
+    let names = [("app", key.app.app.to_string()), ("process", key.process.to_string())];
+    tenant_label(&key.app).into_iter().chain(names).collect()
+}
+
+/// The default tenant has no label, so that its series are the same with and without other tenants.
+fn tenant_label(key: &AppKey) -> Option<(&'static str, String)> {
+    (!key.tenant.is_default()).then(|| ("tenant", key.tenant.to_string()))
 }
 
 fn render(families: Vec<Family>) -> String {

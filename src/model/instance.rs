@@ -33,6 +33,10 @@ impl Instance {
     pub fn name(&self) -> String {
         format!("{}/{}.{}", self.app, self.process, self.slot)
     }
+    /// The name that is unique in the cluster: `billing/shop/web.1` outside the default tenant.
+    pub(crate) fn qualified_name(&self) -> String {
+        format!("{}/{}.{}", self.app.qualified(), self.process, self.slot)
+    }
     pub fn process_key(&self) -> ProcessKey {
         ProcessKey { app: self.app.clone(), process: self.process.clone() }
     }

@@ -38,7 +38,7 @@ impl Impact {
                     .filter(|release| lost_images.contains(&release.image))
                 {
                     Some(release) => {
-                        drop(impact.without_image.insert(new.name(), release.image_name.clone()))
+                        drop(impact.without_image.insert(new.qualified_name(), release.image_name.clone()))
                     }
                     None => delays.push(new.created_at.since(before.now)),
                 }
@@ -46,7 +46,7 @@ impl Impact {
             if let Some(delay) = delays.into_iter().min()
                 && !running(&struck, key).any(|i| struck.serves(i))
             {
-                impact.interrupted.insert(format!("{}/{}", key.app, key.process), delay);
+                impact.interrupted.insert(format!("{}/{}", key.app.qualified(), key.process), delay);
             }
         }
         impact

@@ -14,7 +14,7 @@ use crate::model::app::{App, ProcessSpec, Strategy};
 use crate::model::cluster::Maintenance;
 use crate::model::cluster::node::{Node, NodeStatus};
 use crate::model::command::Action;
-use crate::model::ids::{AppName, InstanceId, NodeId, ProcessName};
+use crate::model::ids::{AppKey, InstanceId, NodeId, ProcessName};
 use crate::model::instance::Instance;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -117,20 +117,19 @@ struct Process<'a> {
 
 /// Healthy processes at rest that may run twice for a moment, and that no other app is placed by.
 fn movable_processes(state: &ClusterState) -> Vec<Process<'_>> {
-    let specs = state
-        .apps
-        .values()
-        .flat_map(|app| state.current_releases(app))
-        .flat_map(|release| release.spec.processes.values());
-    let anchors: BTreeSet<&AppName> =
-        specs.flat_map(|spec| &spec.placement.affinities).map(|affinity| &affinity.app).collect();
+    let mut anchors = BTreeSet::new();
+    for release in state.apps.values().flat_map(|app| state.current_releases(app)) {
+        let affinities = release.spec.processes.values().flat_map(|spec| &spec.placement.affinities);
+        let tenant = &release.app.tenant;
+        anchors
+            .extend(affinities.map(|affinity| AppKey { tenant: tenant.clone(), app: affinity.app.clone() }));
+    }
     let mut movable = Vec::new();
     for app in state.apps.values() {
         let Some(release) = app.serving.and_then(|number| state.release(&app.key, number)) else { continue };
         let is_at_rest =
             !app.stopped && app.deployment.is_none() && app.split.is_none() && app.target == app.serving;
-        if !is_at_rest || anchors.contains(&app.key.app) || release.spec.deploy.strategy == Strategy::Recreate
-        {
+        if !is_at_rest || anchors.contains(&app.key) || release.spec.deploy.strategy == Strategy::Recreate {
             continue;
         }
         let is_settled = |i: &Instance| {
@@ -201,7 +200,7 @@ impl Process<'_> {
                 && !ask.avoided.contains_key(&to.id)
                 && ask.points(to) >= ask.points(from)
         })?;
-        Some(Move { instance: instance.id, name: instance.name(), from: from.id, to: to.id })
+        Some(Move { instance: instance.id, name: instance.qualified_name(), from: from.id, to: to.id })
     }
 }
 

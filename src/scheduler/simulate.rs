@@ -410,7 +410,8 @@ fn compare(before: &SettledState, after: &SettledState, start: Timestamp) -> Sim
     let moves = is.iter().filter_map(|((app, name), to)| {
         let to = to.clone()?;
         let from = was.get(&(app.clone(), name.clone())).cloned().flatten();
-        (from.as_ref() != Some(&to)).then(|| Move { name: name.clone(), from, to })
+        let name = if app.tenant.is_default() { name.clone() } else { format!("{}/{name}", app.tenant) };
+        (from.as_ref() != Some(&to)).then_some(Move { name, from, to })
     });
     let known: BTreeSet<(&AppKey, &str, u32)> = before
         .unplaced

@@ -10,7 +10,7 @@ mod image_config;
 use crate::backup::pipe::Chunks;
 use crate::model::app::uptest::UptestResult;
 use crate::model::app::volume::VolumeRecord;
-use crate::model::ids::{AppName, Digest, InstanceId, NodeId, ProcessName};
+use crate::model::ids::{AppKey, AppName, Digest, InstanceId, NodeId, ProcessName};
 use crate::model::manifest::ImageFacts;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
@@ -87,8 +87,13 @@ pub trait Host: Send + Sync + 'static {
     /// `dry_run` only counts it.
     async fn collect_garbage(&self, keep: BTreeSet<Digest>, dry_run: bool) -> Result<Freed, HostError>;
 
-    /// Instances of the app whose logs are kept here, those that are gone too, oldest first.
+    /// [`Host::kept_logs_of`] for an app of the default tenant.
     async fn kept_logs(&self, app: &AppName) -> Result<Vec<LogSource>, HostError>;
+
+    /// The app's instances whose logs are kept here, including removed ones, oldest first.
+    async fn kept_logs_of(&self, key: &AppKey) -> Result<Vec<LogSource>, HostError> {
+        if key.tenant.is_default() { self.kept_logs(&key.app).await } else { Ok(Vec::new()) }
+    }
 
     /// One instance's log, oldest first. Ends at what is written, or with `follow` when the
     /// instance is gone. An instance that has not written yet has an empty log.

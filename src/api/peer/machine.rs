@@ -11,7 +11,7 @@ use crate::api::{Fault, MESSAGE_BYTES_MAX};
 use crate::backup::pipe::{self, Chunks};
 use crate::model::app::uptest::UptestResult;
 use crate::model::app::volume::VolumeRecord;
-use crate::model::ids::{AppName, InstanceId, ProcessName};
+use crate::model::ids::{AppKey, AppName, InstanceId, ProcessName, TenantName};
 use crate::proto::{EXIT_STATUS_KEY, v1};
 use futures_util::StreamExt;
 use std::sync::Arc;
@@ -105,8 +105,11 @@ impl v1::machine_server::Machine for Machine {
         &self,
         request: Request<v1::KeptLogsRequest>,
     ) -> Result<Response<v1::KeptLogsReply>, Status> {
-        let app = AppName::new(&request.get_ref().app).map_err(|e| Fault::Invalid(e.to_string()))?;
-        let kept = self.host.kept_logs(&app).await.map_err(Fault::from)?;
+        let name = request.get_ref().app.as_str();
+        let (tenant, app) = name.split_once('/').unwrap_or(("default", name));
+        let key = TenantName::new(tenant).and_then(|tenant| Ok(AppKey { tenant, app: AppName::new(app)? }));
+        let key = key.map_err(|e| Fault::Invalid(e.to_string()))?;
+        let kept = self.host.kept_logs_of(&key).await.map_err(Fault::from)?;
         let logs = kept.into_iter().map(|log| v1::KeptLog {
             instance: log.instance.0,
             process: log.process.to_string(),
@@ -247,8 +250,13 @@ impl Remote {
     /// # Errors
     /// The node's own, or it can't be reached.
     pub async fn kept_logs(&self, app: &AppName) -> Result<Vec<LogSource>, HostError> {
+        self.kept_logs_of(&AppKey { tenant: TenantName::default_tenant(), app: app.clone() }).await
+    }
+
+    /// The tenant is part of the name, so that an older node refuses it instead of listing another app's logs.
+    pub(crate) async fn kept_logs_of(&self, app: &AppKey) -> Result<Vec<LogSource>, HostError> {
         let mut client = self.client.clone();
-        let asked = client.kept_logs(v1::KeptLogsRequest { app: app.to_string() });
+        let asked = client.kept_logs(v1::KeptLogsRequest { app: app.qualified() });
         let reply = self.within(asked).await?;
         let source = |log: v1::KeptLog| {
             let process = ProcessName::new(&log.process).ok()?;

@@ -11,7 +11,7 @@ use crate::cluster::state_source::StateSource;
 use crate::images::{self, Limits};
 use crate::model::app::uptest::UptestResult;
 use crate::model::app::volume::VolumeRecord;
-use crate::model::ids::{AppName, Digest, InstanceId, NodeId, ProcessName};
+use crate::model::ids::{AppKey, AppName, Digest, InstanceId, NodeId, ProcessName, TenantName};
 use crate::proto::v1::{AccessLogEntry, NodeAccessLogReply, NodeAccessLogRequest};
 use crate::proxy::Supervisor;
 use crate::runtime::{self, ExecSpec, logs};
@@ -194,7 +194,11 @@ impl Host for LocalHost {
     }
 
     async fn kept_logs(&self, app: &AppName) -> Result<Vec<LogSource>, HostError> {
-        let found = logs::sources(&self.data_dir, app.as_str());
+        self.kept_logs_of(&AppKey { tenant: TenantName::default_tenant(), app: app.clone() }).await
+    }
+
+    async fn kept_logs_of(&self, app: &AppKey) -> Result<Vec<LogSource>, HostError> {
+        let found = logs::sources(&self.data_dir, &app.dotted());
         let source = |source: logs::Source| {
             Some(LogSource {
                 instance: InstanceId(source.instance),

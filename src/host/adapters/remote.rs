@@ -13,7 +13,7 @@ use crate::mesh::Dialer;
 use crate::model::app::uptest::UptestResult;
 use crate::model::app::volume::VolumeRecord;
 use crate::model::cluster::node::NodeStatus;
-use crate::model::ids::{AppName, Digest, InstanceId, NodeId};
+use crate::model::ids::{AppKey, AppName, Digest, InstanceId, NodeId, TenantName};
 use crate::proto::v1::{NodeAccessLogReply, NodeAccessLogRequest};
 use crate::raft;
 use std::collections::{BTreeMap, BTreeSet};
@@ -129,9 +129,13 @@ impl Host for ClusterHost {
         self.images.collect_everywhere(&self.raft, dry_run).await
     }
 
-    /// Of every node that answers: what one that is down keeps is not known now.
     async fn kept_logs(&self, app: &AppName) -> Result<Vec<LogSource>, HostError> {
-        let mut found = self.here.kept_logs(app).await?;
+        self.kept_logs_of(&AppKey { tenant: TenantName::default_tenant(), app: app.clone() }).await
+    }
+
+    /// Of every node that answers: what one that is down keeps is not known now.
+    async fn kept_logs_of(&self, app: &AppKey) -> Result<Vec<LogSource>, HostError> {
+        let mut found = self.here.kept_logs_of(app).await?;
         let state = self.raft.view().state;
         let others: Vec<NodeId> = state
             .nodes
@@ -140,7 +144,7 @@ impl Host for ClusterHost {
             .map(|node| node.id)
             .collect();
         let asked =
-            others.into_iter().map(|node| async move { (node, self.remote(node).kept_logs(app).await) });
+            others.into_iter().map(|node| async move { (node, self.remote(node).kept_logs_of(app).await) });
         for (node, kept) in futures_util::future::join_all(asked).await {
             let Ok(kept) = kept else { continue };
             let mut places = self.places.lock().expect("no panic while it is locked");

@@ -69,11 +69,11 @@ fn log_instances(before: &Instances, now: &Instances) {
             ready,
             last_exit,
             "instance {}",
-            instance.name()
+            instance.qualified_name()
         );
     }
     for instance in before.values().filter(|instance| !now.contains_key(&instance.id)) {
-        tracing::info!(release = instance.release.0, "instance {} was removed", instance.name());
+        tracing::info!(release = instance.release.0, "instance {} was removed", instance.qualified_name());
     }
 }
 

@@ -8,6 +8,8 @@
 //! `<start in ms>-<instance.attempt>.<number>.log`, so that the last one of a release and the
 //! first of the next never share a file, and files sort by age. Rotation starts a new file and
 //! never renames: a reader simply goes on with the next.
+//!
+//! Outside the default tenant, the app's part of the name is `APP.TENANT`: `shop.billing/web.1`.
 
 pub mod format;
 mod instances;

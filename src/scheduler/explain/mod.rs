@@ -299,7 +299,8 @@ impl<'a> Explainer<'a> {
             let stuck = stuck.into_iter().filter(|u| u.leaving.contains(name));
             findings.extend(stuck.map(Finding::Unplaced));
         }
-        findings.extend(self.state.instances_on(node.id).map(|i| Finding::Instance(self.standing(i))));
+        let standing = |i: &Instance| Standing { name: i.qualified_name(), ..self.standing(i) };
+        findings.extend(self.state.instances_on(node.id).map(|i| Finding::Instance(standing(i))));
         Explanation { subject, findings }
     }
 

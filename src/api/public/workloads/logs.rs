@@ -10,7 +10,7 @@
 use super::target;
 use crate::api::host::{HostError, LogItem, LogLine, LogQuery, LogSource, LogStream};
 use crate::api::stream::{Reply, stopped};
-use crate::api::{Api, Fault, View, Watch, tenant};
+use crate::api::{Api, Fault, View, Watch, auth, tenant};
 use crate::model::ClusterState;
 use crate::model::ids::{AppKey, InstanceId};
 use crate::model::instance::Instance;
@@ -36,6 +36,8 @@ impl Api {
             earlier_attempts: request.previous,
         };
         let app = AppKey { tenant, app: target.app.clone() };
+        // Logs outlive their app, so looking the app up does not check access.
+        auth::check_app(&app)?;
         // Before the view: an instance that is placed in between is found by the watch.
         let watch = request.follow.then(|| self.store.watch());
         let View { state, .. } = self.view_of_here().await?;
@@ -97,7 +99,7 @@ impl Api {
             target.process.as_ref().is_none_or(|process| *process == source.process)
                 && target.slot.is_none_or(|slot| slot == source.slot)
         };
-        let mut kept = self.host.kept_logs(&app.app).await?;
+        let mut kept = self.host.kept_logs_of(app).await?;
         kept.retain(wanted);
         kept.extend(current.clone().unwrap_or_default());
         kept.sort_by_key(|source| source.instance);
