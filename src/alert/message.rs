@@ -98,9 +98,10 @@ pub(super) fn rfc3339(unix_ms: u64) -> String {
 }
 
 fn headline(alert: &Alert) -> String {
+    let subject = alert.qualified_subject();
     match alert.resolved_ms {
-        None => format!("[FIRING] {} {} ({})", alert.rule, alert.subject, alert.severity()),
-        Some(_) => format!("[RESOLVED] {} {}", alert.rule, alert.subject),
+        None => format!("[FIRING] {} {subject} ({})", alert.rule, alert.severity()),
+        Some(_) => format!("[RESOLVED] {} {subject}", alert.rule),
     }
 }
 
@@ -179,6 +180,16 @@ mod tests {
         assert_eq!(firing["endsAt"], "0001-01-01T00:00:00Z");
         assert_eq!(resolved["endsAt"], "1970-01-01T00:00:02.500Z");
         assert_eq!(resolved["status"], "resolved");
+    }
+
+    #[test]
+    fn a_notification_names_a_tenant_other_than_the_default() {
+        let tenant = crate::model::ids::TenantName::new("red").unwrap();
+        let app = crate::model::ids::AppKey { tenant, ..key("shop") };
+        let alert = Arc::new(Alert::new("too-few-replicas", Some(&app), "shop/web", "0 of 1 are ready"));
+        let (subject, body) = email(&[Item { alert, affected: Default::default() }], "c1");
+        assert_eq!(subject, "[FIRING] too-few-replicas red/shop/web (warning)");
+        assert!(body.contains("`nodectl --tenant red why shop/web`"), "{body}");
     }
 
     #[test]

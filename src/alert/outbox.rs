@@ -209,7 +209,7 @@ impl Outbox {
             };
             (is_due && !self.receipts.contains_key(&(alert.id.clone(), name.to_owned()))).then(|| Item {
                 alert: Arc::clone(alert),
-                affected: affected.keys().map(ToString::to_string).collect(),
+                affected: affected.keys().map(|key| key.qualified()).collect(),
             })
         };
         records.alerts.values().filter_map(item).collect()

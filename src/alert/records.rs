@@ -4,7 +4,7 @@ use super::receiver::Receiver;
 use crate::model::ClusterState;
 use crate::model::cluster::settings::{Setting, SettingChange};
 use crate::model::event::{EventKind, Notice};
-use crate::model::ids::AppKey;
+use crate::model::ids::{AppKey, TenantName};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -94,6 +94,17 @@ impl Alert {
         self.resolved_ms.is_none()
     }
 
+    /// The tenant of its app, unless that is the default one.
+    pub fn named_tenant(&self) -> Option<&TenantName> {
+        self.app.as_ref().map(|key| &key.tenant).filter(|tenant| !tenant.is_default())
+    }
+
+    /// The subject, unique in the cluster: `billing/shop/web` outside the default tenant.
+    pub fn qualified_subject(&self) -> String {
+        self.named_tenant()
+            .map_or_else(|| self.subject.clone(), |tenant| format!("{tenant}/{}", self.subject))
+    }
+
     pub fn severity(&self) -> &'static str {
         if self.is_critical { "critical" } else { "warning" }
     }
@@ -123,6 +134,9 @@ impl Alert {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Silence {
+    /// Limits a silence without `app` to the apps of one tenant.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tenant: Option<TenantName>,
     pub app: Option<AppKey>,
     pub rule: String,
     /// Without `app`, this names a subject of the cluster, such as a node.
@@ -139,7 +153,9 @@ impl Silence {
             "" => self.app.is_none() || self.app == alert.app,
             subject => subject == alert.subject && self.app == alert.app,
         };
-        is_subject && (self.rule.is_empty() || self.rule == alert.rule)
+        let tenant = alert.app.as_ref().map(|key| &key.tenant);
+        let is_tenant = self.tenant.is_none() || self.tenant.as_ref() == tenant;
+        is_tenant && is_subject && (self.rule.is_empty() || self.rule == alert.rule)
     }
 
     /// The event "silence ID for oom of shop `what`".
@@ -148,7 +164,8 @@ impl Silence {
         let target = if self.subject.is_empty() { app } else { self.subject.clone() };
         let rule = if self.rule.is_empty() { "all alerts" } else { &self.rule };
         let of = if target.is_empty() { "" } else { " of " };
-        let message = format!("silence {id} for {rule}{of}{target} {what}");
+        let tenant = self.tenant.as_ref().map(|tenant| format!(" in tenant {tenant}")).unwrap_or_default();
+        let message = format!("silence {id} for {rule}{of}{target}{tenant} {what}");
         Notice { kind: EventKind::Alert, app: self.app.clone(), target, node: None, message }
     }
 }

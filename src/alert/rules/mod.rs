@@ -90,7 +90,7 @@ pub(crate) fn rule_names() -> impl Iterator<Item = &'static str> {
 /// The next step for the person who gets the alert.
 pub(crate) fn fix(alert: &Alert) -> String {
     let (subject, app) = (&alert.subject, alert.app.as_ref().map_or("", |key| key.app.as_str()));
-    match alert.rule.as_str() {
+    let fix = match alert.rule.as_str() {
         TOO_FEW_REPLICAS => format!("run `nodectl why {subject}`"),
         CRASH_LOOP | ERROR_RATIO => {
             format!("read `nodectl logs {subject}`; `nodectl rollback -a {app}` undoes a deploy")
@@ -107,5 +107,9 @@ pub(crate) fn fix(alert: &Alert) -> String {
             format!("run `nodectl alert test {subject}`, and add it again if its settings are wrong")
         }
         rule => Kind::from_name(rule).map_or("no action is needed", Kind::fix).into(),
+    };
+    match alert.named_tenant() {
+        Some(tenant) => fix.replace("`nodectl ", &format!("`nodectl --tenant {tenant} ")),
+        None => fix,
     }
 }

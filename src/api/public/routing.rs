@@ -1,7 +1,8 @@
 //! The `Routing` service: `route ls`, `route explain` and `logs --access`.
 
+use super::scope::Scope;
 use super::workloads::target;
-use crate::api::{Api, Fault, MESSAGE_BYTES_MAX, tenant};
+use crate::api::{Api, Fault, MESSAGE_BYTES_MAX};
 use crate::model::cluster::node::NodeStatus;
 use crate::model::ids::NodeId;
 use crate::model::routes::internal::is_internal;
@@ -26,16 +27,17 @@ impl v1::routing_server::Routing for Api {
         request: Request<v1::ListRoutesRequest>,
     ) -> Result<Response<v1::ListRoutesReply>, Status> {
         let request = request.into_inner();
-        let (tenant, state) = (tenant(&request.tenant)?, self.view_of_here().await?.state);
+        let (scope, state) = (Scope::of(&request.tenant)?, self.view_of_here().await?.state);
         if !request.app.is_empty() {
-            target::app(&state, &tenant, &target::app_name(&request.app)?)?;
+            scope.app(&state, &request.app)?;
         }
         let table = table(&state);
         let is_wanted = |rule: &&Rule| {
-            rule.to.app.tenant == tenant
+            rule.to.app.tenant == scope.tenant
+                && scope.shows(&rule.to.app)
                 && (request.app.is_empty() || rule.to.app.app.as_str() == request.app)
         };
-        let routes = table.rules.iter().filter(is_wanted).map(|rule| view(&table, rule)).collect();
+        let routes = table.rules.iter().filter(is_wanted).map(|rule| view(&table, &scope, rule)).collect();
         Ok(Response::new(v1::ListRoutesReply { routes }))
     }
 
@@ -43,8 +45,8 @@ impl v1::routing_server::Routing for Api {
         &self,
         request: Request<v1::ExplainRouteRequest>,
     ) -> Result<Response<v1::ExplainRouteReply>, Status> {
-        let state = self.view_of_here().await?.state;
-        Ok(Response::new(explain(&state, request.get_ref())?))
+        let (scope, state) = (Scope::of("")?, self.view_of_here().await?.state);
+        Ok(Response::new(explain(&state, &scope, request.get_ref())?))
     }
 
     async fn access_log(
@@ -57,12 +59,12 @@ impl v1::routing_server::Routing for Api {
 
 impl Api {
     async fn collect_access_log(&self, request: v1::AccessLogRequest) -> Result<v1::AccessLogReply, Fault> {
-        let (tenant, target) = (tenant(&request.tenant)?, target::parse(&request.target)?);
+        let (scope, target) = (Scope::of(&request.tenant)?, target::parse(&request.target)?);
         if target.slot.is_some() {
             return Err(Fault::Invalid("the access log is kept per process: name APP or APP/PROCESS".into()));
         }
         let state = self.view_of_here().await?.state;
-        let app = target::app(&state, &tenant, &target.app)?;
+        let app = scope.app(&state, target.app.as_str())?;
         if let Some(process) = &target.process {
             target::process(&state, app, process)?;
         }
@@ -75,7 +77,7 @@ impl Api {
                 continue;
             }
             let query = v1::NodeAccessLogRequest {
-                tenant: tenant.to_string(),
+                tenant: scope.tenant.to_string(),
                 app: target.app.to_string(),
                 process: target.process.as_ref().map(ToString::to_string).unwrap_or_default(),
                 after_unix_nanos: reply
@@ -127,18 +129,22 @@ fn backends<'a>(table: &'a RoutingTable, rule: &Rule) -> &'a [Backend] {
     table.services.get(&rule.to).map_or(&[], |service| &service.backends)
 }
 
-fn view(table: &RoutingTable, rule: &Rule) -> v1::RouteView {
+fn view(table: &RoutingTable, scope: &Scope, rule: &Rule) -> v1::RouteView {
     v1::RouteView {
         host: rule.host.clone(),
         path: rule.path.clone(),
-        app: rule.to.app.app.to_string(),
+        app: scope.name(&rule.to.app),
         process: rule.to.process.to_string(),
         options: rule.options.summary(),
         ready_backends: backends(table, rule).len() as u32,
     }
 }
 
-fn explain(state: &ClusterState, request: &v1::ExplainRouteRequest) -> Result<v1::ExplainRouteReply, Fault> {
+fn explain(
+    state: &ClusterState,
+    scope: &Scope,
+    request: &v1::ExplainRouteRequest,
+) -> Result<v1::ExplainRouteReply, Fault> {
     let (uri, headers) = (parse_url(&request.url)?, parse_headers(&request.headers)?);
     let authority = headers
         .get(http::header::HOST)
@@ -156,18 +162,29 @@ fn explain(state: &ClusterState, request: &v1::ExplainRouteRequest) -> Result<v1
         RequestFacts { host: &host, method: &method, raw_path, path: &path, query, headers: &headers };
 
     let table = table(state);
-    let matchers: Vec<Matcher> = table.rules.iter().cloned().map(Matcher::new).collect();
+    let mut matchers: Vec<Matcher> = table.rules.iter().cloned().map(Matcher::new).collect();
+    // As in the proxy, the most specific host decides which tenant's rules apply.
+    let owner = matchers.iter().find(|matcher| !matches!(matcher.check(&facts), Err(Mismatch::Host)));
+    let owner = owner.map(|matcher| matcher.rule.to.app.tenant.clone());
+    matchers.retain(|matcher| Some(&matcher.rule.to.app.tenant) == owner.as_ref());
     let mut steps = Vec::new();
     for matcher in &matchers {
         let rule = &matcher.rule;
         let step = |matched, detail| v1::RouteStep {
-            route: Some(view(&table, rule)),
+            route: Some(view(&table, scope, rule)),
             matched,
             detail,
             backends: Vec::new(),
         };
         match matcher.check(&facts) {
             Err(Mismatch::Host) => {}
+            Err(_) if !scope.shows(&rule.to.app) => {}
+            Ok(()) if !scope.shows(&rule.to.app) => {
+                return Err(Fault::NotFound(format!(
+                    "this request matches a route that is not visible to you in tenant {}",
+                    scope.tenant
+                )));
+            }
             Err(mismatch) => steps.push(step(false, mismatch.to_string())),
             Ok(()) => {
                 let first =
@@ -183,7 +200,7 @@ fn explain(state: &ClusterState, request: &v1::ExplainRouteRequest) -> Result<v1
                         .iter()
                         .map(|backend| backend_view(state, backend))
                         .collect(),
-                    ..step(true, forwarding(matcher, &facts))
+                    ..step(true, forwarding(matcher, scope, &facts))
                 });
                 let share = rule.options.percent.filter(|percent| *percent < 100);
                 if let Some(percent) = share {
@@ -219,10 +236,10 @@ fn own_response(matcher: &Matcher, request: &RequestFacts<'_>, is_https: bool) -
     ))
 }
 
-fn forwarding(matcher: &Matcher, request: &RequestFacts<'_>) -> String {
+fn forwarding(matcher: &Matcher, scope: &Scope, request: &RequestFacts<'_>) -> String {
     let rewritten =
         matcher.rewritten_target(request).map(|target| format!(" as {target}")).unwrap_or_default();
-    format!("forward to {}/{}{rewritten}", matcher.rule.to.app.app, matcher.rule.to.process)
+    format!("forward to {}/{}{rewritten}", scope.name(&matcher.rule.to.app), matcher.rule.to.process)
 }
 
 fn backend_view(state: &ClusterState, backend: &Backend) -> v1::RouteBackend {

@@ -4,11 +4,12 @@ mod receivers;
 mod silences;
 
 use crate::alert::records::{Alert, Records};
-use crate::api::public::workloads::target;
-use crate::api::{Api, tenant};
+use crate::api::Api;
+use crate::api::public::scope::Scope;
 use crate::model::ClusterState;
 use crate::model::cluster::condition::Kind;
 use crate::model::ids::AppKey;
+use crate::model::tenant::rights::Role;
 use crate::model::time::Timestamp;
 use crate::proto::v1;
 use crate::scheduler::explain::Subject;
@@ -22,13 +23,13 @@ const LISTED_MAX: usize = 500;
 impl v1::alerts_server::Alerts for Api {
     async fn list(&self, request: Request<v1::ListAlertsRequest>) -> Result<Response<v1::AlertList>, Status> {
         let request = request.into_inner();
-        let tenant = tenant(&request.tenant)?;
+        let scope = Scope::of(&request.tenant)?;
         let state = self.view(request.stale).await?.state;
         let app = match request.app.as_str() {
             "" => None,
-            name => Some(&target::app(&state, &tenant, &target::app_name(name)?)?.key),
+            name => Some(&scope.app(&state, name)?.key),
         };
-        Ok(Response::new(list(&Records::of(&state), app, request.all, self.store.now())))
+        Ok(Response::new(list(&Records::of(&state), &scope, app, request.all, self.store.now())))
     }
 
     async fn silence(
@@ -79,10 +80,12 @@ impl v1::alerts_server::Alerts for Api {
     }
 }
 
-fn list(records: &Records, app: Option<&AppKey>, all: bool, now: Timestamp) -> v1::AlertList {
+fn list(records: &Records, scope: &Scope, app: Option<&AppKey>, all: bool, now: Timestamp) -> v1::AlertList {
     let is_listed = |alert: &&Alert| match app {
         Some(_) => alert.app.as_ref() == app && (all || alert.is_firing()),
-        None => all || (alert.is_firing() && alert.covered_by.is_none()),
+        None if scope.is_cluster() => all || (alert.is_firing() && alert.covered_by.is_none()),
+        // Includes covered alerts, because a tenant does not see the outage that covers them.
+        None => is_visible(scope, alert) && (all || alert.is_firing()),
     };
     let mut alerts: Vec<&Alert> = records.alerts.values().map(Arc::as_ref).filter(is_listed).collect();
     alerts.sort_by_key(|alert| {
@@ -90,24 +93,30 @@ fn list(records: &Records, app: Option<&AppKey>, all: bool, now: Timestamp) -> v
     });
     let silences = records.silences.iter().filter(|(_, silence)| {
         silence.ends_ms > now.unix_ms
+            && silences::is_permitted(scope, silence, Role::Viewer)
             && (app.is_none() || silence.app.is_none() || silence.app.as_ref() == app)
+            && app.zip(silence.tenant.as_ref()).is_none_or(|(app, tenant)| app.tenant == *tenant)
     });
     let receivers = records.receivers.values().filter(|receiver| receiver.takes_alerts());
     v1::AlertList {
-        alerts: alerts.iter().take(LISTED_MAX).map(|alert| to_wire(records, alert, now)).collect(),
-        silences: silences.map(|(id, silence)| silences::to_wire(records, id, silence)).collect(),
+        alerts: alerts.iter().take(LISTED_MAX).map(|alert| to_wire(records, scope, alert, now)).collect(),
+        silences: silences.map(|(id, silence)| silences::to_wire(records, scope, id, silence)).collect(),
         omitted: alerts.len().saturating_sub(LISTED_MAX) as u32,
         receivers: receivers.count() as u32,
     }
 }
 
-fn to_wire(records: &Records, alert: &Alert, now: Timestamp) -> v1::AlertView {
+fn is_visible(scope: &Scope, alert: &Alert) -> bool {
+    alert.app.as_ref().map_or(scope.is_cluster(), |app| scope.shows(app))
+}
+
+fn to_wire(records: &Records, scope: &Scope, alert: &Alert, now: Timestamp) -> v1::AlertView {
     let can_cover = alert.app.is_none() && alert.covered_by.is_none();
     v1::AlertView {
         id: alert.id.clone(),
         rule: alert.rule.clone(),
-        subject: alert.subject.clone(),
-        app: alert.app.as_ref().map(|key| key.app.to_string()).unwrap_or_default(),
+        subject: if scope.is_cluster() { alert.qualified_subject() } else { alert.subject.clone() },
+        app: alert.app.as_ref().map(|key| scope.name(key)).unwrap_or_default(),
         severity: alert.severity().into(),
         status: status(records, alert, now).into(),
         summary: alert.summary.clone(),
@@ -170,4 +179,44 @@ pub(in crate::api) fn explain(state: &ClusterState, subject: &Subject, now: Time
         .filter(concerns)
         .map(line)
         .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::alert::records::Silence;
+    use crate::model::ids::{AppName, TenantName};
+    use crate::model::tenant::rights::{Grant, Rights};
+
+    #[test]
+    fn alerts_and_silences_stay_within_the_scope() {
+        let key = |tenant, app| AppKey {
+            tenant: TenantName::new(tenant).unwrap(),
+            app: AppName::new(app).unwrap(),
+        };
+        let (shop, blog, other) = (key("red", "shop"), key("red", "blog"), key("blue", "shop"));
+        let mut records = Records::default();
+        for app in [Some(&shop), Some(&blog), Some(&other), None] {
+            let alert = Alert::new("oom", app, app.map_or("node-1", |key| key.app.as_str()), "");
+            records.alerts.insert(alert.id.clone(), Arc::new(alert));
+        }
+        let silence = Silence { tenant: Some(other.tenant.clone()), ends_ms: 2, ..Silence::default() };
+        records.silences.insert("s".into(), silence);
+        let listed = |tenant: &TenantName, rights| {
+            let list =
+                list(&records, &Scope::new(tenant.clone(), rights), None, false, Timestamp::from_unix_ms(1));
+            let mut lines: Vec<_> =
+                list.alerts.iter().map(|it| format!("{} {}", it.subject, it.status)).collect();
+            lines.sort();
+            (lines.join(", "), list.silences.len())
+        };
+        let member =
+            |app| Rights::Member(vec![Grant { tenant: shop.tenant.clone(), role: Role::Owner, app }]);
+        assert_eq!(listed(&shop.tenant, member(None)), ("blog firing, shop firing".into(), 0));
+        assert_eq!(listed(&shop.tenant, member(Some(shop.app.clone()))), ("shop firing".into(), 0));
+        assert_eq!(
+            listed(&TenantName::default_tenant(), Rights::Administrator),
+            ("blue/shop silenced, node-1 firing, red/blog firing, red/shop firing".into(), 1)
+        );
+    }
 }

@@ -1,9 +1,11 @@
 //! Adds and ends silences, and resolves their targets.
 
+use super::is_visible;
 use crate::alert::records::{Alert, RECEIVERS, Records, SILENCES, Silence};
 use crate::alert::rule_names;
+use crate::api::public::scope::Scope;
 use crate::api::public::workloads::target;
-use crate::api::{Api, Fault, tenant};
+use crate::api::{Api, Fault};
 use crate::clock;
 use crate::model::ClusterState;
 use crate::model::app::alert::APP_RULES;
@@ -14,6 +16,7 @@ use crate::model::ids::{AppKey, AppName, TenantName};
 use crate::model::ingress::certificates::{acme_key, manual_key};
 use crate::model::syntax::quantity::Span;
 use crate::model::syntax::suggest::nearest;
+use crate::model::tenant::rights::Role;
 use crate::proto::v1;
 use std::time::Duration;
 
@@ -21,6 +24,8 @@ const DEFAULT_MS: u64 = 3_600_000;
 /// A rule that is never wanted belongs in the manifest's `disable`.
 const DURATION_MAX_MS: u64 = 90 * 24 * 3_600_000;
 const SILENCES_MAX: usize = 1000;
+/// Keeps one tenant from using up the limit of the cluster.
+const TENANT_SILENCES_MAX: usize = 100;
 const REASON_BYTES_MAX: usize = 500;
 /// The length of the ids that `alert ls` shows.
 const ID_PREFIX_MIN: usize = 8;
@@ -30,6 +35,7 @@ impl Api {
         &self,
         request: v1::SilenceAlertsRequest,
     ) -> Result<v1::AlertSilence, Fault> {
+        let scope = Scope::of(&request.tenant)?;
         let duration_ms = if request.duration_ms == 0 { DEFAULT_MS } else { request.duration_ms };
         if duration_ms > DURATION_MAX_MS {
             return Err(Fault::Invalid("a silence lasts at most 90d".into()));
@@ -44,14 +50,23 @@ impl Api {
         if records.silences.len() >= SILENCES_MAX {
             return Err(Fault::Invalid(format!("the limit is {SILENCES_MAX} silences: end one first")));
         }
+        let of_tenant = records.silences.values().filter(|silence| tenant_of(silence) == Some(&scope.tenant));
+        if !scope.is_cluster() && of_tenant.count() >= TENANT_SILENCES_MAX {
+            return Err(Fault::Invalid(format!(
+                "the limit is {TENANT_SILENCES_MAX} silences for a tenant: end one first"
+            )));
+        }
         let created_ms = self.store.now().unix_ms;
         let silence = Silence {
             created_ms,
             ends_ms: created_ms + duration_ms,
             created_by: self.by(),
             reason: request.reason.clone(),
-            ..matcher(&state, &records, &request)?
+            ..matcher(&state, &records, &scope, &request)?
         };
+        if !is_permitted(&scope, &silence, Role::Deployer) {
+            return Err(Fault::Denied("your access is limited to one app: name it in the silence".into()));
+        }
         let id = hex::encode(clock::random_bytes::<4>());
         let what = format!(
             "was set by {} and lasts {}",
@@ -61,29 +76,51 @@ impl Api {
         let changes = vec![SettingChange::json(format!("{SILENCES}{id}"), &silence).if_version(0)];
         let action = Action::Record { changes, notices: vec![silence.notice(&id, &what)] };
         self.store.propose(&silence.created_by, action).await?;
-        Ok(to_wire(&records, &id, &silence))
+        Ok(to_wire(&records, &scope, &id, &silence))
     }
 
     pub(super) async fn end_silence(&self, id: &str) -> Result<v1::AlertSilence, Fault> {
         let records = Records::of(&self.view(false).await?.state);
-        let silence = records.silences.get(id);
+        let scope = Scope::of("")?;
+        let silence =
+            records.silences.get(id).filter(|silence| is_permitted(&scope, silence, Role::Deployer));
         let silence = silence
             .ok_or_else(|| Fault::NotFound(format!("there is no silence {id}: see `nodectl alert ls`")))?;
         let by = self.by();
         let notices = vec![silence.notice(id, &format!("was ended by {by}"))];
         let changes = vec![SettingChange::remove(format!("{SILENCES}{id}"))];
         self.store.propose(&by, Action::Record { changes, notices }).await?;
-        Ok(to_wire(&records, id, silence))
+        Ok(to_wire(&records, &scope, id, silence))
     }
 }
 
-pub(super) fn to_wire(records: &Records, id: &str, silence: &Silence) -> v1::AlertSilence {
+/// Whether the caller has `role` for everything that the silence matches.
+pub(super) fn is_permitted(scope: &Scope, silence: &Silence, role: Role) -> bool {
+    match &silence.app {
+        Some(app) => scope.allows(app, role),
+        None => {
+            scope.is_cluster() || (tenant_of(silence) == Some(&scope.tenant) && scope.allows_tenant(role))
+        }
+    }
+}
+
+fn tenant_of(silence: &Silence) -> Option<&TenantName> {
+    silence.app.as_ref().map(|key| &key.tenant).or(silence.tenant.as_ref())
+}
+
+pub(super) fn to_wire(records: &Records, scope: &Scope, id: &str, silence: &Silence) -> v1::AlertSilence {
     let matches = records.alerts.values().filter(|alert| alert.is_firing() && silence.matches(alert));
+    // An empty app would read as a silence for the whole cluster.
+    let all_apps = silence.tenant.as_ref().filter(|_| scope.is_cluster()).map(|tenant| format!("{tenant}/*"));
+    let subject = match tenant_of(silence).filter(|tenant| **tenant != scope.tenant) {
+        Some(tenant) if !silence.subject.is_empty() => format!("{tenant}/{}", silence.subject),
+        _ => silence.subject.clone(),
+    };
     v1::AlertSilence {
         id: id.to_owned(),
-        app: silence.app.as_ref().map(|key| key.app.to_string()).unwrap_or_default(),
+        app: silence.app.as_ref().map(|key| scope.name(key)).or(all_apps).unwrap_or_default(),
         rule: silence.rule.clone(),
-        subject: silence.subject.clone(),
+        subject,
         created_at_ms: silence.created_ms,
         ends_at_ms: silence.ends_ms,
         created_by: silence.created_by.clone(),
@@ -96,10 +133,10 @@ pub(super) fn to_wire(records: &Records, id: &str, silence: &Silence) -> v1::Ale
 fn matcher(
     state: &ClusterState,
     records: &Records,
+    scope: &Scope,
     request: &v1::SilenceAlertsRequest,
 ) -> Result<Silence, Fault> {
     let v1::SilenceAlertsRequest { app, rule, subject, alert_id, all, .. } = request;
-    let tenant = tenant(&request.tenant)?;
     if *all != [app, rule, subject, alert_id].iter().all(|field| field.is_empty()) {
         return Err(Fault::Invalid(
             "name an alert, app, node or --rule to silence, or else use --all".into(),
@@ -113,10 +150,9 @@ fn matcher(
         return Err(Fault::Invalid(format!("there is no rule {rule}: {hint}")));
     }
     let id = if alert_id.is_empty() { subject } else { alert_id };
-    let mut alerts = records
-        .alerts
-        .values()
-        .filter(|alert| id.len() >= ID_PREFIX_MIN && alert.id.starts_with(id.as_str()));
+    let mut alerts = records.alerts.values().filter(|alert| {
+        id.len() >= ID_PREFIX_MIN && alert.id.starts_with(id.as_str()) && is_visible(scope, alert)
+    });
     match (alerts.next(), alerts.next()) {
         (Some(alert), None) => {
             let Alert { app, rule, subject, .. } = Alert::clone(alert);
@@ -132,26 +168,30 @@ fn matcher(
     }
     let (app, subject) = match (app.as_str(), subject.as_str()) {
         ("", "") => (None, String::new()),
-        ("", subject) => resolve(state, &tenant, subject, rule)?,
+        ("", subject) => resolve(state, scope, subject, rule)?,
         (app, part) => {
             let part = part.rsplit('/').next().filter(|part| !part.is_empty() && *part != app);
-            resolve_in_app(state, &tenant, app, part)?
+            resolve_in_app(state, scope, app, part)?
         }
     };
-    Ok(Silence { app, rule: rule.clone(), subject, ..Silence::default() })
+    let tenant = (app.is_none() && !scope.is_cluster()).then(|| scope.tenant.clone());
+    Ok(Silence { tenant, app, rule: rule.clone(), subject, ..Silence::default() })
 }
 
 /// Returns the app and the subject that `text` names.
 fn resolve(
     state: &ClusterState,
-    tenant: &TenantName,
+    scope: &Scope,
     text: &str,
     rule: &str,
 ) -> Result<(Option<AppKey>, String), Fault> {
     if let Some((app, part)) = text.split_once('/') {
-        return resolve_in_app(state, tenant, app, Some(part));
+        return resolve_in_app(state, scope, app, Some(part));
     }
-    let key = AppName::new(text).ok().map(|app| AppKey { tenant: tenant.clone(), app });
+    if !scope.is_cluster() {
+        return resolve_in_app(state, scope, text, None);
+    }
+    let key = AppName::new(text).ok().map(|app| AppKey { tenant: scope.tenant.clone(), app });
     let app = key.filter(|key| state.app(key).is_some());
     let keys = [manual_key(text), acme_key(text), format!("{RECEIVERS}{text}")];
     let is_of_cluster =
@@ -178,11 +218,11 @@ fn resolve(
 /// `part` is a process or a job.
 fn resolve_in_app(
     state: &ClusterState,
-    tenant: &TenantName,
+    scope: &Scope,
     app: &str,
     part: Option<&str>,
 ) -> Result<(Option<AppKey>, String), Fault> {
-    let app = target::app(state, tenant, &target::app_name(app)?)?;
+    let app = scope.app(state, app)?;
     let Some(part) = part else { return Ok((Some(app.key.clone()), String::new())) };
     if !state.jobs_of(&app.key).any(|(job, _)| job.name.as_str() == part) {
         target::process(state, app, &target::process_name(part)?)?;

@@ -2,11 +2,13 @@
 
 pub(in crate::api) mod report;
 
+use super::scope::Scope;
 use crate::api::{Api, Fault};
 use crate::model::ClusterState;
 use crate::model::cluster::settings::SettingWrite;
+use crate::model::ids::TenantName;
 use crate::model::ingress::acme_directory;
-use crate::model::ingress::certificates::{ORDERS, OrderRecord, acme_key, manual_key, order_key};
+use crate::model::ingress::certificates::{ORDERS, OrderRecord, acme_key, manual_key, order_key, tenant_key};
 use crate::model::ingress::options::IngressOption;
 use crate::pki::public;
 use crate::proto::v1;
@@ -37,13 +39,16 @@ impl v1::ingress_server::Ingress for Api {
         &self,
         request: Request<v1::AddCertificateRequest>,
     ) -> Result<Response<v1::CertificateView>, Status> {
+        let scope = Scope::of("")?;
         let v1::AddCertificateRequest { name, chain_pem, key_pem } = request.into_inner();
         let validated =
             public::validate(&Zeroizing::new(chain_pem), &Zeroizing::new(key_pem), self.store.now());
         let (certificate, key) = validated.map_err(|error| Fault::Invalid(error.to_string()))?;
         let name = certificate_name(if name.is_empty() { &certificate.hosts[0] } else { &name })?;
-        self.write_settings(vec![SettingWrite::json(manual_key(&name), &certificate).with_secret(key)])
-            .await?;
+        self.write_settings(vec![
+            SettingWrite::json(upload_key(&scope, &name), &certificate).with_secret(key),
+        ])
+        .await?;
         Ok(Response::new(self.ingress_report(&self.store.view().state).stored(&name, &certificate)))
     }
 
@@ -51,20 +56,21 @@ impl v1::ingress_server::Ingress for Api {
         &self,
         _: Request<v1::ListCertificatesRequest>,
     ) -> Result<Response<v1::CertificateList>, Status> {
+        let scope = Scope::of("")?;
         let state = self.view(false).await?.state;
-        Ok(Response::new(v1::CertificateList { certificates: self.ingress_report(&state).certificates() }))
+        let report = self.ingress_report(&state);
+        let certificates =
+            if scope.is_cluster() { report.certificates() } else { report.certificates_of(&scope.tenant) };
+        Ok(Response::new(v1::CertificateList { certificates }))
     }
 
     async fn remove_certificate(
         &self,
         request: Request<v1::CertificateName>,
     ) -> Result<Response<v1::CertificateName>, Status> {
-        let name = certificate_name(&request.into_inner().name)?;
+        let scope = Scope::of("")?;
         let state = self.view(false).await?.state;
-        let key = [manual_key(&name), acme_key(&name)].into_iter().find(|key| state.setting(key).is_some());
-        let key = key.ok_or_else(|| {
-            Fault::NotFound(format!("there is no certificate {name}: see `nodectl cert ls`"))
-        })?;
+        let (name, key) = find_removable(&state, &scope, &request.into_inner().name)?;
         self.write_settings(vec![SettingWrite::remove(key)]).await?;
         Ok(Response::new(v1::CertificateName { name }))
     }
@@ -74,7 +80,7 @@ impl v1::ingress_server::Ingress for Api {
         request: Request<v1::CertificateName>,
     ) -> Result<Response<v1::CertificateName>, Status> {
         let name = certificate_name(&request.into_inner().name)?;
-        self.force_order(&name).await?;
+        self.force_order(&Scope::of("")?, &name).await?;
         Ok(Response::new(v1::CertificateName { name }))
     }
 
@@ -103,14 +109,14 @@ impl Api {
         IngressReport::new(state, self.host.http_port(), self.host.ingress(), self.store.now())
     }
 
-    async fn force_order(&self, host: &str) -> Result<(), Fault> {
+    async fn force_order(&self, scope: &Scope, host: &str) -> Result<(), Fault> {
         let state = self.view(false).await?.state;
         if acme_directory(&state, self.host.ingress().has_local_ca).is_none() {
             return Err(Fault::Conflict(
                 "a development cluster uses its local CA: enable ACME with `nodectl ingress set --acme-directory URL`".into(),
             ));
         }
-        if !state.acme_hosts().contains(host) {
+        if !state.acme_hosts().contains(host) || !has_host(&state, scope, host) {
             return Err(Fault::NotFound(format!(
                 "no route with tls = \"auto\" has the public host {host}; replace an uploaded certificate with `nodectl cert add`"
             )));
@@ -125,6 +131,41 @@ impl Api {
         }
         let order = OrderRecord { is_forced: true, ..OrderRecord::default() };
         self.write_settings(vec![SettingWrite::json(key, &order)]).await
+    }
+}
+
+fn upload_key(scope: &Scope, name: &str) -> String {
+    if scope.is_cluster() { manual_key(name) } else { tenant_key(&scope.tenant, name) }
+}
+
+fn has_host(state: &ClusterState, scope: &Scope, host: &str) -> bool {
+    scope.is_cluster() || state.hosts_of(&scope.tenant).contains(host)
+}
+
+/// Returns the name and the key of a certificate that the caller may remove.
+fn find_removable(state: &ClusterState, scope: &Scope, typed: &str) -> Result<(String, String), Fault> {
+    let (name, keys) = match typed.split_once('/').filter(|_| scope.is_cluster()) {
+        Some((tenant, name)) => {
+            let tenant = TenantName::new(tenant).map_err(|error| Fault::Invalid(error.to_string()))?;
+            let name = certificate_name(name)?;
+            (format!("{tenant}/{name}"), vec![tenant_key(&tenant, &name)])
+        }
+        None => {
+            let name = certificate_name(typed)?;
+            let mut keys = vec![upload_key(scope, &name)];
+            keys.extend(has_host(state, scope, &name).then(|| acme_key(&name)));
+            (name, keys)
+        }
+    };
+    match keys.into_iter().find(|key| state.setting(key).is_some()) {
+        Some(key) => Ok((name, key)),
+        None if scope.is_cluster() => {
+            Err(Fault::NotFound(format!("there is no certificate {name}: see `nodectl cert ls`")))
+        }
+        None => Err(Fault::NotFound(format!(
+            "tenant {} has no certificate {name}; only an administrator can remove one of the cluster",
+            scope.tenant
+        ))),
     }
 }
 
@@ -177,4 +218,49 @@ fn option_writes(
         None => SettingWrite::remove(option.key()),
     });
     Ok(writes.chain(orders.map(|(host, _)| SettingWrite::remove(order_key(host)))).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::cluster::settings::SettingChange;
+    use crate::model::command::Action;
+    use crate::model::ingress::certificates::Certificate;
+    use crate::model::tenant::rights::Rights;
+    use crate::scheduler::tests::world::World;
+
+    #[test]
+    fn a_tenant_lists_and_removes_only_its_own_certificates() {
+        let [red, blue] = ["red", "blue"].map(|name| TenantName::new(name).unwrap());
+        let mut world = World::new();
+        let tenants = ["tenant/red", "tenant/blue"].map(|key| SettingChange::set(key, "{}"));
+        world.act(Action::ChangeSettings(tenants.into())).into_result().unwrap();
+        for (key, hosts) in [
+            (tenant_key(&red, "site"), vec!["red.test"]),
+            (tenant_key(&blue, "other"), vec!["blue.test"]),
+            (manual_key("blue.test"), vec!["blue.test", "red.test"]),
+            (acme_key("blue.test"), vec!["blue.test"]),
+        ] {
+            let hosts = hosts.into_iter().map(str::to_owned).collect();
+            let change = SettingChange::json(key, &Certificate { hosts, ..Certificate::default() });
+            world.act(Action::ChangeSettings(vec![change])).into_result().unwrap();
+        }
+        let state = &world.state;
+        let listed =
+            IngressReport::new(state, None, IngressStatus::default(), world.now).certificates_of(&red);
+        let listed: Vec<_> =
+            listed.iter().map(|view| format!("{} {}", view.name, view.hosts.join(","))).collect();
+        assert_eq!(listed, ["red.test red.test", "site red.test"]);
+
+        let scope = Scope::new(red, Rights::Administrator);
+        assert_eq!(find_removable(state, &scope, "site").unwrap().1, "ingress/cert/tenant/red/site");
+        for name in ["other", "blue/other", "blue.test", "red.test"] {
+            assert!(find_removable(state, &scope, name).is_err(), "{name}");
+        }
+        let cluster = Scope::new(TenantName::default_tenant(), Rights::Administrator);
+        assert_eq!(
+            find_removable(state, &cluster, "blue/other").unwrap().1,
+            "ingress/cert/tenant/blue/other"
+        );
+    }
 }

@@ -3,14 +3,17 @@
 use crate::api::IngressStatus;
 use crate::model::ClusterState;
 use crate::model::app::AppSpec;
-use crate::model::ids::AppKey;
+use crate::model::edge::covers;
+use crate::model::ids::{AppKey, TenantName};
 use crate::model::ingress::certificates::{Certificate, CertificateIndex};
 use crate::model::ingress::options::IngressOption;
 use crate::model::ingress::{acme_directory, is_orderable};
 use crate::model::project::public_process;
 use crate::model::routes::options::TlsMode;
+use crate::model::tenant::hosts::LOCALHOST;
 use crate::model::time::Timestamp;
 use crate::proto::v1;
+use std::collections::BTreeSet;
 
 pub(in crate::api) struct IngressReport<'a> {
     state: &'a ClusterState,
@@ -39,7 +42,7 @@ impl<'a> IngressReport<'a> {
             }
         };
         let (own, own_tls) =
-            self.state.domain_host(app, spec).unwrap_or((format!("{}.localhost", app.app), TlsMode::Off));
+            self.state.domain_host(app, spec).unwrap_or((app.default_host(LOCALHOST), TlsMode::Off));
         let mut candidates = Vec::new();
         if public_process(spec).is_some() {
             candidates.push(url(&own, own_tls, "/"));
@@ -52,11 +55,10 @@ impl<'a> IngressReport<'a> {
                 None => candidates.push(url(&own, own_tls, &route.path)),
             }
         }
-        let tcp_host =
-            format!("{}.{}", app.app, IngressOption::Domain.get(self.state).unwrap_or("localhost"));
+        let tcp_host = app.default_host(IngressOption::Domain.get(self.state).unwrap_or(LOCALHOST));
         candidates
             .extend(spec.tcp.iter().filter_map(|tcp| Some(format!("tcp://{tcp_host}:{}", tcp.public_port?))));
-        let mut seen = std::collections::BTreeSet::new();
+        let mut seen = BTreeSet::new();
         candidates.retain(|url| seen.insert(url.clone()));
         candidates
     }
@@ -77,11 +79,27 @@ impl<'a> IngressReport<'a> {
     /// The stored certificates, then the hosts that have none.
     pub fn certificates(&self) -> Vec<v1::CertificateView> {
         let stored = self.index.all.iter().map(|(name, certificate)| self.stored(name, certificate));
-        let hosts = self
-            .state
-            .all_tls_hosts()
-            .into_iter()
-            .filter(|(host, _)| self.index.not_after_ms(host).is_none());
+        stored.chain(self.waiting(self.state.all_tls_hosts())).collect()
+    }
+
+    /// [`Self::certificates`] for one tenant. A certificate of the cluster may also name hosts of other
+    /// tenants, so it appears with only the names that serve this one.
+    pub fn certificates_of(&self, tenant: &TenantName) -> Vec<v1::CertificateView> {
+        let hosts = self.state.hosts_of(tenant);
+        let stored = self.index.all.iter().filter_map(|(name, certificate)| {
+            if let Some((owner, name)) = name.split_once('/') {
+                return (owner == tenant.as_str()).then(|| self.stored(name, certificate));
+            }
+            let mut names = certificate.hosts.clone();
+            names.retain(|name| hosts.iter().any(|host| covers(std::slice::from_ref(name), host)));
+            let first = names.first()?.clone();
+            Some(v1::CertificateView { name: first, hosts: names, ..self.stored(name, certificate) })
+        });
+        stored.chain(self.waiting(self.state.tls_hosts_of(tenant))).collect()
+    }
+
+    fn waiting(&self, hosts: BTreeSet<(String, TlsMode)>) -> Vec<v1::CertificateView> {
+        let hosts = hosts.into_iter().filter(|(host, _)| self.index.not_after_ms(host).is_none());
         let waiting = hosts.filter_map(|(host, tls)| {
             let (status, detail) = self.host_problem(&host, tls)?;
             Some(v1::CertificateView {
@@ -93,7 +111,7 @@ impl<'a> IngressReport<'a> {
                 ..Default::default()
             })
         });
-        stored.chain(waiting).collect()
+        waiting.collect()
     }
 
     pub fn stored(&self, name: &str, certificate: &Certificate) -> v1::CertificateView {

@@ -2,8 +2,9 @@
 
 mod explain;
 
+use super::scope::Scope;
 use super::workloads::target;
-use crate::api::{Api, Fault, tenant};
+use crate::api::{Api, Fault, auth, tenant};
 use crate::model::ClusterState;
 use crate::model::app::App;
 use crate::model::command::Action;
@@ -31,7 +32,11 @@ impl v1::usage_server::Usage for Api {
             with_releases: !request.app.is_empty(),
             wanted: &|app: &App, process: &ProcessName| wanted(&state, app, process),
         };
-        Ok(Response::new(self.host.usage().current(&state, &query)))
+        let mut reply = self.host.usage().current(&state, &query);
+        if !auth::is_administrator() {
+            reply.nodes.retain(|node| node.instances > 0);
+        }
+        Ok(Response::new(reply))
     }
 
     async fn history(
@@ -53,13 +58,17 @@ impl v1::usage_server::Usage for Api {
     }
 }
 
-/// The named app, or all apps of the tenant.
+/// The named app, or all apps of the tenant that the caller may see.
 fn select<'a>(state: &'a ClusterState, tenant_name: &str, app: &str) -> Result<Vec<&'a App>, Fault> {
-    let tenant = tenant(tenant_name)?;
+    let scope = Scope::of(tenant_name)?;
     if app.is_empty() {
-        return Ok(state.apps.values().map(|app| &**app).filter(|app| app.key.tenant == tenant).collect());
+        return Ok(state
+            .apps_of(&scope.tenant)
+            .map(|app| &**app)
+            .filter(|app| scope.shows(&app.key))
+            .collect());
     }
-    Ok(vec![&**target::app(state, &tenant, &target::app_name(app)?)?])
+    Ok(vec![&**scope.app(state, app)?])
 }
 
 impl Api {
@@ -74,6 +83,7 @@ impl Api {
             );
         }
         let app = AppKey { tenant: tenant(&request.tenant)?, app: target::app_name(&request.app)? };
+        auth::check_app(&app)?;
         let processes = request.autoscale.iter().map(|name| target::process_name(name));
         let processes = processes.collect::<Result<_, Fault>>()?;
         self.change(Action::ResumeAutoscaling { app, processes }).await

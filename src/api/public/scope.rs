@@ -1,0 +1,58 @@
+//! The part of the cluster that a listing may show to its caller.
+
+use super::workloads::target;
+use crate::api::{Fault, auth, tenant};
+use crate::model::ClusterState;
+use crate::model::app::App;
+use crate::model::ids::{AppKey, TenantName};
+use crate::model::tenant::rights::{Rights, Role};
+use std::sync::Arc;
+
+pub(in crate::api) struct Scope {
+    pub tenant: TenantName,
+    rights: Rights,
+}
+
+impl Scope {
+    /// The scope of the current call. `name` is the `tenant` field of its request.
+    pub fn of(name: &str) -> Result<Self, Fault> {
+        let rights = auth::current().map_or(Rights::Member(Vec::new()), |call| call.rights.clone());
+        Ok(Self::new(tenant(name)?, rights))
+    }
+
+    pub fn new(tenant: TenantName, rights: Rights) -> Self {
+        Self { tenant, rights }
+    }
+
+    /// An administrator who selects no other tenant also sees the cluster's records and all tenants.
+    pub fn is_cluster(&self) -> bool {
+        self.rights == Rights::Administrator && self.tenant.is_default()
+    }
+
+    pub fn shows(&self, key: &AppKey) -> bool {
+        self.allows(key, Role::Viewer)
+    }
+
+    /// Whether `key` is in the scope, and the caller has `role` for it.
+    pub fn allows(&self, key: &AppKey, role: Role) -> bool {
+        self.is_cluster()
+            || (key.tenant == self.tenant && self.rights.allows(&key.tenant, Some(&key.app), role))
+    }
+
+    /// Whether the caller has `role` for the whole tenant, as opposed to one app.
+    pub fn allows_tenant(&self, role: Role) -> bool {
+        self.rights.allows(&self.tenant, None, role)
+    }
+
+    /// The name of an app, with its tenant if that is not the selected one.
+    pub fn name(&self, key: &AppKey) -> String {
+        if key.tenant == self.tenant { key.to_string() } else { key.qualified() }
+    }
+
+    /// The app of that name in the tenant, if the caller has the call's role for it.
+    pub fn app<'a>(&self, state: &'a ClusterState, name: &str) -> Result<&'a Arc<App>, Fault> {
+        let key = AppKey { tenant: self.tenant.clone(), app: target::app_name(name)? };
+        auth::check_app(&key)?;
+        target::app(state, &key.tenant, &key.app)
+    }
+}
