@@ -2,6 +2,7 @@
 
 use super::config::Origin;
 use super::job::JobSpec;
+use super::network::NetworkSpec;
 use super::placement::{Extent, Packing, Placement, Pools};
 use super::secret::{SecretFile, SecretRef};
 use super::volume::Source;
@@ -117,7 +118,29 @@ pub fn describe(spec: &AppSpec) -> Lines {
         lines.extend(of_job(job).into_iter().filter(|(key, line)| defaults.get(key) != Some(line)));
     }
     of_policy(&spec.deploy, &mut lines);
+    of_network(&spec.network, &mut lines);
     lines
+}
+
+fn of_network(network: &NetworkSpec, lines: &mut Lines) {
+    if !network.depends_on.is_empty() {
+        let names: Vec<String> = network.depends_on.iter().map(ToString::to_string).collect();
+        lines.insert("depends_on".into(), names.join(", ").into());
+    }
+    if network.declared_callers_only {
+        lines.insert("network.callers".into(), "declared".to_owned().into());
+    }
+    if let Some(groups) = &network.egress {
+        let names: Vec<&str> = groups.iter().map(String::as_str).collect();
+        let names = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
+        lines.insert("network.egress".into(), names.into());
+    }
+    for (key, value) in &network.published {
+        lines.insert(format!("publish.{key}"), Line::variable(value, None));
+    }
+    for (key, secret) in &network.published_secrets {
+        lines.insert(format!("publish.{key}.secret"), secret.to_string().into());
+    }
 }
 
 fn of_job(job: &JobSpec) -> Lines {

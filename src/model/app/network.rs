@@ -1,7 +1,8 @@
 //! An app's dependencies, and the limits on its connections.
 
-use crate::model::ids::{AppKey, AppName, TenantName};
-use std::collections::BTreeSet;
+use crate::model::ids::{AppKey, AppName, SecretName, TenantName};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NetworkSpec {
@@ -10,6 +11,10 @@ pub struct NetworkSpec {
     pub declared_callers_only: bool,
     /// The CIDR groups that the app may connect to outside the cluster; `None` is no limit.
     pub egress: Option<BTreeSet<String>>,
+    /// Variables for the app's dependents, without the prefix.
+    pub published: BTreeMap<String, String>,
+    /// Like `published`, but only for dependents in the same tenant, which pin their own versions.
+    pub published_secrets: BTreeMap<String, SecretName>,
 }
 
 /// An entry of `depends_on`.
@@ -23,5 +28,20 @@ pub struct Dependency {
 impl Dependency {
     pub(crate) fn key(&self, own: &TenantName) -> AppKey {
         AppKey { tenant: self.tenant.as_ref().unwrap_or(own).clone(), app: self.app.clone() }
+    }
+
+    /// The start of the names of its variables: `DB_`, `BILLING_API_`.
+    pub(crate) fn variable_prefix(&self) -> String {
+        format!("{self}_").to_ascii_uppercase().replace(['-', '/'], "_")
+    }
+}
+
+/// As written in a manifest: `db`, `billing/api`.
+impl fmt::Display for Dependency {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.tenant {
+            Some(tenant) => write!(f, "{tenant}/{}", self.app),
+            None => write!(f, "{}", self.app),
+        }
     }
 }

@@ -19,6 +19,7 @@ mod container;
 mod deploy;
 mod health;
 mod job;
+mod network;
 mod overrides;
 mod placement;
 mod process;
@@ -79,6 +80,7 @@ pub struct Manifest {
     mentions: Vec<(SecretName, usize, String)>,
     /// Where each process stands in the file, for what is found out later.
     lines: BTreeMap<ProcessName, usize>,
+    network_lines: network::Lines,
 }
 
 /// `[build] static = "public"`: a folder with an index.html, relative to the manifest.
@@ -88,19 +90,24 @@ pub struct Static {
 }
 
 const TOP_KEYS: Keys = Keys {
-    known: &["app", "image", "build", "config", "env", "process", "route", "tcp", "deploy", "job", "alerts"],
-    later: &[
-        "secret",
-        "volumes",
-        "volume",
-        "group",
-        "groups",
+    known: &[
+        "app",
+        "image",
+        "build",
+        "config",
+        "env",
+        "process",
+        "route",
+        "tcp",
+        "deploy",
+        "job",
+        "alerts",
         "depends_on",
-        "tenant",
-        "service",
-        "cron",
-        "pipeline",
-        "domains",
+        "network",
+        "publish",
+    ],
+    later: &[
+        "secret", "volumes", "volume", "group", "groups", "tenant", "service", "cron", "pipeline", "domains",
         "include",
     ],
     elsewhere: &[
@@ -138,6 +145,7 @@ const TOP_KEYS: Keys = Keys {
             "[process.web]",
         ),
         (&["host", "path"], "[[route]]"),
+        (&["callers", "egress"], "[network]"),
         (deploy::DEPLOY_KEYS.known, "[deploy]"),
         (&["static", "dockerfile", "buildpack"], "[build]"),
     ],
@@ -208,6 +216,7 @@ fn read(top: &Section<'_>, file: &str) -> Option<Manifest> {
         manifest_secrets: manifest_secrets.collect(),
         ..Config::default()
     });
+    let (network, network_lines) = network::read(top, app.as_ref());
     let mut spec = AppSpec {
         processes,
         routes,
@@ -218,7 +227,7 @@ fn read(top: &Section<'_>, file: &str) -> Option<Manifest> {
         tcp,
         jobs: Vec::new(),
         alerts: alert::read(top),
-        network: Default::default(),
+        network,
     };
     job::read(top, &mut spec, &mut notes);
     site::read_spa(top, &mut spec);
@@ -234,6 +243,7 @@ fn read(top: &Section<'_>, file: &str) -> Option<Manifest> {
         config_line,
         mentions,
         lines,
+        network_lines,
     })
 }
 

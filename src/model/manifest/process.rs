@@ -69,12 +69,12 @@ pub(super) const PROCESS_KEYS: Keys = Keys {
         "protocol",
         "capabilities",
         "sidecars",
-        "depends_on",
         "image",
     ],
     elsewhere: &[
         (&["host", "path", "domains"], "[[route]]"),
         (&["tcp"], "[[tcp]]"),
+        (&["depends_on"], "the top level, above the first [table]"),
         (
             &["strategy", "max_surge", "max_unavailable", "deadline", "auto_revert", "release_command"],
             "[deploy]",

@@ -2,7 +2,7 @@
 
 use super::{Error, list, name};
 use crate::model::app::network::{Dependency, NetworkSpec};
-use crate::model::ids::{AppName, TenantName};
+use crate::model::ids::{AppName, SecretName, TenantName};
 use crate::proto::v1;
 
 impl From<&NetworkSpec> for v1::NetworkSpec {
@@ -14,6 +14,12 @@ impl From<&NetworkSpec> for v1::NetworkSpec {
                 .egress
                 .as_ref()
                 .map(|groups| v1::EgressSpec { groups: groups.iter().cloned().collect() }),
+            published: spec.published.clone(),
+            published_secrets: spec
+                .published_secrets
+                .iter()
+                .map(|(variable, secret)| (variable.clone(), secret.to_string()))
+                .collect(),
         }
     }
 }
@@ -21,10 +27,15 @@ impl From<&NetworkSpec> for v1::NetworkSpec {
 impl TryFrom<v1::NetworkSpec> for NetworkSpec {
     type Error = Error;
     fn try_from(spec: v1::NetworkSpec) -> Result<Self, Error> {
+        let secrets = spec.published_secrets.into_iter().map(|(variable, secret)| {
+            Ok::<_, Error>((variable, name(SecretName::new(&secret), "published_secrets")?))
+        });
         Ok(Self {
             depends_on: list(spec.depends_on, "depends_on")?,
             declared_callers_only: spec.declared_callers_only,
             egress: spec.egress.map(|egress| egress.groups.into_iter().collect()),
+            published: spec.published,
+            published_secrets: secrets.collect::<Result<_, _>>()?,
         })
     }
 }
