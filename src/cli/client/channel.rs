@@ -1,17 +1,18 @@
 //! The CLI's connection to the API, which names the chosen tenant in every request.
 
+use crate::cli::failure::Failure;
 use crate::proto::raw::RawClient;
 use http::{HeaderValue, Request};
 use std::task::{Context, Poll};
 use tonic::body::Body;
-use tonic::transport;
+use tonic::{Code, transport};
 use tower::Service;
 
 const TENANT_KEY: &str = "nodectl-tenant";
 
 #[derive(Clone, Debug)]
 pub struct Channel {
-    pub(super) transport: transport::Channel,
+    transport: transport::Channel,
     /// `None` leaves the choice to the server.
     tenant: Option<HeaderValue>,
 }
@@ -19,6 +20,25 @@ pub struct Channel {
 impl Channel {
     pub(super) fn new(transport: transport::Channel, tenant: Option<HeaderValue>) -> Self {
         Self { transport, tenant }
+    }
+
+    /// Refuses a server of version 0.1, which would ignore the tenant and act in the default one.
+    pub(super) async fn require_tenant_support(&self) -> Result<(), Failure> {
+        if self.tenant.as_ref().is_none_or(|tenant| tenant == "default") {
+            return Ok(());
+        }
+        let probe = RawClient::from_channel(self.transport.clone());
+        let probe = probe.call("Tenants/WhoAmI", vec![bytes::Bytes::new()], true);
+        let answer = tokio::time::timeout(super::ANSWER_WITHIN, probe).await;
+        match answer.map_err(|_| Failure::new("timed out waiting for the node"))? {
+            // Version 0.1 denies the calls that it does not know.
+            Err(status) if matches!(status.code(), Code::Unimplemented | Code::PermissionDenied) => {
+                Err(Failure::new("the node does not support tenants")
+                    .hint("upgrade it, or use --tenant default"))
+            }
+            // Any other problem recurs in the real call, which explains it.
+            _ => Ok(()),
+        }
     }
 
     /// A client for encoded messages on the same connection.

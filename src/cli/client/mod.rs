@@ -145,11 +145,6 @@ impl Client {
         Ok(EventsClient::new(self.channel().await?))
     }
 
-    /// A connection that names no tenant.
-    pub async fn any_channel(&self) -> anyhow::Result<transport::Channel> {
-        Ok(self.channel().await?.transport)
-    }
-
     /// The address in words, for messages.
     pub fn address(&self) -> anyhow::Result<Address> {
         address::resolve(self.given.as_deref(), self.context.as_deref())
@@ -162,7 +157,9 @@ impl Client {
             Address::Socket { socket, named } => by_socket(socket, named).await?,
             Address::Mesh { addresses, login } => by_mesh(addresses, &login).await?,
         };
-        Ok(Channel::new(transport, tenant))
+        let channel = Channel::new(transport, tenant);
+        channel.require_tenant_support().await?;
+        Ok(channel)
     }
 }
 

@@ -6,7 +6,6 @@ use crate::cli::commands::deployments::deploy::{SourceArguments, request_of};
 use crate::cli::failure::{Failure, from_status};
 use crate::cli::output::{Out, OutputArguments};
 use crate::dashboard::{Builder, CODE_LIFETIME, Dashboard, LoopbackSessions, Repository};
-use crate::proto::raw::RawClient;
 use crate::proto::v1;
 use clap::FromArgMatches;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -33,7 +32,7 @@ pub struct DashboardArguments {
 
 pub async fn run(args: DashboardArguments, client: Client) -> anyhow::Result<ExitCode> {
     let out = Out::new(args.output).surviving_reader();
-    let api = RawClient::from_channel(client.any_channel().await?);
+    let api = client.channel().await?.into_raw();
     // Fails early for a revoked login. The read is stale, so it works without a quorum.
     let probe = api.call("Tokens/List", vec![bytes::Bytes::new()], true);
     if let Ok(Err(status)) = tokio::time::timeout(Duration::from_secs(3), probe).await
