@@ -195,7 +195,7 @@ pub enum Verb {
     #[command(
         visible_alias = "ps",
         after_help = "Examples:\n  nodectl status            the app in ./nodectl.toml, or all apps\n  \
-         nodectl status shop/web --watch"
+         nodectl status shop/web --watch\n  nodectl status --all-contexts"
     )]
     Status(StatusArguments),
     /// Show the logs of instances

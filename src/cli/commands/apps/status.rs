@@ -17,6 +17,9 @@ pub struct StatusArguments {
     /// Show all apps, ignoring ./nodectl.toml
     #[arg(short = 'A', long, conflicts_with_all = ["target", "app"])]
     pub all: bool,
+    /// Show the apps of every context, and which contexts do not answer
+    #[arg(long, conflicts_with = "watch")]
+    pub all_contexts: bool,
     /// Refresh on every change until Ctrl-C
     #[arg(short, long)]
     pub watch: bool,
@@ -41,6 +44,9 @@ pub async fn run(args: StatusArguments, client: Client) -> anyhow::Result<()> {
         follow: args.watch,
         stale: args.stale,
     };
+    if args.all_contexts {
+        return crate::cli::commands::regions::overview::run(&out, &client, &message).await;
+    }
     if args.watch {
         return watch(&out, &client, &message).await;
     }
@@ -152,13 +158,13 @@ pub fn show_all(out: &Out, apps: &[v1::AppStatus]) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn release_text(status: &v1::AppStatus) -> String {
+pub fn release_text(status: &v1::AppStatus) -> String {
     let serving = status.app.as_ref().and_then(|app| app.serving);
     serving.map(|number| format!("v{number}")).unwrap_or_default()
 }
 
 /// `3/3`, or with several processes `web 3/3, worker 1/1`.
-fn ready_text(processes: &[v1::ProcessStatus]) -> String {
+pub fn ready_text(processes: &[v1::ProcessStatus]) -> String {
     match processes {
         [one] => format!("{}/{}", one.ready, one.wanted),
         several => {
