@@ -7,6 +7,7 @@
 
 use super::names::{Found, Names, zone_of};
 use crate::model::routes::internal::DOMAIN;
+use crate::model::routes::policy::Caller;
 use domain::base::iana::{Class, Opcode, OptRcode, Rcode, Rtype};
 use domain::base::message_builder::{AnswerBuilder, AuthorityBuilder};
 use domain::base::name::ToLabelIter;
@@ -33,19 +34,24 @@ pub enum Verdict {
     Silence,
 }
 
-/// `names` is `None` while there is no table. `stream`: it came over TCP.
-pub fn answer(names: Option<&Names>, question: &[u8], stream: bool) -> Verdict {
+/// `names` is `None` while there is no table, and `caller` for an unknown source. `stream`: it came over TCP.
+pub fn answer(names: Option<&Names>, caller: Option<&Caller>, question: &[u8], stream: bool) -> Verdict {
     let Ok(message) = Message::from_octets(question) else { return Verdict::Silence };
     if message.header().qr() {
         return Verdict::Silence;
     }
-    match judge(names, &message, stream) {
+    match judge(names, caller, &message, stream) {
         Ok(verdict) => verdict,
         Err(rcode) => Verdict::Answer(refuse(&message, rcode)),
     }
 }
 
-fn judge(names: Option<&Names>, message: &Message<&[u8]>, stream: bool) -> Result<Verdict, Rcode> {
+fn judge(
+    names: Option<&Names>,
+    caller: Option<&Caller>,
+    message: &Message<&[u8]>,
+    stream: bool,
+) -> Result<Verdict, Rcode> {
     if message.header().opcode() != Opcode::QUERY {
         return Err(Rcode::NOTIMP);
     }
@@ -70,7 +76,7 @@ fn judge(names: Option<&Names>, message: &Message<&[u8]>, stream: bool) -> Resul
         return Err(Rcode::SERVFAIL);
     }
     let empty = Names::default();
-    let Some(found) = names.unwrap_or(&empty).find(&labels) else { return Ok(Verdict::Forward) };
+    let Some(found) = names.unwrap_or(&empty).find(caller, &labels) else { return Ok(Verdict::Forward) };
     if names.is_none() {
         return Err(Rcode::SERVFAIL);
     }

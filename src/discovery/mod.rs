@@ -19,6 +19,7 @@ mod upstream;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use serve::run_for_callers;
 pub use serve::{Sockets, run};
 
 use std::time::Duration;

@@ -1,20 +1,27 @@
 //! Forward and reverse lookup of the apps in the routing table. Pure.
+//!
+//! An app of another tenant has a name only for callers that it allows or that depend on it.
 
+use crate::model::ids::{AppKey, AppName, TenantName};
 use crate::model::routes::RoutingTable;
-use crate::model::routes::internal::{DOMAIN, Internal, number_of, range};
+use crate::model::routes::internal::{DOMAIN, Internal, TENANT_ZONE, qualified_host, range};
+use crate::model::routes::policy::{Caller, CallerPolicy};
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
 /// The names of one table.
 #[derive(Debug, Default)]
 pub struct Names {
-    apps: BTreeMap<String, App>,
-    by_number: BTreeMap<u16, String>,
+    apps: BTreeMap<AppKey, App>,
+    by_number: BTreeMap<u16, AppKey>,
+    /// Stands in for an unknown source while all apps are in the default tenant.
+    unknown: Option<Caller>,
 }
 
 #[derive(Debug)]
 struct App {
     address: Ipv4Addr,
+    callers: CallerPolicy,
     /// Each process that serves, with the port of the app's address that leads to it, if one does.
     processes: BTreeMap<String, Option<u16>>,
 }
@@ -38,16 +45,19 @@ pub enum Found {
 
 impl Names {
     pub fn of(table: &RoutingTable) -> Self {
-        let mut names = Self::default();
+        let unknown = (!table.has_tenants()).then(|| Caller::of_tenant(TenantName::default_tenant()));
+        let mut names = Self { unknown, ..Self::default() };
         for (key, internal) in &table.internal {
-            let app = App { address: internal.address(), processes: BTreeMap::new() };
-            names.by_number.insert(internal.number, key.app.to_string());
-            names.apps.insert(key.app.to_string(), app);
+            let app = App {
+                address: internal.address(),
+                callers: internal.callers.clone(),
+                processes: BTreeMap::new(),
+            };
+            names.by_number.insert(internal.number, key.clone());
+            names.apps.insert(key.clone(), app);
         }
         for key in table.services.keys() {
-            if let Some((app, internal)) =
-                names.apps.get_mut(key.app.app.as_str()).zip(table.internal.get(&key.app))
-            {
+            if let Some((app, internal)) = names.apps.get_mut(&key.app).zip(table.internal.get(&key.app)) {
                 let port = port_of(internal, key.process.as_str());
                 app.processes.insert(key.process.to_string(), port);
             }
@@ -55,12 +65,13 @@ impl Names {
         names
     }
 
-    /// What `labels` (the first one first, in lower case, without the root) stand for; `None`: the
+    /// Looks up `labels` (the first one first, in lower case, without the root) for `caller`; `None`: the
     /// name is not ours.
-    pub fn find(&self, labels: &[Vec<u8>]) -> Option<Found> {
+    pub fn find(&self, caller: Option<&Caller>, labels: &[Vec<u8>]) -> Option<Found> {
+        let caller = caller.or(self.unknown.as_ref());
         let labels: Vec<&[u8]> = labels.iter().map(Vec::as_slice).collect();
         if let Some(host) = reverse(&labels) {
-            return Some(self.pointer(host));
+            return Some(self.pointer(caller, host));
         }
         let (last, rest) = labels.split_last()?;
         if *last != DOMAIN.as_bytes() {
@@ -71,53 +82,73 @@ impl Names {
         else {
             return Some(Found::Nothing);
         };
-        // Clouds and companies have zones here too, such as `ec2.internal`. A name directly under
-        // `internal` stays ours: an upstream denial would be cached long after the app is deployed.
-        if let [_, .., zone] = rest[..]
-            && !self.apps.contains_key(zone)
-        {
-            return None;
+        let (below, app, tenant) = match rest.as_slice() {
+            [] => return Some(Found::Apex),
+            // `_web._tcp.tenant.internal` belongs to an app named `tenant`.
+            [below @ .., app, tenant, TENANT_ZONE] if *tenant != "_tcp" => (below, *app, Some(*tenant)),
+            [below @ .., app] => (below, *app, None),
+        };
+        match caller.and_then(|caller| self.visible_app(caller, tenant, app)) {
+            Some((app, host)) => Some(app.find(below, host).unwrap_or(Found::Nothing)),
+            // Clouds and companies have zones here too, such as `ec2.internal`. A name directly under
+            // `internal` stays ours: an upstream denial would be cached long after the app is deployed.
+            None if tenant.is_none() && !below.is_empty() => None,
+            None => Some(Found::Nothing),
         }
-        Some(self.inside(&rest).unwrap_or(Found::Nothing))
     }
 
-    fn inside(&self, labels: &[&str]) -> Option<Found> {
-        match labels {
-            [] => Some(Found::Apex),
-            [app] => Some(Found::Address(self.apps.get(*app)?.address)),
-            ["_tcp", app] => self.apps.get(*app).map(|_| Found::Empty),
-            [process, app] => {
-                let app = self.apps.get(*app)?;
-                app.processes.get(*process).map(|_| Found::Address(app.address))
+    /// Returns an app with its name for `caller`. Without `tenant`, the app is in the caller's own.
+    fn visible_app(&self, caller: &Caller, tenant: Option<&str>, app: &str) -> Option<(&App, String)> {
+        let tenant = tenant.map_or_else(|| Ok(caller.tenant.clone()), TenantName::new).ok()?;
+        let key = AppKey { tenant, app: AppName::new(app).ok()? };
+        let app = self.apps.get(&key).filter(|app| app.callers.is_visible_to(caller, &key))?;
+        Some((app, host_for(caller, &key)))
+    }
+
+    /// `host` as far as it is given.
+    fn pointer(&self, caller: Option<&Caller>, host: Vec<u8>) -> Found {
+        let name = |key: &AppKey| {
+            let caller = caller?;
+            self.apps.get(key)?.callers.is_visible_to(caller, key).then(|| host_for(caller, key))
+        };
+        match host[..] {
+            [] => Found::Apex,
+            [third] => {
+                let numbers = u16::from_be_bytes([third, 0])..=u16::from_be_bytes([third, u8::MAX]);
+                let has_any = self.by_number.range(numbers).any(|(_, key)| name(key).is_some());
+                if has_any { Found::Empty } else { Found::Nothing }
             }
-            [service, "_tcp", app] => {
-                let process = service.strip_prefix('_')?;
-                let port = (*self.apps.get(*app)?.processes.get(process)?)?;
-                Some(Found::Service { port, target: format!("{app}.{DOMAIN}.") })
+            [third, fourth] => {
+                let key = self.by_number.get(&u16::from_be_bytes([third, fourth]));
+                key.and_then(name).map_or(Found::Nothing, Found::Pointer)
+            }
+            _ => Found::Nothing,
+        }
+    }
+}
+
+impl App {
+    /// Looks up the labels before the app's own name, which is `host`.
+    fn find(&self, labels: &[&str], host: String) -> Option<Found> {
+        match labels {
+            [] => Some(Found::Address(self.address)),
+            ["_tcp"] => Some(Found::Empty),
+            [process] => self.processes.get(*process).map(|_| Found::Address(self.address)),
+            [service, "_tcp"] => {
+                let port = (*self.processes.get(service.strip_prefix('_')?)?)?;
+                Some(Found::Service { port, target: host })
             }
             _ => None,
         }
     }
+}
 
-    /// `host` as far as it is given.
-    fn pointer(&self, host: Vec<u8>) -> Found {
-        let (base, _) = range();
-        match host[..] {
-            [] => Found::Apex,
-            [third] => {
-                let below = self.by_number.keys().any(|number| (number >> 8) == u16::from(third));
-                if below { Found::Empty } else { Found::Nothing }
-            }
-            [third, fourth] => {
-                let [one, two, ..] = base.octets();
-                let number = number_of(Ipv4Addr::new(one, two, third, fourth));
-                match number.and_then(|number| self.by_number.get(&number)) {
-                    Some(app) => Found::Pointer(format!("{app}.{DOMAIN}.")),
-                    None => Found::Nothing,
-                }
-            }
-            _ => Found::Nothing,
-        }
+/// The shortest absolute name by which `caller` reaches an app.
+fn host_for(caller: &Caller, key: &AppKey) -> String {
+    if key.tenant == caller.tenant {
+        format!("{}.{DOMAIN}.", key.app)
+    } else {
+        format!("{}.", qualified_host(key))
     }
 }
 

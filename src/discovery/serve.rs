@@ -6,6 +6,7 @@ use super::names::Names;
 use super::upstream::{self, Servers};
 use super::{Limits, tcp};
 use crate::model::routes::RoutingTable;
+use crate::model::routes::policy::Callers;
 use std::cell::RefCell;
 use std::collections::HashMap;
 use std::io;
@@ -26,33 +27,46 @@ pub struct Sockets {
 /// State shared by the DNS tasks of this thread.
 pub(super) struct Resolver {
     names: RefCell<Option<Rc<Names>>>,
+    callers: watch::Receiver<Callers>,
     servers: Servers,
     pub limits: Limits,
     waiting: Rc<Count>,
     pub connections: Rc<Count>,
 }
 
-/// Answers until the table's sender is gone. Call it in a `LocalSet`.
+/// Answers for a cluster without tenants, until the table's sender is gone. Call it in a `LocalSet`.
 ///
 /// # Errors
 /// A socket can't be watched.
 pub async fn run(
     sockets: Sockets,
+    table: watch::Receiver<Option<Arc<RoutingTable>>>,
+    limits: Limits,
+) -> io::Result<()> {
+    run_for_callers(sockets, table, watch::channel(Callers::new()).1, limits).await
+}
+
+/// As [`run`], with answers that depend on the tenant of the container that asks.
+pub(crate) async fn run_for_callers(
+    sockets: Sockets,
     mut table: watch::Receiver<Option<Arc<RoutingTable>>>,
+    callers: watch::Receiver<Callers>,
     limits: Limits,
 ) -> io::Result<()> {
     let own = sockets.udp.first().and_then(|socket| socket.local_addr().ok()).map(|address| address.ip());
-    serve(sockets, &mut table, limits, Servers::of_host(own)).await
+    serve(sockets, &mut table, callers, limits, Servers::of_host(own)).await
 }
 
 pub(super) async fn serve(
     sockets: Sockets,
     table: &mut watch::Receiver<Option<Arc<RoutingTable>>>,
+    callers: watch::Receiver<Callers>,
     limits: Limits,
     servers: Servers,
 ) -> io::Result<()> {
     let desk = Rc::new(Resolver {
         names: RefCell::default(),
+        callers,
         servers,
         waiting: Rc::new(Count::new(limits.waiting, limits.waiting_of_one)),
         connections: Rc::new(Count::new(limits.connections, limits.connections_of_one)),
@@ -91,7 +105,7 @@ async fn packets(desk: Rc<Resolver>, socket: Rc<tokio::net::UdpSocket>) {
             }
         };
         let question = &buffer[..length];
-        match desk.judge(question, false) {
+        match desk.judge(from.ip(), question, false) {
             Verdict::Answer(answer) => send(&socket, &answer, from).await,
             Verdict::Silence => {}
             Verdict::Forward => {
@@ -118,9 +132,10 @@ async fn send(socket: &tokio::net::UdpSocket, answer: &[u8], to: SocketAddr) {
 }
 
 impl Resolver {
-    pub fn judge(&self, question: &[u8], stream: bool) -> Verdict {
+    pub fn judge(&self, from: IpAddr, question: &[u8], stream: bool) -> Verdict {
         let names = self.names.borrow().clone();
-        answer::answer(names.as_deref(), question, stream)
+        let caller = self.callers.borrow().get(&from).cloned();
+        answer::answer(names.as_deref(), caller.as_deref(), question, stream)
     }
 
     /// The host's name servers' answer, or one that says that there is none.

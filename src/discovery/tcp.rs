@@ -38,7 +38,7 @@ async fn converse(desk: &Resolver, mut stream: TcpStream, from: IpAddr) -> io::R
         let late = |_| io::Error::from(io::ErrorKind::TimedOut);
         // The whole question has one deadline: a byte now and then does not move it.
         let question = tokio::time::timeout(desk.limits.idle, read(&mut stream)).await.map_err(late)??;
-        let answer = match desk.judge(&question, true) {
+        let answer = match desk.judge(from, &question, true) {
             Verdict::Answer(answer) => Some(answer),
             Verdict::Silence => return Ok(()),
             Verdict::Forward => match desk.wait(from) {

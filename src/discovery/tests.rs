@@ -1,6 +1,6 @@
 //! DNS as clients meet it: the verdicts on single messages, and the sockets.
 
-use super::answer::{Verdict, answer};
+use super::answer::Verdict;
 use super::names::Names;
 use super::serve::{Sockets, serve};
 use super::upstream::Servers;
@@ -36,6 +36,11 @@ mod support {
             }
         }
         table
+    }
+
+    /// The verdict for a source that is not a known container.
+    pub fn answer(names: Option<&Names>, question: &[u8], stream: bool) -> Verdict {
+        crate::discovery::answer::answer(names, None, question, stream)
     }
 
     pub fn question(name: &str, kind: Rtype) -> Vec<u8> {
@@ -139,6 +144,55 @@ fn foreign_internal_zones_are_forwarded_once_the_apps_are_known() {
 }
 
 #[test]
+fn names_depend_on_the_callers_tenant() {
+    use super::names::Found;
+    use crate::model::ids::{AppKey, AppName, ProcessKey, ProcessName, TenantName};
+    use crate::model::routes::internal::{Internal, address_of};
+    use crate::model::routes::policy::{Caller, Source};
+    let mut table = table();
+    let web = ProcessName::new("web").unwrap();
+    for (app, number, allowed) in [("shop", 2, "default/shop"), ("tenant", 513, "other")] {
+        let key = AppKey { tenant: TenantName::new("billing").unwrap(), app: AppName::new(app).unwrap() };
+        let mut internal = Internal { number, main: Some(web.clone()), ..Internal::default() };
+        internal.callers.allowed.insert(allowed.parse().unwrap());
+        table.internal.insert(key.clone(), internal);
+        table.services.insert(ProcessKey { app: key, process: web.clone() }, Default::default());
+    }
+    let names = Names::of(&table);
+    let address = |number| Some(Found::Address(address_of(number)));
+    let pointer = |host: &str| Some(Found::Pointer(host.into()));
+    let service = |host: &str| Some(Found::Service { port: 80, target: host.into() });
+    let nothing = || Some(Found::Nothing);
+    for (from, name, expected) in [
+        ("default/db", "shop.internal", address(1)),
+        ("billing/x", "shop.internal", address(2)),
+        ("billing/x", "shop.billing.tenant.internal", address(2)),
+        ("billing/x", "db.internal", nothing()),
+        ("billing/x", "postgres.db.internal", None),
+        ("billing/x", "db.default.tenant.internal", nothing()),
+        ("billing/x", "web.tenant.internal", address(513)),
+        ("billing/x", "_web._tcp.tenant.internal", service("tenant.internal.")),
+        ("billing/x", "2.0.209.240.in-addr.arpa", pointer("shop.internal.")),
+        ("default/shop", "web.shop.billing.tenant.internal", address(2)),
+        ("default/shop", "_web._tcp.shop.billing.tenant.internal", service("shop.billing.tenant.internal.")),
+        ("default/shop", "2.0.209.240.in-addr.arpa", pointer("shop.billing.tenant.internal.")),
+        ("default/db", "shop.billing.tenant.internal", nothing()),
+        ("default/db", "shop.missing.tenant.internal", nothing()),
+        ("default/db", "2.0.209.240.in-addr.arpa", nothing()),
+        ("default/db", "2.209.240.in-addr.arpa", nothing()),
+        ("", "shop.internal", nothing()),
+        ("", "1.0.209.240.in-addr.arpa", nothing()),
+    ] {
+        let caller = from
+            .parse::<Source>()
+            .ok()
+            .map(|from| Caller { app: from.app, ..Caller::of_tenant(from.tenant) });
+        let labels: Vec<Vec<u8>> = name.split('.').map(|label| label.as_bytes().to_vec()).collect();
+        assert_eq!(names.find(caller.as_ref(), &labels), expected, "{name} from {from}");
+    }
+}
+
+#[test]
 fn any_gets_little() {
     let answer = said(&question("shop.internal.", Rtype::ANY));
     let records: Vec<_> = answer.answer().unwrap().limit_to::<Hinfo<_>>().map(Result::unwrap).collect();
@@ -229,7 +283,8 @@ fn open(upstream: Option<SocketAddr>, limits: Limits) -> Place {
     let place = Place { udp: udp.local_addr().unwrap(), tcp: tcp.local_addr().unwrap(), table: sender };
     let sockets = Sockets { udp: vec![udp], tcp: vec![tcp] };
     tokio::task::spawn_local(async move {
-        serve(sockets, &mut receiver, limits, Servers::fixed(upstream)).await.unwrap();
+        let callers = tokio::sync::watch::channel(Default::default()).1;
+        serve(sockets, &mut receiver, callers, limits, Servers::fixed(upstream)).await.unwrap();
     });
     place
 }

@@ -4,17 +4,20 @@
 
 use super::http::connection;
 use super::http::headers::Peer;
-use super::stream;
 use super::worker::Worker;
+use super::{access, stream};
 use crate::model::routes::internal::{HTTP_PORT, number_of};
+use crate::model::routes::policy::{Caller, Callers};
 use socket2::SockRef;
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::HashMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::watch;
 
 /// Of a worker's places containers have at most this part: their connections must not keep the world's out.
 const SHARE: usize = 2;
@@ -34,6 +37,7 @@ pub struct Entered {
     /// Of the app whose address it is to.
     pub number: u16,
     from: IpAddr,
+    caller: OnceCell<Arc<Caller>>,
     count: Rc<RefCell<(usize, HashMap<IpAddr, usize>)>>,
 }
 
@@ -80,8 +84,13 @@ fn take(worker: &Rc<Worker>, stream: TcpStream, peer: SocketAddr) {
     } else {
         // A drain does not ask it to end: it has its time as a request has.
         worker.spawn_connection(|place, watched, _| async move {
-            stream::serve(place, stream, number, port, watched).await;
-            drop(entered);
+            let worker = Rc::clone(&place.worker);
+            stream::resets_when_dropped(&stream);
+            tokio::select! {
+                biased;
+                () = access::denial(&worker, &entered) => {}
+                () = stream::serve(place, stream, number, port, watched) => {}
+            }
         });
     }
 }
@@ -112,7 +121,7 @@ impl ContainerConnections {
         }
         count.0 += 1;
         count.1.insert(from, of_one + 1);
-        Some(Entered { number, from, count: Rc::clone(&self.count) })
+        Some(Entered { number, from, caller: OnceCell::new(), count: Rc::clone(&self.count) })
     }
 
     /// A place among those that wait, given back when it is dropped.
@@ -121,6 +130,17 @@ impl ContainerConnections {
             self.held.set(self.held.get() + 1);
             PendingConnection(Rc::clone(&self.held))
         })
+    }
+}
+
+impl Entered {
+    /// The container that connected. The first answer is kept, since the address may pass to another one.
+    pub fn caller(&self, callers: &watch::Receiver<Callers>) -> Option<&Caller> {
+        if let Some(caller) = self.caller.get() {
+            return Some(caller.as_ref());
+        }
+        let caller = callers.borrow().get(&self.from).cloned()?;
+        Some(self.caller.get_or_init(|| caller).as_ref())
     }
 }
 

@@ -16,6 +16,7 @@
 //! rule matches is in `model::routes`; where tables come from is not known here. `edge/` and `tls/`
 //! handle a public connection before its first request.
 
+mod access;
 mod by_release;
 mod confine;
 mod control;

@@ -8,6 +8,7 @@ use super::upstream::pending::PendingQueue;
 use super::{Limits, confine, worker};
 use crate::discovery;
 use crate::model::routes::RoutingTable;
+use crate::model::routes::policy::Callers;
 use std::io::{self, Write};
 use std::net::TcpListener;
 use std::os::fd::{AsFd, OwnedFd};
@@ -83,12 +84,14 @@ fn run() -> Result<(), Error> {
         .map_err(|e| Error::Io("listen on the control socket", e.into()))?;
 
     let (to_node, hints) = tokio::sync::mpsc::channel(256);
-    let handles = start_workers(&sockets, workers, &limits, &to_node)?;
+    let callers = tokio::sync::watch::Sender::new(Callers::new());
+    let handles = start_workers(&sockets, workers, &limits, &to_node, &callers)?;
     let names = tokio::sync::watch::Sender::new(None);
-    start_names(&sockets, names.subscribe())?;
+    start_names(&sockets, names.subscribe(), callers.subscribe())?;
     let state = Control {
         sockets,
         names,
+        callers,
         workers: handles,
         table: None,
         node_uid,
@@ -103,6 +106,7 @@ fn run() -> Result<(), Error> {
         closed_gates: boot.closed_gates,
         identity: boot.identity,
         edge: boot.edge,
+        callers: boot.callers,
     };
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -136,6 +140,7 @@ fn start_workers(
     workers: usize,
     limits: &Limits,
     hints: &tokio::sync::mpsc::Sender<wire::Body>,
+    callers: &tokio::sync::watch::Sender<Callers>,
 ) -> Result<Vec<worker::Handle>, Error> {
     let mut handles = Vec::with_capacity(workers);
     let lot = Arc::<PendingQueue>::default();
@@ -153,11 +158,13 @@ fn start_workers(
         let mut limits = limits.clone();
         limits.max_connections = (limits.max_connections / workers).max(1);
         let (handle, asks) = worker::handle();
-        let (lot, hints) = (Arc::clone(&lot), hints.clone());
+        let (lot, hints, callers) = (Arc::clone(&lot), hints.clone(), callers.subscribe());
         let (up, is_up) = mpsc::sync_channel(1);
         std::thread::Builder::new()
             .name(format!("worker-{number}"))
-            .spawn(move || worker::main(own, limits, lot, hints, asks, move |result| drop(up.send(result))))
+            .spawn(move || {
+                worker::main(own, limits, lot, hints, callers, asks, move |result| drop(up.send(result)))
+            })
             .map_err(|e| Error::Io("start a worker", e))?;
         match is_up.recv() {
             Ok(Ok(())) => handles.push(handle),
@@ -172,6 +179,7 @@ fn start_workers(
 fn start_names(
     sockets: &Sockets,
     table: tokio::sync::watch::Receiver<Option<Arc<RoutingTable>>>,
+    callers: tokio::sync::watch::Receiver<Callers>,
 ) -> Result<(), Error> {
     let failed = |e| Error::Io("share a socket", e);
     let udp = sockets.names_udp.iter().map(std::net::UdpSocket::try_clone).collect::<io::Result<Vec<_>>>();
@@ -182,7 +190,7 @@ fn start_names(
     }
     let serve = move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let serving = discovery::run(own, table, discovery::Limits::default());
+        let serving = discovery::run_for_callers(own, table, callers, discovery::Limits::default());
         tokio::task::LocalSet::new().block_on(&runtime, serving)
     };
     let work = move || {

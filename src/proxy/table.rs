@@ -1,6 +1,7 @@
 //! The routing table as one worker uses it: an index by host, and the worker's own backends
 //! behind each service. Built anew from each table; backends that stay keep their pools.
 
+use super::access::Access;
 use super::http::pages::Problem;
 use super::routing::access_log::AccessLog;
 use super::routing::{Index, InternalRoutes, Route};
@@ -30,6 +31,7 @@ pub struct Table {
 /// What an app's address leads to.
 #[derive(Debug)]
 pub struct Inside {
+    pub access: Access,
     pub routes: InternalRoutes,
     tcp: HashMap<u16, Rc<Service>>,
 }
@@ -107,6 +109,13 @@ impl Table {
         self.inside.get(&number)
     }
 
+    /// Whether an address of `old` has another policy in this table.
+    pub fn changes_policy_of(&self, old: &Table) -> bool {
+        self.inside
+            .iter()
+            .any(|(number, new)| old.inside(*number).is_some_and(|old| old.access != new.access))
+    }
+
     /// Returns the first route that matches a public request. `draw` decides for routes with a percentage.
     ///
     /// # Errors
@@ -143,13 +152,15 @@ fn inside(table: &RoutingTable, routes: &[Rc<Route>], services: &[Rc<Service>]) 
         by_app.entry(&service.key.app).or_default().1.push(Rc::clone(service));
     }
     let mut inside = HashMap::new();
+    let has_tenants = table.has_tenants();
     for (app, listed) in &table.internal {
         let (routes, services) = by_app.remove(app).unwrap_or_default();
         let of =
             |process: &ProcessName| services.iter().find(|service| service.key.process == *process).cloned();
         let tcp = listed.tcp.iter().filter_map(|(port, process)| Some((*port, of(process)?))).collect();
-        let routes = InternalRoutes::new(app.app.as_str(), listed.main.clone(), routes, &services);
-        inside.insert(listed.number, Inside { routes, tcp });
+        let routes = InternalRoutes::new(app, listed.main.clone(), routes, &services);
+        let access = Access::new(app, &listed.callers, has_tenants);
+        inside.insert(listed.number, Inside { access, routes, tcp });
     }
     inside
 }
@@ -275,13 +286,24 @@ mod tests {
             ("shop.internal", "/api/x", "api"),
             ("shop.internal", "/jobs", "web"),
             ("web.shop.internal", "/api", "web"),
+            ("shop.default.tenant.internal", "/api", "api"),
+            ("web.shop.default.tenant.internal", "/api", "web"),
             ("shop.example", "/api", "api"),
             ("admin.example", "/", "admin"),
         ] {
             assert_eq!(find(host, path), Ok(process), "{host}{path}");
         }
         assert!(matches!(find("gone.shop.internal", "/"), Err(Problem::NoRule { .. })));
-        for host in ["other.internal", "other.example", "other", "", "240.209.0.7", "a.web.shop.internal"] {
+        for host in [
+            "other.internal",
+            "other.example",
+            "other",
+            "",
+            "240.209.0.7",
+            "a.web.shop.internal",
+            "shop.billing.tenant.internal",
+            "other.default.tenant.internal",
+        ] {
             assert_eq!(find(host, "/"), Err(Problem::Misdirected { host: host.into() }));
         }
         assert!(shop.tcp(5432).is_some() && shop.tcp(80).is_none() && shop.tcp(1).is_none());

@@ -13,6 +13,7 @@ use super::upstream::backend::{Backend, Key, Way};
 use super::upstream::pending::{PendingQueue, Queue};
 use super::{AccessEntry, AccessQuery, Limits, inside, tick};
 use crate::model::ids::{InstanceId, NodeId, ProcessKey};
+use crate::model::routes::policy::Callers;
 use crate::model::routes::{BackendLocation as Listed, RoutingTable};
 use http::HeaderValue;
 use std::cell::{Cell, Ref, RefCell};
@@ -22,7 +23,7 @@ use std::net::TcpListener;
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{Notify, mpsc, oneshot};
+use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::task::{AbortHandle, LocalSet};
 
 /// Gates that stay closed although a late table lists the instance; ids are never used again
@@ -115,6 +116,12 @@ pub struct Worker {
     random: Cell<u64>,
     budget: Cell<u32>,
     pub unrouted: Cell<u64>,
+    /// Requests and connections that the network policy denied.
+    pub denied: Cell<u64>,
+    /// Shared by all workers, and read once for each connection from a container.
+    pub callers: watch::Receiver<Callers>,
+    /// Wakes open TCP connections, which most tables do not concern.
+    pub policy_changed: Notify,
     pub hops: Hops,
     /// Of what came by hops. The service that a request is for counts it where it came in.
     pub hop_counters: Rc<ServiceCounters>,
@@ -151,6 +158,7 @@ pub fn main(
     limits: Limits,
     lot: Arc<PendingQueue>,
     hints: mpsc::Sender<wire::Body>,
+    callers: watch::Receiver<Callers>,
     asks: mpsc::UnboundedReceiver<ToWorker>,
     up: impl FnOnce(io::Result<()>),
 ) {
@@ -160,7 +168,7 @@ pub fn main(
     };
     let local = LocalSet::new();
     local.block_on(&runtime, async move {
-        let worker = Rc::new(Worker::new(limits, lot, hints));
+        let worker = Rc::new(Worker::new(limits, lot, hints, callers));
         tick::advance();
         let listen = |listener: TcpListener| {
             listener.set_nonblocking(true)?;
@@ -270,7 +278,12 @@ async fn sweep(worker: Rc<Worker>) {
 }
 
 impl Worker {
-    fn new(limits: Limits, lot: Arc<PendingQueue>, hints: mpsc::Sender<wire::Body>) -> Self {
+    fn new(
+        limits: Limits,
+        lot: Arc<PendingQueue>,
+        hints: mpsc::Sender<wire::Body>,
+        callers: watch::Receiver<Callers>,
+    ) -> Self {
         Self {
             limits,
             table: RefCell::default(),
@@ -289,6 +302,9 @@ impl Worker {
             random: Cell::new(rand::random::<u64>() | 1),
             budget: Cell::new(BUDGET_MAX),
             unrouted: Cell::new(0),
+            denied: Cell::new(0),
+            callers,
+            policy_changed: Notify::new(),
             hops: Hops::default(),
             hop_counters: Rc::default(),
             kept_bytes: Rc::default(),
@@ -401,6 +417,9 @@ impl Worker {
         }
         self.backends.replace(now);
         self.services.replace(services);
+        if self.table().is_some_and(|old| fresh.changes_policy_of(&old)) {
+            self.policy_changed.notify_waiters();
+        }
         self.table.replace(Some(Rc::new(fresh)));
         former.values().for_each(|gone| gone.queue.give_up());
         self.look_at_queues();

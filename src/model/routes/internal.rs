@@ -20,6 +20,8 @@ pub const NUMBER_MAX: u16 = u16::MAX - 1;
 pub const HTTP_PORT: u16 = 80;
 /// The last label of every name.
 pub const DOMAIN: &str = "internal";
+/// The label below [`DOMAIN`] for names that include a tenant.
+pub(crate) const TENANT_ZONE: &str = "tenant";
 
 /// What an app's address leads to.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -80,9 +82,17 @@ pub fn parse_host(host: &str) -> Option<(Option<&str>, &str)> {
     (is_label(app) && process.is_none_or(is_label)).then_some((process, app))
 }
 
+/// `[PROCESS.]APP.TENANT.tenant.internal`, as (process, app, tenant); not checked against any table.
+pub(crate) fn parse_qualified_host(host: &str) -> Option<(Option<&str>, &str, &str)> {
+    let rest = host.strip_suffix(DOMAIN)?.strip_suffix('.')?.strip_suffix(TENANT_ZONE)?.strip_suffix('.')?;
+    let (rest, tenant) = rest.rsplit_once('.')?;
+    let (process, app) = rest.split_once('.').map_or((None, rest), |(process, app)| (Some(process), app));
+    Some((process, app, tenant))
+}
+
 /// The name at which containers of any tenant reach an app.
 pub(crate) fn qualified_host(key: &AppKey) -> String {
-    format!("{}.{}.tenant.{DOMAIN}", key.app, key.tenant)
+    format!("{}.{}.{TENANT_ZONE}.{DOMAIN}", key.app, key.tenant)
 }
 
 mod ranges_as_text {

@@ -5,9 +5,14 @@
 
 use crate::model::ids::{AppKey, AppName, NameError, TenantName};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::net::IpAddr;
 use std::str::FromStr;
+use std::sync::Arc;
+
+/// The containers of one node, by address.
+pub type Callers = BTreeMap<IpAddr, Arc<Caller>>;
 
 /// The identity of a container when it connects to an app.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -94,9 +99,14 @@ impl CallerPolicy {
 }
 
 impl super::RoutingTable {
+    /// Whether any app is outside the default tenant.
+    pub(crate) fn has_tenants(&self) -> bool {
+        self.internal.keys().any(|app| !app.tenant.is_default())
+    }
+
     /// Whether the caller's identity matters for any connection.
     pub(crate) fn has_caller_policy(&self) -> bool {
-        self.internal.iter().any(|(app, internal)| !app.tenant.is_default() || internal.callers.declared_only)
+        self.has_tenants() || self.internal.values().any(|internal| internal.callers.declared_only)
     }
 }
 

@@ -1,5 +1,6 @@
 //! The control socket between a node and its proxy, and the proxy process's life cycle.
 
+pub(super) mod callers;
 pub(super) mod convert;
 pub(super) mod descriptors;
 pub(super) mod handover;

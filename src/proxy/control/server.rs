@@ -5,6 +5,7 @@
 use super::sockets::{self, Sockets};
 use super::{convert, descriptors, wire};
 use crate::model::ids::InstanceId;
+use crate::model::routes::policy::Callers;
 use crate::model::routes::{DeltaRefused, RoutingTable};
 use crate::proxy::edge::Edge;
 use crate::proxy::edge::listeners::{Listener, ListenerSet};
@@ -31,6 +32,8 @@ pub struct Control {
     pub sockets: Sockets,
     /// Where names inside come from.
     pub names: watch::Sender<Option<Arc<RoutingTable>>>,
+    /// Read by the workers and the DNS thread.
+    pub callers: watch::Sender<Callers>,
     pub workers: Vec<worker::Handle>,
     pub table: Option<Arc<RoutingTable>>,
     pub node_uid: u32,
@@ -50,6 +53,7 @@ pub struct InitialState {
     pub closed_gates: Vec<wire::CloseGate>,
     pub identity: Option<wire::Identity>,
     pub edge: Option<wire::Edge>,
+    pub callers: Option<wire::Callers>,
 }
 
 /// The connection to the node.
@@ -89,6 +93,9 @@ pub async fn run(
     }
     if let Some(edge) = first.edge {
         control.take_edge(&edge);
+    }
+    if let Some(callers) = first.callers {
+        control.take_callers(&callers);
     }
     for gate in &first.closed_gates {
         control.tell_all(|| ToWorker::CloseGate {
@@ -195,6 +202,7 @@ impl Control {
             release: env!("CARGO_PKG_VERSION").to_owned(),
             program: self.program.clone(),
             added_listeners: self.listeners.len() as u32,
+            checks_callers: true,
         };
         let (mut reader, mut writer) = stream.into_split();
         descriptors::write_frame(&mut writer, wire::Body::Hello(hello), &self.sockets.descriptors()).await?;
@@ -250,6 +258,10 @@ impl Control {
                 self.take_edge(&edge);
                 None
             }
+            wire::Body::Callers(callers) => {
+                self.take_callers(&callers);
+                Some(wire::Body::CallersApplied(wire::Number { value: callers.version }))
+            }
             wire::Body::KeepListeners(keep) => {
                 self.listeners.retain(|address, _| keep.addresses.contains(&address.to_string()));
                 self.share_listeners();
@@ -262,6 +274,13 @@ impl Control {
             // The writer is gone only when the link is.
             let _ = out.send(answer).await;
         }
+    }
+
+    fn take_callers(&self, callers: &wire::Callers) {
+        // An empty list denies too much, whereas an outdated one could allow too much.
+        let callers = serde_json::from_slice::<Callers>(&callers.json)
+            .inspect_err(|error| tracing::error!(%error, "could not read the list of containers"));
+        self.callers.send_replace(callers.unwrap_or_default());
     }
 
     fn take_edge(&mut self, edge: &wire::Edge) {

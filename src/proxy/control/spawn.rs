@@ -35,6 +35,7 @@ pub struct First<'a> {
     pub closed_gates: Vec<wire::CloseGate>,
     pub credentials: Option<Credentials>,
     pub edge: Option<wire::Edge>,
+    pub callers: Option<wire::Callers>,
     /// See [`handover::program_digest`].
     pub program: String,
 }
@@ -256,6 +257,7 @@ fn boot(
         table: first.table.map(convert::table_to_wire),
         closed_gates: first.closed_gates,
         edge: first.edge,
+        callers: first.callers,
         program: first.program,
         identity: first.credentials.as_ref().map(convert::identity_to_wire),
         limits: convert::limits_to_wire(&config.limits),

@@ -5,6 +5,7 @@
 //! Dropping the handle leaves the proxy running: that is what a node's end means. Only
 //! `shutdown` ends it.
 
+use super::callers::{CallerHandle, CallerList, NOT_NEEDED};
 use super::link::Link;
 use super::sockets::{Inside, Sockets};
 use super::spawn::{self, First, ProxyProcess};
@@ -71,6 +72,7 @@ pub struct Supervisor {
     table: watch::Sender<Option<Arc<RoutingTable>>>,
     credentials: watch::Sender<Option<Credentials>>,
     edge: EdgeHandle,
+    callers: CallerHandle,
     pid: watch::Receiver<Option<u32>>,
     served: watch::Receiver<Option<ViewVersion>>,
     events: broadcast::Sender<Event>,
@@ -95,6 +97,7 @@ impl Supervisor {
         .await?;
         let workers = sockets.http.len() / config.http.len().max(1);
         let edge = EdgeHandle::new(std::mem::take(&mut living.listeners), workers);
+        let callers = CallerHandle::new(&living.hello);
         let (asks, asked) = mpsc::channel(ASKS);
         let table = watch::Sender::new(None);
         let credentials = watch::Sender::new(None);
@@ -113,6 +116,8 @@ impl Supervisor {
             credentials: credentials.subscribe(),
             edge: edge.config.subscribe(),
             listeners: edge.listeners.subscribe(),
+            callers: callers.list.subscribe(),
+            callers_applied: callers.applied.clone(),
             program,
             pid: pid_set,
             served: served_set,
@@ -129,6 +134,7 @@ impl Supervisor {
             table,
             credentials,
             edge,
+            callers,
             pid,
             served,
             events,
@@ -148,6 +154,17 @@ impl Supervisor {
     /// Certificates, trusted proxies and additional listeners.
     pub(crate) fn edge(&self) -> &EdgeHandle {
         &self.edge
+    }
+
+    /// The identities of the node's containers.
+    pub(crate) fn callers(&self) -> &CallerHandle {
+        &self.callers
+    }
+
+    /// Whether a network policy may be in force. An adopted proxy may have one before the first table
+    /// is published.
+    pub(crate) fn may_have_caller_policy(&self) -> bool {
+        self.table.borrow().as_ref().is_none_or(|table| table.has_caller_policy())
     }
 
     /// The tables that are published, as they change.
@@ -270,6 +287,10 @@ impl Supervisor {
     }
 }
 
+fn ignores_policy(hello: &wire::Hello, table: Option<&RoutingTable>) -> bool {
+    !hello.checks_callers && table.is_some_and(RoutingTable::has_caller_policy)
+}
+
 async fn question<T>(
     asks: &mpsc::Sender<SupervisorRequest>,
     ask: SupervisorRequest,
@@ -311,6 +332,8 @@ struct Task {
     credentials: watch::Receiver<Option<Credentials>>,
     edge: watch::Receiver<Option<wire::Edge>>,
     listeners: watch::Receiver<ListenerSet>,
+    callers: watch::Receiver<CallerList>,
+    callers_applied: watch::Sender<u64>,
     /// The digest of the binary that the proxy should run.
     program: String,
     pid: watch::Sender<Option<u32>>,
@@ -396,6 +419,7 @@ impl Task {
         // Before the table: what it leads to elsewhere needs it.
         self.send_identity(&mut link).await?;
         self.send_edge(&mut link).await?;
+        self.send_callers(&mut link).await?;
         self.listeners.mark_changed();
         self.table.mark_changed();
         Ok(link)
@@ -414,8 +438,17 @@ impl Task {
         link.send(wire::Body::Edge(edge)).await
     }
 
-    /// An outdated proxy keeps serving until its successor can be given everything it needs.
+    async fn send_callers(&mut self, link: &mut Link) -> io::Result<()> {
+        let Some(callers) = self.callers.borrow_and_update().to_wire() else { return Ok(()) };
+        link.send(wire::Body::Callers(callers)).await
+    }
+
+    /// An outdated proxy keeps serving until its successor can be given everything it needs, unless it
+    /// would ignore a network policy.
     fn should_retire(&self, hello: &wire::Hello) -> bool {
+        if ignores_policy(hello, self.table.borrow().as_deref()) {
+            return true;
+        }
         hello.program != self.program
             && self.table.borrow().is_some()
             && (self.config.hop.is_empty() || self.credentials.borrow().is_some())
@@ -451,6 +484,7 @@ impl Task {
                 },
                 Ok(()) = self.credentials.changed() => self.send_identity(&mut link).await,
                 Ok(()) = self.edge.changed() => self.send_edge(&mut link).await,
+                Ok(()) = self.callers.changed() => self.send_callers(&mut link).await,
                 Ok(()) = self.listeners.changed() => {
                     let listeners = self.listeners.borrow_and_update().clone();
                     link.send_listeners(listeners).await
@@ -460,6 +494,9 @@ impl Task {
                         return End::HandleGone;
                     }
                     let table = self.table.borrow_and_update().clone();
+                    if ignores_policy(hello, table.as_deref()) {
+                        continue;
+                    }
                     link.send_table(table).await
                 }
                 _ = ping.tick() => {
@@ -537,6 +574,9 @@ impl Task {
             Some(wire::Body::TableServed(version)) => {
                 self.served.send_replace(Some(convert::version_from_wire(&version)));
             }
+            Some(wire::Body::CallersApplied(version)) => {
+                self.callers_applied.send_replace(version.value);
+            }
             Some(wire::Body::NeedTable(_)) => return Some(self.table.borrow().clone()),
             _ => {}
         }
@@ -551,6 +591,7 @@ impl Task {
     /// A new process in the place of one that ended; `None` when the node no longer wants one.
     async fn replace(&mut self, dead: ProxyProcess, lived: Duration) -> Option<ProxyProcess> {
         self.pid.send_replace(None);
+        self.callers_applied.send_replace(NOT_NEEDED);
         let served = self.served.send_replace(None).is_some();
         self.tell(Event::Died { pid: dead.pid });
         tracing::warn!(pid = dead.pid, "the proxy ended; starting it again");
@@ -598,9 +639,18 @@ impl Task {
             let gates: Vec<_> = self.gates.iter().cloned().collect();
             let credentials = self.credentials.borrow().clone();
             let (edge, program) = (self.edge.borrow().clone(), self.program.clone());
+            // In this order, an edit is either in the first list or waits for its confirmation.
+            self.callers_applied.send_replace(0);
+            let callers = self.callers.borrow().to_wire();
             let started = blocking(move || {
-                let first =
-                    First { table: table.as_deref(), closed_gates: gates, credentials, edge, program };
+                let first = First {
+                    table: table.as_deref(),
+                    closed_gates: gates,
+                    credentials,
+                    edge,
+                    callers,
+                    program,
+                };
                 spawn::spawn(&config, &sockets, first)
             })
             .await;
@@ -611,6 +661,7 @@ impl Task {
                     return Some(living);
                 }
                 Err(error) => {
+                    self.callers_applied.send_replace(NOT_NEEDED);
                     delay = (delay * 2).clamp(Duration::from_millis(50), Duration::from_secs(5));
                     tracing::error!(%error, ?delay, "could not start the proxy");
                     self.tell(Event::StartFailed { error: error.to_string(), retry_in: delay });

@@ -232,6 +232,17 @@ impl std::fmt::Debug for Edge {
     }
 }
 
+/// The identities of all containers of the node.
+#[derive(Clone, PartialEq, Message)]
+pub struct Callers {
+    /// Comes back in the answer.
+    #[prost(uint64, tag = "1")]
+    pub version: u64,
+    /// `model::routes::policy::Callers`.
+    #[prost(bytes = "vec", tag = "2")]
+    pub json: Vec<u8>,
+}
+
 /// Adds a listener, whose sockets travel with the frame.
 #[derive(Clone, PartialEq, Message)]
 pub struct Listen {
@@ -308,6 +319,9 @@ pub struct Hello {
     /// The number of [`Listen`] frames that follow this one.
     #[prost(uint32, tag = "61")]
     pub added_listeners: u32,
+    /// The proxy applies the network policy. A 0.1 proxy would ignore it.
+    #[prost(bool, tag = "62")]
+    pub checks_callers: bool,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -455,13 +469,15 @@ pub struct Boot {
     pub program: String,
     #[prost(message, optional, tag = "61")]
     pub edge: Option<Edge>,
+    #[prost(message, optional, tag = "62")]
+    pub callers: Option<Callers>,
 }
 
 #[derive(Clone, PartialEq, Message)]
 pub struct Frame {
     #[prost(
         oneof = "Body",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 16, 17, 18, 19, 20, 21, 22, 28, 29"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 16, 17, 18, 19, 20, 21, 22, 28, 29, 30"
     )]
     pub body: Option<Body>,
 }
@@ -495,6 +511,8 @@ pub enum Body {
     KeepListeners(KeepListeners),
     #[prost(message, tag = "12")]
     AccessQuery(crate::proxy::AccessQuery),
+    #[prost(message, tag = "13")]
+    Callers(Callers),
     // From the proxy.
     #[prost(message, tag = "16")]
     Hello(Hello),
@@ -517,6 +535,9 @@ pub enum Body {
     /// Requests wait for an on-demand service that has no backends. Repeated while they do.
     #[prost(message, tag = "29")]
     RequestsWaiting(Process),
+    /// The proxy uses this version of [`Callers`] now.
+    #[prost(message, tag = "30")]
+    CallersApplied(Number),
 }
 
 /// The frame's bytes, ready to be written.

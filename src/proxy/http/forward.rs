@@ -9,17 +9,16 @@ use super::pages::{self, Problem};
 use super::{host, tunnel};
 use crate::model::routes::matcher::RequestFacts;
 use crate::model::routes::path;
-use crate::proxy::hop;
 use crate::proxy::inside::Entered;
 use crate::proxy::routing::forwarded::Origin;
 use crate::proxy::routing::{Route, compress};
 use crate::proxy::stats::{InFlightGuard, count};
 use crate::proxy::table::Service;
-use crate::proxy::upstream;
 use crate::proxy::upstream::exchange::{Backends, Failed, UpstreamRequest, UpstreamResponse, exchange};
 use crate::proxy::upstream::idle_timeout::IdleTimeout;
 use crate::proxy::upstream::{pending, sticky};
 use crate::proxy::worker::{ConnectionRegistration, Worker};
+use crate::proxy::{access, hop, upstream};
 use http::header::{CONNECTION, EXPECT, UPGRADE};
 use http::request::Parts;
 use http::{HeaderValue, Request, Response, StatusCode, Version};
@@ -128,10 +127,13 @@ fn find_route(
     let path = path::normalize(parts.uri.path());
     let request = facts(parts, &host, &path);
     let draw = |route: &Route| route.draws(origin.ip, || worker.random());
-    let route = match client.inside.as_ref().map(|entered| table.inside(entered.number)) {
+    let route = match client.inside.as_ref().map(|entered| (entered, table.inside(entered.number))) {
         None => table.find(&request, draw)?,
-        Some(Some(app)) => app.routes.find(&request, draw)?,
-        Some(None) => return Err(Problem::NoRule { host: host.name }),
+        Some((entered, Some(app))) => {
+            access::check(worker, app, entered).map_err(Problem::Denied)?;
+            app.routes.find(&request, draw)?
+        }
+        Some((_, None)) => return Err(Problem::NoRule { host: host.name }),
     };
     Ok((host, Rc::clone(route)))
 }
@@ -300,7 +302,7 @@ impl Call<'_> {
         if let Some(summary) = problem.cause() {
             let cause = detail.map_or_else(|| summary.to_owned(), |detail| format!("{summary}: {detail}"));
             if !matches!(problem, Problem::Maintenance(_)) && service.log.should_warn() {
-                tracing::warn!(app = %service.key.app, status = problem.status().as_u16(), cause, "request failed");
+                tracing::warn!(app = %service.key.app.qualified(), status = problem.status().as_u16(), cause, "request failed");
             }
             active.record(|outcome| outcome.cause = Some(cause));
         }

@@ -35,6 +35,8 @@ pub enum Problem {
     Unauthorized,
     /// The client's address is not on the route's allow-list.
     Forbidden,
+    /// The network policy denies the container, for this reason.
+    Denied(String),
     BodyTooLarge,
     /// With the time until the client may try again.
     RateLimited(Duration),
@@ -56,7 +58,7 @@ impl Problem {
             Problem::TimedOut => StatusCode::GATEWAY_TIMEOUT,
             Problem::Redirect { status, .. } => *status,
             Problem::Unauthorized => StatusCode::UNAUTHORIZED,
-            Problem::Forbidden => StatusCode::FORBIDDEN,
+            Problem::Forbidden | Problem::Denied(_) => StatusCode::FORBIDDEN,
             Problem::BodyTooLarge => StatusCode::PAYLOAD_TOO_LARGE,
             Problem::RateLimited(_) => StatusCode::TOO_MANY_REQUESTS,
         }
@@ -93,6 +95,7 @@ impl Problem {
             Problem::Redirect { location, .. } => format!("This page is at {}.", escape(location)),
             Problem::Unauthorized => "A user name and password are required.".into(),
             Problem::Forbidden => "Your address is not allowed to access this page.".into(),
+            Problem::Denied(reason) => format!("Denied by the network policy: {}.", escape(reason)),
             Problem::BodyTooLarge => "The request body is too large.".into(),
             Problem::RateLimited(_) => "Too many requests. Try again later.".into(),
             Problem::Maintenance(Maintenance::Message(text) | Maintenance::Html(text)) => escape(text),

@@ -4,9 +4,9 @@
 //! public clients only: a container can reach every process directly anyway.
 
 use super::Route;
-use crate::model::ids::ProcessName;
+use crate::model::ids::{AppKey, ProcessName};
 use crate::model::routes::Rule;
-use crate::model::routes::internal::{is_internal, parse_host};
+use crate::model::routes::internal::{is_internal, parse_host, parse_qualified_host};
 use crate::model::routes::matcher::RequestFacts;
 use crate::model::routes::options::RouteOptions;
 use crate::proxy::http::pages::Problem;
@@ -17,7 +17,7 @@ use std::sync::Arc;
 /// The routes behind one app's internal address.
 #[derive(Debug)]
 pub struct InternalRoutes {
-    app: Box<str>,
+    app: AppKey,
     main: Option<ProcessName>,
     /// The app's forwarding routes, in table order.
     public: Vec<Rc<Route>>,
@@ -29,7 +29,7 @@ pub struct InternalRoutes {
 
 impl InternalRoutes {
     pub fn new(
-        app: &str,
+        app: &AppKey,
         main: Option<ProcessName>,
         mut public: Vec<Rc<Route>>,
         services: &[Rc<Service>],
@@ -61,7 +61,7 @@ impl InternalRoutes {
             Rc::new(Route::new(rule, Rc::clone(service)))
         });
         let direct = direct.collect();
-        Self { app: app.into(), main, public, by_path, direct }
+        Self { app: app.clone(), main, public, by_path, direct }
     }
 
     /// Returns the route for a request. `draw` decides for routes with a percentage.
@@ -75,10 +75,15 @@ impl InternalRoutes {
     ) -> Result<&Rc<Route>, Problem> {
         let direct =
             |process: &str| self.direct.iter().find(|route| route.service.key.process.as_str() == process);
+        let qualified = || {
+            let (process, app, tenant) = parse_qualified_host(request.host)?;
+            (tenant == self.app.tenant.as_str()).then_some((process, app))
+        };
         // Containers resolve a bare app name through their search domain.
         let found = match parse_host(request.host)
+            .or_else(qualified)
             .or(Some((None, request.host)))
-            .filter(|(_, app)| *app == &*self.app)
+            .filter(|(_, app)| *app == self.app.app.as_str())
         {
             Some((Some(process), _)) => direct(process),
             Some((None, _)) => {

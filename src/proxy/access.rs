@@ -1,0 +1,110 @@
+//! Applies the network policy to the connections of this node's containers.
+//!
+//! The caller's own proxy decides, by the address that the container connected to. The Host header
+//! selects only among that app's processes, and a hop carries only what was admitted here.
+
+use super::table::Inside;
+use super::worker::Worker;
+use crate::model::ids::AppKey;
+use crate::model::routes::policy::{Caller, CallerPolicy, Refusal};
+use crate::proxy::inside::Entered;
+
+/// The policy of one app's address.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Access {
+    app: AppKey,
+    policy: CallerPolicy,
+    /// True only if every container is allowed, so that its identity does not matter.
+    accepts_unknown: bool,
+}
+
+impl Access {
+    pub fn new(app: &AppKey, policy: &CallerPolicy, has_tenants: bool) -> Self {
+        let accepts_unknown = !has_tenants && !policy.declared_only;
+        Self { app: app.clone(), policy: policy.clone(), accepts_unknown }
+    }
+
+    /// # Errors
+    /// The reason for the denial, as far as the caller may know it.
+    fn check(&self, caller: Option<&Caller>) -> Result<(), String> {
+        match caller {
+            Some(caller) => {
+                self.policy.check(caller, &self.app).map_err(|refusal| self.reason(caller, refusal))
+            }
+            None if self.accepts_unknown => Ok(()),
+            None => Err("the source address does not belong to a known container".into()),
+        }
+    }
+
+    fn reason(&self, caller: &Caller, refusal: Refusal) -> String {
+        let AppKey { tenant, app } = &self.app;
+        let name = if *tenant == caller.tenant { app.to_string() } else { format!("{tenant}/{app}") };
+        let reason = match refusal {
+            _ if !self.policy.is_visible_to(caller, &self.app) => {
+                return "the address belongs to another tenant, which has not allowed this caller".into();
+            }
+            Refusal::NotAllowed => format!("{name} is in another tenant, which has not allowed this caller"),
+            Refusal::NotDeclared => format!("{name} accepts only callers that list it in depends_on"),
+        };
+        match &caller.app {
+            Some(from) => format!("{reason}; see `nodectl why {from} --to {name}`"),
+            None => reason,
+        }
+    }
+}
+
+/// Checks one request or connection to `app`, and counts a denial.
+///
+/// # Errors
+/// The reason for the denial.
+pub fn check(worker: &Worker, app: &Inside, entered: &Entered) -> Result<(), String> {
+    let verdict = app.access.check(entered.caller(&worker.callers));
+    verdict.inspect_err(|_| super::stats::count(&worker.denied, 1))
+}
+
+/// Returns once the policy denies the connection, which may be immediately.
+pub async fn denial(worker: &Worker, entered: &Entered) {
+    loop {
+        let changed = worker.policy_changed.notified();
+        let is_denied = worker.table().is_some_and(|table| {
+            table.inside(entered.number).is_some_and(|app| check(worker, app, entered).is_err())
+        });
+        if is_denied {
+            return;
+        }
+        changed.await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::ids::{AppName, TenantName};
+
+    fn key(tenant: &str, app: &str) -> AppKey {
+        AppKey { tenant: TenantName::new(tenant).unwrap(), app: AppName::new(app).unwrap() }
+    }
+
+    #[test]
+    fn an_unknown_source_is_accepted_only_where_every_container_is() {
+        for (declared_only, has_tenants, is_accepted) in
+            [(false, false, true), (true, false, false), (false, true, false)]
+        {
+            let policy = CallerPolicy { declared_only, ..CallerPolicy::default() };
+            let access = Access::new(&key("default", "db"), &policy, has_tenants);
+            assert_eq!(access.check(None).is_ok(), is_accepted, "{access:?}");
+        }
+    }
+
+    #[test]
+    fn a_denial_names_another_tenants_app_only_to_a_caller_that_knows_it() {
+        let (callee, shop) = (key("billing", "api"), key("store", "shop"));
+        let access = Access::new(&callee, &CallerPolicy::default(), true);
+        let mut caller = Caller { app: Some(shop.app), ..Caller::of_tenant(shop.tenant) };
+        let reason = access.check(Some(&caller)).unwrap_err();
+        assert!(!reason.contains("billing") && !reason.contains("api"), "{reason}");
+        caller.depends_on.insert(callee);
+        let reason = access.check(Some(&caller)).unwrap_err();
+        assert!(reason.ends_with("see `nodectl why shop --to billing/api`"), "{reason}");
+    }
+}
