@@ -1,10 +1,151 @@
-//! Manages network policy and egress groups.
+//! The `Network` service: a tenant's network policy and CIDR groups.
 
-use crate::api::Api;
-use crate::api::auth::Rules;
+use super::workloads::target;
+use crate::api::auth::{self, Requirement, Rule, Rules};
+use crate::api::{Api, Fault, tenant};
+use crate::model::ClusterState;
+use crate::model::cluster::settings::SettingChange;
+use crate::model::command::Action;
+use crate::model::ids::{AppKey, TenantName};
+use crate::model::routes::policy::Source;
+use crate::model::tenant::rights::Role;
 use crate::proto::v1;
+use tonic::{Request, Response, Status};
 
-pub(in crate::api) const RULES: Rules = &[];
+const OWNER: Rule = Rule::write(Requirement::Tenant(Role::Owner));
+
+pub(in crate::api) const RULES: Rules = &[
+    ("GetPolicy", Rule::read(Requirement::Tenant(Role::Viewer))),
+    ("Allow", OWNER),
+    ("Revoke", OWNER),
+    ("SetOptions", OWNER),
+    ("SetGroup", OWNER),
+    ("RemoveGroup", OWNER),
+    ("ExplainConnection", Rule::read(Requirement::App(Role::Viewer))),
+];
+
+type PolicyReply = Result<Response<v1::NetworkPolicy>, Status>;
 
 #[tonic::async_trait]
-impl v1::network_server::Network for Api {}
+impl v1::network_server::Network for Api {
+    async fn get_policy(&self, request: Request<v1::GetNetworkPolicyRequest>) -> PolicyReply {
+        let tenant = tenant(&request.get_ref().tenant)?;
+        Ok(Response::new(policy(&self.view(false).await?.state, &tenant)))
+    }
+
+    async fn allow(&self, request: Request<v1::AllowanceRequest>) -> PolicyReply {
+        let (callee, source) = allowance(request.get_ref())?;
+        let plan = |state: &ClusterState| -> Result<SettingChange, Fault> {
+            target::app(state, &callee.tenant, &callee.app)?;
+            // Members must not learn which other tenants exist.
+            if auth::is_administrator() && !state.has_tenant(&source.tenant) {
+                let name = &source.tenant;
+                return Err(Fault::NotFound(format!("there is no tenant {name}: see `nodectl tenant ls`")));
+            }
+            Ok(state.plan_allow(&callee, &source)?)
+        };
+        self.change_policy(&callee.tenant, plan).await
+    }
+
+    async fn revoke(&self, request: Request<v1::AllowanceRequest>) -> PolicyReply {
+        let (callee, source) = allowance(request.get_ref())?;
+        self.change_policy(&callee.tenant, |state| Ok(state.plan_revoke(&callee, &source)?)).await
+    }
+
+    async fn set_options(&self, request: Request<v1::SetNetworkOptionsRequest>) -> PolicyReply {
+        let request = request.into_inner();
+        let tenant = tenant(&request.tenant)?;
+        if request.egress.is_some() && request.remove_egress_limit {
+            return Err(Fault::Invalid("give either egress or remove_egress_limit, not both".into()).into());
+        }
+        let plan = |state: &ClusterState| -> Result<SettingChange, Fault> {
+            let mut options = state.network_options(&tenant);
+            options.declared_callers_only =
+                request.declared_callers_only.unwrap_or(options.declared_callers_only);
+            if request.egress.is_some() || request.remove_egress_limit {
+                options.egress = request.egress.as_ref().map(|limit| limit.groups.iter().cloned().collect());
+            }
+            Ok(state.plan_network_options(&tenant, &options)?)
+        };
+        self.change_policy(&tenant, plan).await
+    }
+
+    async fn set_group(&self, request: Request<v1::SetCidrGroupRequest>) -> PolicyReply {
+        let request = request.into_inner();
+        let tenant = tenant(&request.tenant)?;
+        self.change_policy(&tenant, |state| {
+            Ok(state.plan_set_group(&tenant, &request.name, &request.ranges)?)
+        })
+        .await
+    }
+
+    async fn remove_group(&self, request: Request<v1::RemoveCidrGroupRequest>) -> PolicyReply {
+        let request = request.into_inner();
+        let tenant = tenant(&request.tenant)?;
+        self.change_policy(&tenant, |state| Ok(state.plan_remove_group(&tenant, &request.name)?)).await
+    }
+
+    async fn explain_connection(
+        &self,
+        request: Request<v1::ExplainConnectionRequest>,
+    ) -> Result<Response<v1::ConnectionExplanation>, Status> {
+        let request = request.into_inner();
+        let caller = AppKey { tenant: tenant(&request.tenant)?, app: target::app_name(&request.app)? };
+        auth::check_app(&caller)?;
+        let callee = match source(&request.to) {
+            Ok(Source { tenant, app: Some(app) }) => AppKey { tenant, app },
+            Err(fault) if request.to.contains('/') => return Err(fault.into()),
+            _ => AppKey { tenant: caller.tenant.clone(), app: target::app_name(&request.to)? },
+        };
+        let state = self.view(request.stale).await?.state;
+        let app = target::app(&state, &caller.tenant, &caller.app)?;
+        let (allowed, lines) = state.explain_connection(app, &callee);
+        Ok(Response::new(v1::ConnectionExplanation { allowed, lines }))
+    }
+}
+
+impl Api {
+    async fn change_policy(
+        &self,
+        tenant: &TenantName,
+        plan: impl FnOnce(&ClusterState) -> Result<SettingChange, Fault> + Send,
+    ) -> PolicyReply {
+        let state = self.view(false).await?.state;
+        if !state.has_tenant(tenant) {
+            return Err(
+                Fault::NotFound(format!("there is no tenant {tenant}: see `nodectl tenant ls`")).into()
+            );
+        }
+        let action = Action::ChangeSettings(vec![plan(&state)?]);
+        self.store.propose(&self.by(), action).await.map_err(Fault::from)?;
+        Ok(Response::new(policy(&self.store.view().state, tenant)))
+    }
+}
+
+fn allowance(request: &v1::AllowanceRequest) -> Result<(AppKey, Source), Fault> {
+    let callee = AppKey { tenant: tenant(&request.tenant)?, app: target::app_name(&request.app)? };
+    Ok((callee, source(&request.source)?))
+}
+
+fn source(text: &str) -> Result<Source, Fault> {
+    text.parse::<Source>().map_err(|error| Fault::Invalid(error.to_string()))
+}
+
+fn policy(state: &ClusterState, tenant: &TenantName) -> v1::NetworkPolicy {
+    let options = state.network_options(tenant);
+    let allowances = state.allowances(tenant).into_iter();
+    let group = |name: String| v1::CidrGroup {
+        ranges: state.cidr_group(tenant, &name).iter().flatten().map(ToString::to_string).collect(),
+        used_by: state.cidr_group_users(tenant, &name),
+        name,
+    };
+    v1::NetworkPolicy {
+        tenant: tenant.to_string(),
+        declared_callers_only: options.declared_callers_only,
+        egress: options.egress.map(|groups| v1::EgressLimit { groups: groups.into_iter().collect() }),
+        allowances: allowances
+            .map(|(app, source)| v1::Allowance { app: app.to_string(), source: source.to_string() })
+            .collect(),
+        groups: state.cidr_group_names(tenant).into_iter().map(group).collect(),
+    }
+}

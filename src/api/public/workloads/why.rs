@@ -2,7 +2,7 @@
 
 use super::target;
 use crate::api::public::cluster::nodes;
-use crate::api::{Api, Fault, View};
+use crate::api::{Api, Fault, View, auth};
 use crate::model::ClusterState;
 use crate::model::app::Deployment;
 use crate::model::ids::{AppKey, ProcessKey, TenantName};
@@ -20,6 +20,9 @@ impl Api {
         let explanation = why(&view.state, &subject, self.store.now().max(view.state.now));
         let mut lines: Vec<String> = explanation.findings.iter().map(ToString::to_string).collect();
         lines.extend(crate::api::public::jobs::explain(&view.state, &subject, self.store.now()));
+        if let Subject::App(key) = &subject {
+            lines.extend(view.state.app(key).into_iter().flat_map(|app| view.state.explain_network(app)));
+        }
         lines.extend(self.explain_autoscaling(&view.state, &subject));
         lines.extend(crate::api::public::alerts::explain(&view.state, &subject, self.store.now()));
         let mut conditions = view.state.conditions(self.store.now());
@@ -33,17 +36,23 @@ impl Api {
 
 /// An app before a node, where both have the name: apps are asked about more.
 fn subject(state: &ClusterState, tenant: &TenantName, text: &str) -> Result<Subject, Fault> {
-    let node = || nodes::find(state, text).ok().map(|node| Subject::Node(node.name.clone()));
+    // A node's explanation lists the instances of every tenant.
+    let sees_nodes = auth::current().is_none() || auth::is_administrator();
+    let node =
+        || nodes::find(state, text).ok().filter(|_| sees_nodes).map(|node| Subject::Node(node.name.clone()));
     let Target { app, process, slot } = match target::parse(text) {
         Ok(target) => target,
         Err(fault) => return node().ok_or(fault),
     };
     let key = AppKey { tenant: tenant.clone(), app };
+    auth::check_app(&key)?;
     let Some(app) = state.app(&key) else {
         let node = if process.is_none() { node() } else { None };
         return node.ok_or_else(|| match target::no_app(state, tenant, &key.app) {
             // What was asked about could have been either.
-            Fault::NotFound(text) if process.is_none() && text.ends_with("see `nodectl app ls`") => {
+            Fault::NotFound(text)
+                if sees_nodes && process.is_none() && text.ends_with("see `nodectl app ls`") =>
+            {
                 let name = &key.app;
                 Fault::NotFound(format!(
                     "there is no app and no node {name}: see `nodectl app ls` and `nodectl node ls`"

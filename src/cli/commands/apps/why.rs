@@ -5,7 +5,8 @@ use crate::cli::failure::from_status;
 use crate::cli::output::{Out, OutputArguments, plain};
 use crate::cli::target::{TargetArguments, parse_app};
 use crate::cli::{target, views};
-use crate::proto::v1::WhyRequest;
+use crate::proto::v1::network_client::NetworkClient;
+use crate::proto::v1::{ExplainConnectionRequest, WhyRequest};
 use clap::Args;
 
 #[derive(Args, Debug)]
@@ -16,6 +17,9 @@ pub struct WhyArguments {
     /// App name (alternative to the positional argument)
     #[arg(short, long, value_parser = parse_app, conflicts_with = "thing")]
     pub app: Option<String>,
+    /// Explain whether the app may connect to this one
+    #[arg(long, value_name = "[TENANT/]APP")]
+    pub to: Option<String>,
     /// Read the node's local state, which may be stale, without contacting the leader
     #[arg(long)]
     pub stale: bool,
@@ -37,6 +41,10 @@ pub async fn run(args: WhyArguments, client: Client) -> anyhow::Result<()> {
         }
     };
     out.note_age(args.stale);
+    if let Some(to) = args.to {
+        let message = ExplainConnectionRequest { tenant: String::new(), app: thing, to, stale: args.stale };
+        return explain_connection(&out, &client, message).await;
+    }
     let message = WhyRequest { tenant: String::new(), target: thing.clone(), stale: args.stale };
     let reply = client.apps().await?.why(request(message)).await.map_err(from_status)?.into_inner();
     if out.is_json() {
@@ -46,4 +54,22 @@ pub async fn run(args: WhyArguments, client: Client) -> anyhow::Result<()> {
         out.prose(plain(line), 2)?;
     }
     Ok(())
+}
+
+async fn explain_connection(
+    out: &Out,
+    client: &Client,
+    message: ExplainConnectionRequest,
+) -> anyhow::Result<()> {
+    let mut network = NetworkClient::new(client.channel().await?);
+    let reply = network.explain_connection(request(message.clone())).await.map_err(from_status)?.into_inner();
+    if out.is_json() {
+        return out.json(&serde_json::json!({
+            "target": message.app,
+            "to": message.to,
+            "allowed": reply.allowed,
+            "lines": reply.lines,
+        }));
+    }
+    reply.lines.iter().try_for_each(|line| out.prose(plain(line), 2))
 }

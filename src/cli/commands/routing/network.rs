@@ -1,11 +1,196 @@
-//! `nodectl network`.
+//! `nodectl network`: allowances between tenants, tenant-wide options and CIDR groups.
 
-use crate::cli::client::Client;
+use crate::cli::client::{Client, request};
+use crate::cli::failure::from_status;
+use crate::cli::output::{Out, OutputArguments, OutputOnly, Table, plain};
+use crate::proto::v1;
+use crate::proto::v1::network_client::NetworkClient;
+use clap::{ArgGroup, Args, Subcommand, ValueEnum};
+use serde_json::{Value, json};
 use std::process::ExitCode;
 
-#[derive(clap::Subcommand, Debug)]
-pub enum NetworkVerb {}
+#[derive(Subcommand, Debug)]
+pub enum NetworkVerb {
+    /// Show the tenant's options and allowances
+    #[command(after_help = "Example:\n  nodectl network ls")]
+    Ls(OutputOnly),
+    /// Let another tenant, or one of its apps, connect to an app
+    #[command(after_help = "Example:\n  nodectl network allow api --from store/shop")]
+    Allow(AllowanceArguments),
+    /// Remove an allowance, and reset the TCP connections that relied on it
+    #[command(after_help = "Example:\n  nodectl network revoke api --from store/shop")]
+    Revoke(AllowanceArguments),
+    /// Restrict the callers or the egress of every app in the tenant
+    #[command(
+        after_help = "Examples:\n  nodectl network set --callers declared\n  nodectl network set --egress payments,office"
+    )]
+    Set(SetArguments),
+    /// Manage the CIDR groups that egress can be limited to
+    #[command(subcommand)]
+    Group(GroupVerb),
+}
 
-pub async fn run(_arguments: NetworkVerb, _client: Client) -> anyhow::Result<ExitCode> {
-    anyhow::bail!("not implemented")
+#[derive(Subcommand, Debug)]
+pub enum GroupVerb {
+    /// List the groups and the apps that use them
+    #[command(after_help = "Example:\n  nodectl network group ls")]
+    Ls(OutputOnly),
+    /// Create a group, or replace its ranges
+    #[command(after_help = "Example:\n  nodectl network group set payments 203.0.113.0/24 198.51.100.7")]
+    Set(SetGroupArguments),
+    /// Remove a group that is not in use
+    #[command(after_help = "Example:\n  nodectl network group rm payments")]
+    Rm(RemoveGroupArguments),
+}
+
+#[derive(Args, Debug)]
+pub struct AllowanceArguments {
+    /// The app that receives the connections
+    app: String,
+    /// The calling tenant, or one of its apps
+    #[arg(long, value_name = "TENANT[/APP]")]
+    from: String,
+    #[command(flatten)]
+    output: OutputArguments,
+}
+
+#[derive(Args, Debug)]
+#[command(group(ArgGroup::new("options").required(true).multiple(true)))]
+pub struct SetArguments {
+    /// The callers that each app accepts
+    #[arg(long, group = "options")]
+    callers: Option<Callers>,
+    /// Limit every app to these CIDR groups; an empty value blocks all egress
+    #[arg(long, group = "options", value_name = "GROUP,...")]
+    egress: Option<String>,
+    /// Remove the tenant's egress limit
+    #[arg(long, group = "options", conflicts_with = "egress")]
+    no_egress_limit: bool,
+    #[command(flatten)]
+    output: OutputArguments,
+}
+
+#[derive(ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
+enum Callers {
+    /// Only apps that list it in their dependencies
+    Declared,
+    /// Every app of the tenant, unless its manifest says otherwise
+    Tenant,
+}
+
+#[derive(Args, Debug)]
+pub struct SetGroupArguments {
+    /// The name that manifests use for the group
+    name: String,
+    /// IPv4 ranges or addresses
+    #[arg(required = true, value_name = "CIDR", value_delimiter = ',')]
+    ranges: Vec<String>,
+    #[command(flatten)]
+    output: OutputArguments,
+}
+
+#[derive(Args, Debug)]
+pub struct RemoveGroupArguments {
+    /// The group's name
+    name: String,
+    #[command(flatten)]
+    output: OutputArguments,
+}
+
+pub async fn run(verb: NetworkVerb, client: Client) -> anyhow::Result<ExitCode> {
+    let mut network = NetworkClient::new(client.channel().await?);
+    let tenant = String::new();
+    let is_about_groups = matches!(verb, NetworkVerb::Group(_));
+    let (output, reply, summary) = match verb {
+        NetworkVerb::Ls(args) | NetworkVerb::Group(GroupVerb::Ls(args)) => {
+            (args.output, network.get_policy(request(v1::GetNetworkPolicyRequest { tenant })).await, None)
+        }
+        NetworkVerb::Allow(AllowanceArguments { app, from, output }) => {
+            let summary = format!("Allowed connections from {from} to {app}");
+            let message = v1::AllowanceRequest { tenant, app, source: from };
+            (output, network.allow(request(message)).await, Some(summary))
+        }
+        NetworkVerb::Revoke(AllowanceArguments { app, from, output }) => {
+            let summary = format!("Removed the allowance from {from} to {app}");
+            let message = v1::AllowanceRequest { tenant, app, source: from };
+            (output, network.revoke(request(message)).await, Some(summary))
+        }
+        NetworkVerb::Set(args) => {
+            let names = |list: String| list.split_terminator(',').map(str::to_owned).collect();
+            let message = v1::SetNetworkOptionsRequest {
+                tenant,
+                declared_callers_only: args.callers.map(|callers| callers == Callers::Declared),
+                egress: args.egress.map(|list| v1::EgressLimit { groups: names(list) }),
+                remove_egress_limit: args.no_egress_limit,
+            };
+            (args.output, network.set_options(request(message)).await, None)
+        }
+        NetworkVerb::Group(GroupVerb::Set(SetGroupArguments { name, ranges, output })) => {
+            let summary = format!("Saved CIDR group {name}");
+            let message = v1::SetCidrGroupRequest { tenant, name, ranges };
+            (output, network.set_group(request(message)).await, Some(summary))
+        }
+        NetworkVerb::Group(GroupVerb::Rm(RemoveGroupArguments { name, output })) => {
+            let summary = format!("Removed CIDR group {name}");
+            let message = v1::RemoveCidrGroupRequest { tenant, name };
+            (output, network.remove_group(request(message)).await, Some(summary))
+        }
+    };
+    let (out, policy) = (Out::new(output), reply.map_err(from_status)?.into_inner());
+    match summary {
+        _ if out.is_json() && is_about_groups => out.json(&groups_json(&policy))?,
+        _ if out.is_json() => out.json(&policy_json(&policy))?,
+        Some(summary) => out.line(plain(&summary))?,
+        None if is_about_groups => show_groups(&out, policy)?,
+        None => show_policy(&out, policy)?,
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn policy_json(policy: &v1::NetworkPolicy) -> Value {
+    let allowances: Vec<Value> =
+        policy.allowances.iter().map(|one| json!({ "app": one.app, "from": one.source })).collect();
+    let callers = if policy.declared_callers_only { "declared" } else { "tenant" };
+    let egress = policy.egress.as_ref().map(|limit| &limit.groups);
+    json!({ "tenant": policy.tenant, "callers": callers, "egress": egress, "allowances": allowances })
+}
+
+fn groups_json(policy: &v1::NetworkPolicy) -> Vec<Value> {
+    let view = |group: &v1::CidrGroup| json!({ "name": group.name, "ranges": group.ranges, "used_by": group.used_by });
+    policy.groups.iter().map(view).collect()
+}
+
+fn show_policy(out: &Out, policy: v1::NetworkPolicy) -> anyhow::Result<()> {
+    let callers = if policy.declared_callers_only { "declared only" } else { "every app of the tenant" };
+    let egress = match &policy.egress {
+        None => "no limit".to_owned(),
+        Some(limit) if limit.groups.is_empty() => "blocked".to_owned(),
+        Some(limit) => limit.groups.join(", "),
+    };
+    out.line(format!(
+        "Tenant:   {}\nCallers:  {callers}\nEgress:   {}\n",
+        plain(&policy.tenant),
+        plain(&egress)
+    ))?;
+    if policy.allowances.is_empty() {
+        return out.line("No other tenant is allowed to connect.");
+    }
+    let mut table = Table::new(&["APP", "ALLOWED FROM"]);
+    for allowance in policy.allowances {
+        table.row(vec![allowance.app.into(), allowance.source.into()]);
+    }
+    out.table(&table)
+}
+
+fn show_groups(out: &Out, policy: v1::NetworkPolicy) -> anyhow::Result<()> {
+    if policy.groups.is_empty() {
+        out.note("There are no CIDR groups.");
+        out.next("nodectl network group set NAME CIDR");
+        return Ok(());
+    }
+    let mut table = Table::new(&["NAME", "USED BY", "RANGES"]);
+    for group in policy.groups {
+        table.row(vec![group.name.into(), group.used_by.join(", ").into(), group.ranges.join(" ").into()]);
+    }
+    out.table(&table)
 }

@@ -9,6 +9,11 @@
 //! network/TENANT/allow/APP/TENANT[/APP]    empty
 //! ```
 
+mod edit;
+mod explain;
+#[cfg(test)]
+mod tests;
+
 use crate::model::ClusterState;
 use crate::model::app::network::NetworkSpec;
 use crate::model::app::{App, Release};

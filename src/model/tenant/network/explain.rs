@@ -1,0 +1,86 @@
+//! The sentences of `nodectl why` about connections and egress.
+
+use super::{caller_of, relative_name};
+use crate::model::ClusterState;
+use crate::model::app::App;
+use crate::model::app::network::NetworkSpec;
+use crate::model::ids::AppKey;
+use crate::model::project::main_process;
+use crate::model::routes::internal::{DOMAIN, qualified_host};
+
+impl ClusterState {
+    /// Returns whether the newest release of `app` may connect to `callee`, and the reasons.
+    pub(crate) fn explain_connection(&self, app: &App, callee: &AppKey) -> (bool, Vec<String>) {
+        let (caller, empty) = (&app.key, NetworkSpec::default());
+        let name = relative_name(callee, &caller.tenant);
+        let spec = self.current_releases(app).next().map_or(&empty, |release| &release.spec.network);
+        let verdict = self.check_connection(caller, spec, callee);
+        // Without an allowance, the answer must be the same whether or not the app exists.
+        let is_missing = self.app(callee).is_none() && (verdict.is_ok() || callee.tenant == caller.tenant);
+        if is_missing {
+            return (false, vec![format!("{caller} cannot connect to {name}: there is no such app.")]);
+        }
+        let mut lines = match &verdict {
+            Ok(()) => vec![
+                format!("{caller} may connect to {name}: {}.", self.reason_for_access(caller, spec, callee)),
+                self.describe_address(caller, callee),
+            ],
+            Err(denial) => vec![format!("{caller} may not connect to {name}: {denial}.")],
+        };
+        for release in self.live_releases(app) {
+            let is_allowed = self.check_connection(caller, &release.spec.network, callee).is_ok();
+            if is_allowed != verdict.is_ok() {
+                let (number, state) = (release.number, if is_allowed { "allowed" } else { "denied" });
+                lines.push(format!("Containers of v{number}, whose depends_on differs, are {state}."));
+            }
+        }
+        (verdict.is_ok(), lines)
+    }
+
+    /// Describes the app's denied or missing dependencies and its egress limit. Empty for most apps.
+    pub(crate) fn explain_network(&self, app: &App) -> Vec<String> {
+        let mut lines = Vec::new();
+        if let Some(release) = self.current_releases(app).next() {
+            let spec = &release.spec.network;
+            for callee in spec.depends_on.iter().map(|dependency| dependency.key(&app.key.tenant)) {
+                let name = relative_name(&callee, &app.key.tenant);
+                if let Err(denial) = self.check_connection(&app.key, spec, &callee) {
+                    lines.push(format!("Connections to the dependency {name} are denied: {denial}."));
+                } else if self.app(&callee).is_none_or(|callee| callee.removing) {
+                    lines.push(format!("The dependency {name} does not exist."));
+                }
+            }
+        }
+        lines.extend(self.egress_groups(app).map(|groups| {
+            if groups.is_empty() {
+                return "Egress is blocked: the app cannot connect to outside networks.".to_owned();
+            }
+            let names = groups.into_iter().collect::<Vec<_>>().join(", ");
+            format!("Egress is limited to these CIDR groups: {names}; see `nodectl network group ls`.")
+        }));
+        lines
+    }
+
+    fn reason_for_access(&self, caller: &AppKey, spec: &NetworkSpec, callee: &AppKey) -> String {
+        if caller == callee {
+            return "an app can always call itself".into();
+        }
+        let policy = self.caller_policy(callee);
+        let identity = caller_of(caller, spec);
+        let reason = match policy.allowance_for(&identity) {
+            Some(source) => format!("tenant {} allows connections from {source}", callee.tenant),
+            None => "both are in the same tenant".into(),
+        };
+        if policy.declared_only { format!("{reason}, and {caller} lists it in depends_on") } else { reason }
+    }
+
+    fn describe_address(&self, caller: &AppKey, callee: &AppKey) -> String {
+        let mut releases = self.app(callee).into_iter().flat_map(|app| self.current_releases(app));
+        if !releases.any(|release| main_process(&release.spec).is_some()) {
+            return "However, none of its processes has a port.".into();
+        }
+        let is_local = caller.tenant == callee.tenant;
+        let host = if is_local { format!("{}.{DOMAIN}", callee.app) } else { qualified_host(callee) };
+        format!("Its address is {host}.")
+    }
+}

@@ -1,0 +1,101 @@
+//! The policy from its commands to the routing table.
+
+use super::*;
+use crate::model::app::{AppSpec, ProcessSpec};
+use crate::model::command::{Action, Rejection};
+use crate::model::ids::{NodeId, ProcessName};
+use crate::model::project::routing_table;
+use crate::model::project::shared::Shared;
+use crate::scheduler::tests::world::{World, key};
+
+fn default_tenant() -> TenantName {
+    TenantName::default_tenant()
+}
+
+fn names(text: &str) -> BTreeSet<String> {
+    text.split_whitespace().map(str::to_owned).collect()
+}
+
+fn change(world: &mut World, plan: impl FnOnce(&ClusterState) -> Result<SettingChange, Rejection>) {
+    let change = plan(&world.state).unwrap();
+    world.act(Action::ChangeSettings(vec![change]));
+}
+
+fn set_group(world: &mut World, name: &str, ranges: &str) {
+    change(world, |state| state.plan_set_group(&default_tenant(), name, &Vec::from_iter(names(ranges))));
+}
+
+fn deploy(world: &mut World, app: &str, network: NetworkSpec) {
+    let web = ProcessSpec { port: Some(8080), ..ProcessSpec::default() };
+    let processes = [(ProcessName::new("web").unwrap(), web)].into();
+    world.deploy(app, AppSpec { processes, network, ..AppSpec::default() }, false);
+}
+
+#[test]
+fn the_routing_table_follows_groups_options_and_allowances() {
+    let mut world = World::new();
+    set_group(&mut world, "a", "192.0.2.0/25 192.0.2.7");
+    set_group(&mut world, "b", "192.0.2.128/25");
+    deploy(&mut world, "shop", NetworkSpec { egress: Some(names("a b")), ..NetworkSpec::default() });
+    deploy(&mut world, "db", NetworkSpec::default());
+    let mut shared = Shared::of(&world.state);
+    let mut look = |world: &World, app: &str| {
+        shared.follow(&world.state);
+        let table = shared.table().table(NodeId(1), shared.version());
+        assert_eq!(table.internal, routing_table(&world.state, NodeId(1)).internal);
+        table.internal[&key(app)].clone()
+    };
+    let only = |range: &str| Some(vec![range.parse::<Ipv4Net>().unwrap()]);
+    assert_eq!(look(&world, "shop").egress, only("192.0.2.0/24"));
+    assert_eq!(look(&world, "db").egress, None);
+
+    let options = TenantOptions { declared_callers_only: true, egress: Some(names("b")) };
+    change(&mut world, |state| state.plan_network_options(&default_tenant(), &options));
+    set_group(&mut world, "b", "198.51.100.1");
+    let source: Source = "billing/api".parse().unwrap();
+    change(&mut world, |state| state.plan_allow(&key("db"), &source));
+    assert_eq!(look(&world, "shop").egress, only("198.51.100.1/32"));
+    let db = look(&world, "db");
+    assert_eq!(db.egress, only("198.51.100.1/32"));
+    assert_eq!(db.callers, CallerPolicy { declared_only: true, allowed: [source.clone()].into() });
+    assert_eq!(world.state.network_settings_of(&source.tenant), ["network/default/allow/db/billing/api"]);
+    assert_eq!(world.state.network_settings_of(&default_tenant()).len(), 4);
+
+    change(&mut world, |state| state.plan_revoke(&key("db"), &source));
+    assert!(look(&world, "db").callers.allowed.is_empty());
+}
+
+#[test]
+fn invalid_changes_name_their_cause() {
+    let mut world = World::new();
+    set_group(&mut world, "a", "192.0.2.0/24");
+    deploy(&mut world, "shop", NetworkSpec { egress: Some(names("a")), ..NetworkSpec::default() });
+    let (state, tenant) = (&world.state, &default_tenant());
+    let set = |name: &str, ranges: &str| state.plan_set_group(tenant, name, &Vec::from_iter(names(ranges)));
+    let unknown = TenantOptions { egress: Some(names("b")), ..TenantOptions::default() };
+    for (result, expected) in [
+        (set("a/b", "192.0.2.0/24"), "group name \"a/b\""),
+        (set("b", ""), "1 to 256 ranges"),
+        (set("b", "192.0.2.1/24"), "use 192.0.2.0/24 or 192.0.2.1/32"),
+        (set("b", "2001:db8::/32"), "use an IPv4 address"),
+        (state.plan_remove_group(tenant, "a"), "is used by shop"),
+        (state.plan_remove_group(tenant, "b"), "no CIDR group \"b\""),
+        (state.plan_network_options(tenant, &unknown), "no CIDR group \"b\""),
+        (state.plan_allow(&key("shop"), &"default/db".parse().unwrap()), "need no allowance"),
+        (state.plan_revoke(&key("shop"), &"billing".parse().unwrap()), "no allowance for billing"),
+    ] {
+        let error = result.unwrap_err().to_string();
+        assert!(error.contains(expected), "{error}");
+    }
+}
+
+#[test]
+fn an_explanation_does_not_reveal_whether_another_tenant_has_an_app() {
+    let mut world = World::new();
+    deploy(&mut world, "db", NetworkSpec::default());
+    let mut stranger = App::clone(world.state.app(&key("db")).unwrap());
+    stranger.key.tenant = TenantName::new("billing").unwrap();
+    let with_app = world.state.explain_connection(&stranger, &key("db"));
+    assert_eq!(with_app, ClusterState::default().explain_connection(&stranger, &key("db")));
+    assert!(with_app.1[0].contains("`nodectl network allow db --from billing/db --tenant default`"));
+}
