@@ -5,10 +5,12 @@
 mod apps;
 mod nodes;
 mod stored;
+mod teams;
 
 pub use apps::*;
 pub use nodes::*;
 pub use stored::*;
+pub use teams::*;
 
 use serde::Serialize;
 

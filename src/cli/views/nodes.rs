@@ -95,6 +95,9 @@ pub struct CreatedToken {
     pub addresses: Vec<String>,
     pub expires_at: Option<String>,
     pub uses_left: Option<u32>,
+    /// Omitted for a cluster-wide token.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub grant: Option<super::Grant>,
 }
 
 #[derive(Serialize)]
@@ -117,6 +120,9 @@ pub struct Token {
     pub uses_left: Option<u32>,
     pub used: u32,
     pub operators: Vec<String>,
+    /// Omitted for a cluster-wide token.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub grant: Option<super::Grant>,
 }
 
 impl Token {
@@ -131,6 +137,7 @@ impl Token {
             uses_left: token.uses_left,
             used: token.used,
             operators: view.operators.iter().map(|operator| operator.name.clone()).collect(),
+            grant: token.grant.as_ref().map(super::Grant::new),
         }
     }
 }

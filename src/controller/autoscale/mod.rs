@@ -57,7 +57,7 @@ impl Autoscaler {
             let demand = process.demand(&load);
             window.observe(&process, &load, &demand, measurements);
             if decisions.len() < DECISIONS_MAX
-                && let Some((to, reason)) = window.decide(&process, &demand, now)
+                && let Some((to, reason)) = window.decide(state, &process, &demand, now)
             {
                 window.changed_at = Some(now);
                 decisions.push(ScalingDecision { process: key.clone(), from: process.count(), to, reason });
@@ -101,6 +101,7 @@ impl Window {
 
     fn decide(
         &self,
+        state: &ClusterState,
         process: &AutoscaledProcess<'_>,
         demand: &Demand,
         now: Duration,
@@ -111,7 +112,9 @@ impl Window {
         let (count, policy) = (process.count(), process.policy);
         let needed = process.limit(demand.instances);
         if demand.is_overloaded && needed > count {
-            return Some((needed, demand.reason.clone()));
+            let allowed = state.count_within_quota(process, needed);
+            let note = if allowed < needed { "; limited by the tenant's quota" } else { "" };
+            return (allowed > count).then(|| (allowed, format!("{}{note}", demand.reason)));
         }
         if process.is_on_demand() && now.saturating_sub(self.busy_at) >= policy.idle_after {
             return Some((0, format!("no requests for {}", Span(policy.idle_after))));

@@ -18,6 +18,7 @@ impl ClusterState {
                 process.is_enabled()
                     && process.count() == *from
                     && process.limit(*to) == *to
+                    && self.count_within_quota(process, *to) == *to
                     && (to > from || (to < from && process.obstacle_to(*to).is_none()))
             };
             let Some(process) = self.autoscaled_process(key).filter(holds) else { continue };

@@ -88,7 +88,7 @@ impl ClusterState {
             events: Vec::new(),
             filled: BTreeMap::new(),
         };
-        let result = self.act(&mut effects);
+        let result = self.within_quota(&mut effects, Self::act);
         let mut outcome =
             Outcome { touched: effects.touched, refused: effects.refused, ..Outcome::default() };
         match result {
@@ -104,6 +104,7 @@ impl ClusterState {
 
     fn act(&mut self, fx: &mut Effects<'_>) -> Result<Reply, Rejection> {
         let command = fx.command;
+        self.check_tenant_exists(&command.action)?;
         match &command.action {
             Action::InitCluster { cluster_id, timing } => self.init_cluster(*cluster_id, *timing),
             Action::RaiseFeatureLevel { level } => self.raise_feature_level(fx, *level),
@@ -209,7 +210,7 @@ impl ClusterState {
         }
     }
 
-    fn touch_setting_users(&self, fx: &mut Effects<'_>, changes: &[SettingChange]) {
+    pub(super) fn touch_setting_users(&self, fx: &mut Effects<'_>, changes: &[SettingChange]) {
         self.touch_domain_users(fx, changes);
         self.touch_policy_users(fx, changes);
     }

@@ -1,18 +1,131 @@
-//! Commands that change tenants and their members.
+//! Commands that change tenants and their members. The commands for members are applied in
+//! `users.rs`.
 
+use super::quota::Quota;
+use super::rights::Role;
+use super::{PREFIX, Tenant};
 use crate::model::ClusterState;
 use crate::model::apply::Effects;
-use crate::model::command::{Rejection, Reply};
+use crate::model::cluster::features::LEVEL_2;
+use crate::model::cluster::settings::SettingChange;
+use crate::model::command::{Action, Rejection, Reply};
+use crate::model::event::EventKind;
+use crate::model::ids::TenantName;
+
+/// Tenants share the limit on settings with everything else.
+const TENANTS_MAX: usize = 10_000;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum TenantChange {}
+pub enum TenantChange {
+    Create {
+        tenant: TenantName,
+        quota: Quota,
+    },
+    SetQuota {
+        tenant: TenantName,
+        quota: Quota,
+    },
+    Remove {
+        tenant: TenantName,
+    },
+    /// Adds the grant of an invitation to a login.
+    Join {
+        user: u128,
+        token: String,
+        secret_hash: [u8; 32],
+    },
+    SetRole {
+        user: u128,
+        tenant: TenantName,
+        role: Role,
+    },
+    RemoveUser {
+        user: u128,
+        /// `None` removes the whole login.
+        tenant: Option<TenantName>,
+    },
+}
 
 impl ClusterState {
     pub(in crate::model) fn change_tenant(
         &mut self,
-        _fx: &mut Effects<'_>,
+        fx: &mut Effects<'_>,
         change: &TenantChange,
     ) -> Result<Reply, Rejection> {
-        match *change {}
+        match change {
+            TenantChange::Create { tenant, quota } => self.create_tenant(fx, tenant, *quota),
+            TenantChange::SetQuota { tenant, quota } => self.set_quota(fx, tenant, *quota),
+            TenantChange::Remove { tenant } => self.remove_tenant(fx, tenant),
+            TenantChange::Join { user, token, secret_hash } => {
+                self.join_tenant(fx, *user, token, secret_hash)
+            }
+            TenantChange::SetRole { user, tenant, role } => self.set_role(fx, *user, tenant, *role),
+            TenantChange::RemoveUser { user, tenant } => self.remove_user(fx, *user, tenant.as_ref()),
+        }
     }
+
+    pub(crate) fn require_tenant(&self, tenant: &TenantName) -> Result<(), Rejection> {
+        if self.has_tenant(tenant) {
+            return Ok(());
+        }
+        Err(Rejection::NotFound(format!("there is no tenant {tenant}: see `nodectl tenant ls`")))
+    }
+
+    /// Refuses to create anything in a tenant that does not exist, so that no command races with
+    /// the tenant's removal. Level 1 has no tenant records, and its logs replay as they were.
+    pub(in crate::model) fn check_tenant_exists(&self, action: &Action) -> Result<(), Rejection> {
+        let tenant = match action {
+            Action::Deploy { app, .. } => Some(&app.tenant),
+            Action::SetConfig { key, .. } => Some(&key.tenant),
+            Action::SetSecret { id, .. } => Some(&id.tenant),
+            Action::SetImage { tenant, .. } => Some(tenant),
+            Action::CreateToken(token) => token.grant.as_ref().map(|grant| &grant.tenant),
+            _ => None,
+        };
+        tenant.filter(|_| self.feature_level >= LEVEL_2).map_or(Ok(()), |tenant| self.require_tenant(tenant))
+    }
+
+    fn create_tenant(
+        &mut self,
+        fx: &mut Effects<'_>,
+        name: &TenantName,
+        quota: Quota,
+    ) -> Result<Reply, Rejection> {
+        if self.has_tenant(name) {
+            return Err(Rejection::Conflict(format!("tenant {name} exists already")));
+        }
+        if self.settings_under(PREFIX).count() >= TENANTS_MAX {
+            return Err(Rejection::Conflict(format!(
+                "cannot create tenant {name}: the limit is {TENANTS_MAX} tenants"
+            )));
+        }
+        // A settings write that raced with the removal of an earlier tenant must not be inherited.
+        let mut changes = self.tenant_setting_removals(name);
+        changes.push(record(name, &Tenant { quota, created_at_ms: Some(fx.command.at.unix_ms) }));
+        self.change_settings(&changes)?;
+        self.touch_setting_users(fx, &changes);
+        fx.event(EventKind::AccessChanged, None, name.to_string(), format!("tenant {name} created"));
+        Ok(Reply::Done)
+    }
+
+    fn set_quota(
+        &mut self,
+        fx: &mut Effects<'_>,
+        name: &TenantName,
+        quota: Quota,
+    ) -> Result<Reply, Rejection> {
+        self.require_tenant(name)?;
+        let old = self.tenant(name);
+        if old.quota == quota {
+            return Ok(Reply::Unchanged);
+        }
+        self.change_settings(&[record(name, &Tenant { quota, ..old })])?;
+        let message = format!("quota of tenant {name} set to {quota}");
+        fx.event(EventKind::AccessChanged, None, name.to_string(), message);
+        Ok(Reply::Done)
+    }
+}
+
+fn record(name: &TenantName, tenant: &Tenant) -> SettingChange {
+    SettingChange::json(format!("{PREFIX}{name}"), tenant)
 }

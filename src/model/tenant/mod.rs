@@ -3,17 +3,48 @@
 pub(crate) mod change;
 pub(crate) mod hosts;
 pub(crate) mod network;
+pub(crate) mod quota;
+mod removal;
+pub(crate) mod reservation;
 pub(crate) mod rights;
+mod users;
 
 use super::ClusterState;
 use super::app::App;
 use super::ids::{AppKey, AppName, TenantName};
+use super::time::Timestamp;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// The settings area that has one record for each tenant, by name.
 pub(crate) const PREFIX: &str = "tenant/";
 
+/// A tenant's record.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Tenant {
+    pub quota: quota::Quota,
+    /// `None` for the default tenant. Older records of this name belong to a removed tenant.
+    pub created_at_ms: Option<u64>,
+}
+
 impl ClusterState {
+    /// The tenant's record, or an empty one.
+    pub(crate) fn tenant(&self, name: &TenantName) -> Tenant {
+        self.setting(&format!("{PREFIX}{name}")).and_then(|record| record.json()).unwrap_or_default()
+    }
+
+    /// `None` for the default tenant and for one that does not exist.
+    pub(crate) fn tenant_created_at(&self, name: &TenantName) -> Option<Timestamp> {
+        self.tenant(name).created_at_ms.map(Timestamp::from_unix_ms)
+    }
+
+    pub(crate) fn tenant_names(&self) -> BTreeSet<TenantName> {
+        let recorded = self.settings_under(PREFIX).filter_map(|(name, _)| TenantName::new(name).ok());
+        recorded.chain([TenantName::default_tenant()]).collect()
+    }
+
     /// The default tenant always exists, with or without a record.
     pub(crate) fn has_tenant(&self, name: &TenantName) -> bool {
         name.is_default() || self.setting(&format!("{PREFIX}{name}")).is_some()

@@ -1,5 +1,6 @@
 //! Roles, and the rights of a login or token.
 
+use crate::model::command::Rejection;
 use crate::model::ids::{AppName, TenantName};
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -33,6 +34,18 @@ pub struct Grant {
     pub role: Role,
     /// Limits the role to one app.
     pub app: Option<AppName>,
+}
+
+impl Grant {
+    /// An owner manages the whole tenant, so that role cannot be limited to an app.
+    pub(crate) fn validate(&self) -> Result<(), Rejection> {
+        match (&self.app, self.role) {
+            (Some(app), Role::Owner) => Err(Rejection::Invalid(format!(
+                "the role owner cannot be limited to app {app}: use viewer or deployer"
+            ))),
+            _ => Ok(()),
+        }
+    }
 }
 
 /// A login's grant. Revoking the token that gave it removes it.

@@ -1,10 +1,14 @@
 //! Protobuf conversions for grants and tenant commands.
 
-use super::{Error, known, name, required};
+use super::members::hash;
+use super::{Error, hex_u128, known, name, required};
 use crate::model::ids::{AppName, TenantName};
 use crate::model::tenant::change::TenantChange;
+use crate::model::tenant::quota::Quota;
+use crate::model::tenant::reservation::Reservation;
 use crate::model::tenant::rights::{Grant, Membership, Role};
 use crate::proto::v1;
+use crate::proto::v1::tenant_change::{Kind, Limits, Redemption, RoleChange, UserRemoval};
 
 impl From<Role> for v1::TenantRole {
     fn from(role: Role) -> Self {
@@ -59,15 +63,103 @@ impl TryFrom<v1::TenantMembership> for Membership {
     }
 }
 
+impl From<Quota> for v1::Quota {
+    fn from(Quota { cpu_milli, memory_bytes, instances }: Quota) -> Self {
+        Self { cpu_milli, memory_bytes, instances }
+    }
+}
+
+impl From<v1::Quota> for Quota {
+    fn from(v1::Quota { cpu_milli, memory_bytes, instances }: v1::Quota) -> Self {
+        Self { cpu_milli, memory_bytes, instances }
+    }
+}
+
+impl From<Reservation> for v1::QuotaUsage {
+    fn from(Reservation { cpu_milli, memory_bytes, instances }: Reservation) -> Self {
+        Self { cpu_milli, memory_bytes, instances }
+    }
+}
+
 impl From<&TenantChange> for v1::TenantChange {
     fn from(change: &TenantChange) -> Self {
-        match *change {}
+        let limits = |tenant: &TenantName, quota: &Quota| Limits {
+            tenant: tenant.to_string(),
+            quota: Some((*quota).into()),
+        };
+        let kind = match change {
+            TenantChange::Create { tenant, quota } => Kind::Create(limits(tenant, quota)),
+            TenantChange::SetQuota { tenant, quota } => Kind::SetQuota(limits(tenant, quota)),
+            TenantChange::Remove { tenant } => Kind::Remove(tenant.to_string()),
+            TenantChange::Join { user, token, secret_hash } => Kind::Join(Redemption {
+                user_id: format!("{user:032x}"),
+                token_id: token.clone(),
+                secret_hash: bytes::Bytes::copy_from_slice(secret_hash),
+            }),
+            TenantChange::SetRole { user, tenant, role } => Kind::SetRole(RoleChange {
+                user_id: format!("{user:032x}"),
+                tenant: tenant.to_string(),
+                role: v1::TenantRole::from(*role).into(),
+            }),
+            TenantChange::RemoveUser { user, tenant } => Kind::RemoveUser(UserRemoval {
+                user_id: format!("{user:032x}"),
+                tenant: tenant.as_ref().map(ToString::to_string),
+            }),
+        };
+        Self { kind: Some(kind) }
     }
 }
 
 impl TryFrom<v1::TenantChange> for TenantChange {
     type Error = Error;
-    fn try_from(_change: v1::TenantChange) -> Result<Self, Error> {
-        Err(Error::unknown("change", "is of an unknown kind"))
+    fn try_from(change: v1::TenantChange) -> Result<Self, Error> {
+        let tenant = |text: &str| name(TenantName::new(text), "tenant");
+        Ok(match change.kind.ok_or_else(|| Error::unknown("kind", "is of an unknown kind"))? {
+            Kind::Create(limits) => Self::Create {
+                tenant: tenant(&limits.tenant)?,
+                quota: limits.quota.unwrap_or_default().into(),
+            },
+            Kind::SetQuota(limits) => Self::SetQuota {
+                tenant: tenant(&limits.tenant)?,
+                quota: limits.quota.unwrap_or_default().into(),
+            },
+            Kind::Remove(text) => Self::Remove { tenant: tenant(&text)? },
+            Kind::Join(join) => Self::Join {
+                user: hex_u128(&join.user_id, "user_id")?,
+                secret_hash: hash(&join.secret_hash, "secret_hash")?,
+                token: join.token_id,
+            },
+            Kind::SetRole(change) => Self::SetRole {
+                user: hex_u128(&change.user_id, "user_id")?,
+                tenant: tenant(&change.tenant)?,
+                role: role(change.role, "role")?,
+            },
+            Kind::RemoveUser(removal) => Self::RemoveUser {
+                user: hex_u128(&removal.user_id, "user_id")?,
+                tenant: removal.tenant.as_deref().map(tenant).transpose()?,
+            },
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_tenant_change_survives_the_wire() {
+        let tenant = || TenantName::new("billing").unwrap();
+        let quota = Quota { cpu_milli: Some(0), memory_bytes: None, instances: Some(3) };
+        for change in [
+            TenantChange::Create { tenant: tenant(), quota },
+            TenantChange::SetQuota { tenant: tenant(), quota },
+            TenantChange::Remove { tenant: tenant() },
+            TenantChange::Join { user: 7, token: "t".into(), secret_hash: [3; 32] },
+            TenantChange::SetRole { user: u128::MAX, tenant: tenant(), role: Role::Deployer },
+            TenantChange::RemoveUser { user: 7, tenant: Some(tenant()) },
+            TenantChange::RemoveUser { user: 7, tenant: None },
+        ] {
+            assert_eq!(TenantChange::try_from(v1::TenantChange::from(&change)), Ok(change));
+        }
     }
 }

@@ -1,13 +1,12 @@
-//! Handles joins, logins, certificate renewal and tokens.
+//! Handles joins, logins and certificate renewal.
 
 use crate::api::{Api, Fault};
 use crate::clock;
 use crate::mesh::Caller;
 use crate::model::ClusterState;
-use crate::model::cluster::members::{Token as Record, TokenKind};
 use crate::model::command::{Action, NodeFacts, Reply};
 use crate::model::ids::NodeId;
-use crate::pki::{Authority, ClusterKey, Identity, Kind, Role, Token, hash_of_secret};
+use crate::pki::{Authority, ClusterKey, Identity, Role, hash_of_secret};
 use crate::proto::v1;
 use bytes::Bytes;
 use std::sync::Arc;
@@ -25,10 +24,6 @@ pub struct Gatekeeper {
     pub operator_life: Duration,
 }
 
-/// A token that is given away by hand is used soon; one that lies in a script may say otherwise.
-const TOKEN_LIFE: Duration = Duration::from_secs(24 * 3600);
-/// Metrics and push tokens live in the configuration of other systems, so they last a year.
-const HTTP_TOKEN_LIFE: Duration = Duration::from_secs(365 * 86_400);
 /// Strangers who present tokens, at a time: a guess costs a look at the state, no more.
 const STRANGERS_MAX: usize = 64;
 
@@ -37,7 +32,7 @@ pub(in crate::api) fn strangers() -> Arc<Semaphore> {
 }
 
 impl Api {
-    fn gatekeeper(&self) -> Result<&Gatekeeper, Fault> {
+    pub(in crate::api) fn gatekeeper(&self) -> Result<&Gatekeeper, Fault> {
         self.gatekeeper.as_ref().ok_or_else(|| {
             Fault::Conflict(
                 "this is a standalone node (`nodectl dev`): create a cluster that others \
@@ -179,53 +174,6 @@ impl Api {
     fn cluster_id(&self) -> u128 {
         self.store.view().state.cluster_id
     }
-
-    async fn make_token(&self, message: v1::CreateTokenRequest) -> Result<v1::CreateTokenReply, Fault> {
-        let gate = self.gatekeeper()?;
-        let kind = crate::proto::convert::members::token_kind(message.kind, "kind")
-            .map_err(|error| Fault::Invalid(error.to_string()))?;
-        if message.uses == Some(0) {
-            return Err(Fault::Invalid("--uses must be at least 1; omit it for unlimited uses".into()));
-        }
-        let of_kind = match kind {
-            TokenKind::Server => Kind::Server,
-            TokenKind::Worker => Kind::Worker,
-            TokenKind::Operator => Kind::Operator,
-            TokenKind::Metrics => Kind::Metrics,
-            TokenKind::Push => Kind::Push,
-        };
-        let token = Token::new(of_kind, clock::random_bytes(), gate.authority.certificate())
-            .map_err(|error| Fault::Internal(error.to_string()))?;
-        let is_for_http = matches!(kind, TokenKind::Metrics | TokenKind::Push);
-        if is_for_http && message.uses.is_some() {
-            return Err(Fault::Invalid(format!("a token for {of_kind} is not used up: leave --uses out")));
-        }
-        let life = if is_for_http { HTTP_TOKEN_LIFE } else { TOKEN_LIFE };
-        let life = message.lifetime_s.map_or(Some(life), |s| (s > 0).then(|| Duration::from_secs(s)));
-        let record = Record {
-            id: token.id.clone(),
-            kind,
-            secret_hash: token.secret_hash(),
-            created_at: self.store.now(),
-            created_by: self.by(),
-            expires_at: life.map(|life| self.store.now().saturating_add(life)),
-            uses_left: message.uses,
-            used: 0,
-            grant: None,
-        };
-        self.store.propose(&self.by(), Action::CreateToken(record.clone())).await?;
-        // Told from what was proposed: it is made, though this node's own store may fail just now and
-        // never show it.
-        let made = Some(told(&record));
-        let addresses =
-            servers(&self.store.view().state).into_iter().flat_map(|server| server.addresses).collect();
-        Ok(v1::CreateTokenReply { token: token.reveal(), record: made, addresses })
-    }
-}
-
-/// Its hash is nobody's business.
-fn told(record: &Record) -> v1::Token {
-    v1::Token { secret_hash: Bytes::new(), ..record.into() }
 }
 
 /// Whether the state still knows that identity.
@@ -269,44 +217,5 @@ impl v1::access_server::Access for Api {
     async fn renew(&self, request: Request<v1::RenewRequest>) -> Result<Response<v1::RenewReply>, Status> {
         let caller = caller(&request);
         Ok(Response::new(self.renew_for(caller, request.into_inner()).await?))
-    }
-}
-
-#[tonic::async_trait]
-impl v1::tokens_server::Tokens for Api {
-    async fn create(
-        &self,
-        request: Request<v1::CreateTokenRequest>,
-    ) -> Result<Response<v1::CreateTokenReply>, Status> {
-        Ok(Response::new(self.make_token(request.into_inner()).await?))
-    }
-
-    async fn list(
-        &self,
-        _request: Request<v1::ListTokensRequest>,
-    ) -> Result<Response<v1::ListTokensReply>, Status> {
-        let state = self.view(false).await?.state;
-        let operators = |id: &str| -> Vec<v1::Operator> {
-            let mut with_it: Vec<_> = state.operators.values().filter(|o| o.token == id).collect();
-            with_it.sort_by_key(|operator| operator.created_at);
-            with_it.into_iter().map(|operator| (&**operator).into()).collect()
-        };
-        let tokens = state
-            .tokens
-            .values()
-            .map(|token| v1::TokenView { token: Some(told(token)), operators: operators(&token.id) })
-            .collect();
-        Ok(Response::new(v1::ListTokensReply { tokens }))
-    }
-
-    async fn revoke(
-        &self,
-        request: Request<v1::RevokeTokenRequest>,
-    ) -> Result<Response<v1::RevokeTokenReply>, Status> {
-        // The whole token is taken too: that is what one has at hand when it has leaked.
-        let written = request.into_inner().id;
-        let id = written.parse::<Token>().map_or(written, |token| token.id);
-        self.store.propose(&self.by(), Action::RevokeToken { id }).await.map_err(Fault::from)?;
-        Ok(Response::new(v1::RevokeTokenReply {}))
     }
 }

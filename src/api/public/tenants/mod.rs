@@ -1,10 +1,158 @@
-//! Manages tenants, quotas and users.
+//! Manages tenants and quotas. Users and tokens have their own files.
 
-use crate::api::Api;
-use crate::api::auth::Rules;
+mod tokens;
+mod users;
+
+use crate::api::auth::{self, Requirement, Rule, Rules};
+use crate::api::{Api, Fault};
+use crate::model::ClusterState;
+use crate::model::cluster::features::LEVEL_2;
+use crate::model::command::Action;
+use crate::model::ids::TenantName;
+use crate::model::tenant::change::TenantChange;
+use crate::model::tenant::rights::{Grant, Rights, Role};
 use crate::proto::v1;
+use tonic::{Request, Response, Status};
 
-pub(in crate::api) const RULES: Rules = &[];
+pub(in crate::api) const RULES: Rules = &[
+    ("Create", Rule::write(Requirement::Administrator)),
+    ("List", Rule::read(Requirement::Authenticated)),
+    ("Remove", Rule::write(Requirement::Administrator)),
+    ("SetQuota", Rule::write(Requirement::Administrator)),
+    ("Join", Rule::write(Requirement::Authenticated)),
+    ("ListUsers", Rule::read(Requirement::Tenant(Role::Owner))),
+    ("RemoveUser", Rule::write(Requirement::Tenant(Role::Owner))),
+    ("SetRole", Rule::write(Requirement::Tenant(Role::Owner))),
+    ("WhoAmI", Rule::read(Requirement::Authenticated)),
+];
 
 #[tonic::async_trait]
-impl v1::tenants_server::Tenants for Api {}
+impl v1::tenants_server::Tenants for Api {
+    async fn create(
+        &self,
+        request: Request<v1::CreateTenantRequest>,
+    ) -> Result<Response<v1::CreateTenantReply>, Status> {
+        let v1::CreateTenantRequest { name, quota } = request.into_inner();
+        let quota = quota.unwrap_or_default().into();
+        self.change_tenant(TenantChange::Create { tenant: parse_name(&name)?, quota }).await?;
+        Ok(Response::new(v1::CreateTenantReply {}))
+    }
+
+    async fn list(
+        &self,
+        request: Request<v1::ListTenantsRequest>,
+    ) -> Result<Response<v1::ListTenantsReply>, Status> {
+        let state = self.view(false).await?.state;
+        let tenants = list_tenants(&state, &caller_rights(), &request.into_inner().name)?;
+        Ok(Response::new(v1::ListTenantsReply { tenants }))
+    }
+
+    async fn remove(
+        &self,
+        request: Request<v1::RemoveTenantRequest>,
+    ) -> Result<Response<v1::RemoveTenantReply>, Status> {
+        self.change_tenant(TenantChange::Remove { tenant: parse_name(&request.into_inner().name)? }).await?;
+        Ok(Response::new(v1::RemoveTenantReply {}))
+    }
+
+    async fn set_quota(
+        &self,
+        request: Request<v1::SetQuotaRequest>,
+    ) -> Result<Response<v1::SetQuotaReply>, Status> {
+        let v1::SetQuotaRequest { name, quota } = request.into_inner();
+        let quota = quota.unwrap_or_default().into();
+        self.change_tenant(TenantChange::SetQuota { tenant: parse_name(&name)?, quota }).await?;
+        Ok(Response::new(v1::SetQuotaReply {}))
+    }
+
+    async fn join(
+        &self,
+        request: Request<v1::JoinTenantRequest>,
+    ) -> Result<Response<v1::JoinTenantReply>, Status> {
+        Ok(Response::new(self.accept_invitation(request.into_inner()).await?))
+    }
+
+    async fn list_users(
+        &self,
+        request: Request<v1::ListUsersRequest>,
+    ) -> Result<Response<v1::ListUsersReply>, Status> {
+        Ok(Response::new(self.describe_users(request.into_inner()).await?))
+    }
+
+    async fn remove_user(
+        &self,
+        request: Request<v1::RemoveUserRequest>,
+    ) -> Result<Response<v1::RemoveUserReply>, Status> {
+        Ok(Response::new(self.revoke_user(request.into_inner()).await?))
+    }
+
+    async fn set_role(
+        &self,
+        request: Request<v1::SetRoleRequest>,
+    ) -> Result<Response<v1::SetRoleReply>, Status> {
+        Ok(Response::new(self.change_role(request.into_inner()).await?))
+    }
+
+    async fn who_am_i(
+        &self,
+        _request: Request<v1::WhoAmIRequest>,
+    ) -> Result<Response<v1::WhoAmIReply>, Status> {
+        Ok(Response::new(self.describe_caller().await?))
+    }
+}
+
+impl Api {
+    async fn change_tenant(&self, change: TenantChange) -> Result<(), Fault> {
+        self.find(|view| {
+            view.state.require_level(LEVEL_2, "managing tenants and users").map_err(Fault::from)
+        })
+        .await?;
+        self.store.propose(&self.by(), Action::ChangeTenant(change)).await?;
+        Ok(())
+    }
+}
+
+/// The tenant that a request for users or tokens addresses. `None` is the whole cluster: an
+/// administrator in the default tenant, unless the message itself names that tenant.
+fn addressed_tenant(field: &str) -> Result<Option<TenantName>, Fault> {
+    let tenant = crate::api::tenant(field)?;
+    let is_cluster = field.is_empty() && tenant.is_default() && caller_rights() == Rights::Administrator;
+    Ok((!is_cluster).then_some(tenant))
+}
+
+/// Outside a call there are no rights.
+fn caller_rights() -> Rights {
+    auth::current().map_or(Rights::Member(Vec::new()), |call| call.rights.clone())
+}
+
+fn parse_name(name: &str) -> Result<TenantName, Fault> {
+    TenantName::new(name).map_err(|error| Fault::Invalid(error.to_string()))
+}
+
+/// The tenants that the caller has a role in; with a `name`, only that one.
+fn list_tenants(state: &ClusterState, rights: &Rights, name: &str) -> Result<Vec<v1::TenantView>, Fault> {
+    let mut visible: Vec<(TenantName, Option<&Grant>)> = match rights {
+        Rights::Administrator => state.tenant_names().into_iter().map(|tenant| (tenant, None)).collect(),
+        Rights::Member(grants) => grants.iter().map(|grant| (grant.tenant.clone(), Some(grant))).collect(),
+    };
+    visible.sort_by(|a, b| a.0.cmp(&b.0));
+    if !name.is_empty() {
+        let name = parse_name(name)?;
+        visible.retain(|(tenant, _)| *tenant == name);
+        if visible.is_empty() {
+            return Err(Fault::NotFound(format!("there is no tenant {name}: see `nodectl tenant ls`")));
+        }
+    }
+    Ok(visible.iter().map(|(tenant, grant)| tenant_view(state, tenant, *grant)).collect())
+}
+
+fn tenant_view(state: &ClusterState, name: &TenantName, grant: Option<&Grant>) -> v1::TenantView {
+    v1::TenantView {
+        name: name.to_string(),
+        quota: Some(state.tenant(name).quota.into()),
+        usage: Some(state.tenant_usage(name).into()),
+        apps: state.apps_of(name).count() as u32,
+        created_at_ms: state.tenant_created_at(name).map(|at| at.unix_ms),
+        grant: grant.map(Into::into),
+    }
+}

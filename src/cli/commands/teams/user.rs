@@ -1,11 +1,154 @@
-//! `nodectl user`.
+//! `nodectl user`: lists and removes users, and changes their roles.
 
-use crate::cli::client::Client;
+use crate::cli::client::{Client, request};
+use crate::cli::failure::from_status;
+use crate::cli::output::{Cell, Out, OutputArguments, OutputOnly, Table, Tone, plain};
+use crate::cli::views;
+use crate::proto::v1::{self, tenants_client::TenantsClient};
+use clap::{Args, Subcommand};
 use std::process::ExitCode;
 
-#[derive(clap::Subcommand, Debug)]
-pub enum UserVerb {}
+#[derive(Subcommand, Debug)]
+pub enum UserVerb {
+    /// List the tenant's users; for an administrator without --tenant, all users
+    Ls(OutputOnly),
+    /// Remove a user from the tenant; for an administrator without --tenant, the whole login
+    Rm(UserArguments),
+    /// Change a user's role in the tenant
+    #[command(after_help = "Example:\n  nodectl user set-role ann deployer")]
+    SetRole(SetRoleArguments),
+    /// Show your name, roles and current tenant
+    Whoami(OutputOnly),
+}
 
-pub async fn run(_arguments: UserVerb, _client: Client) -> anyhow::Result<ExitCode> {
-    anyhow::bail!("not implemented")
+#[derive(clap::ValueEnum, Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RoleArgument {
+    /// Reads status, logs and events
+    Viewer,
+    /// Also deploys and operates apps
+    Deployer,
+    /// Also manages the tenant's users, tokens and network policy
+    Owner,
+}
+
+impl From<RoleArgument> for v1::TenantRole {
+    fn from(role: RoleArgument) -> Self {
+        match role {
+            RoleArgument::Viewer => Self::Viewer,
+            RoleArgument::Deployer => Self::Deployer,
+            RoleArgument::Owner => Self::Owner,
+        }
+    }
+}
+
+#[derive(Args, Debug)]
+pub struct UserArguments {
+    /// Name or ID from `user ls`
+    user: String,
+    #[command(flatten)]
+    output: OutputArguments,
+}
+
+#[derive(Args, Debug)]
+pub struct SetRoleArguments {
+    /// Name or ID from `user ls`
+    user: String,
+    /// New role
+    #[arg(value_enum)]
+    role: RoleArgument,
+    #[command(flatten)]
+    output: OutputArguments,
+}
+
+pub async fn run(verb: UserVerb, client: Client) -> anyhow::Result<ExitCode> {
+    match verb {
+        UserVerb::Ls(args) => list(args, &client).await?,
+        UserVerb::Rm(args) => remove(args, &client).await?,
+        UserVerb::SetRole(args) => set_role(args, &client).await?,
+        UserVerb::Whoami(args) => whoami(args, &client).await?,
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn list(args: OutputOnly, client: &Client) -> anyhow::Result<()> {
+    let out = Out::new(args.output);
+    let message = v1::ListUsersRequest { tenant: String::new() };
+    let reply = TenantsClient::new(client.channel().await?)
+        .list_users(request(message))
+        .await
+        .map_err(from_status)?;
+    let users: Vec<_> = reply.into_inner().users.iter().map(views::User::new).collect();
+    if out.is_json() {
+        return out.json(&views::UserList { users });
+    }
+    let mut table = Table::new(&["ID", "NAME", "LOGGED IN", "ROLE"]);
+    for user in &users {
+        table.row(vec![
+            Cell::toned(short_id(user).unwrap_or_default(), Tone::Bold),
+            user.name.as_str().into(),
+            user.created_at.clone().unwrap_or_default().into(),
+            roles(user).into(),
+        ]);
+    }
+    out.table(&table)
+}
+
+async fn remove(args: UserArguments, client: &Client) -> anyhow::Result<()> {
+    let out = Out::new(args.output);
+    let message = v1::RemoveUserRequest { tenant: String::new(), user: args.user };
+    let reply = TenantsClient::new(client.channel().await?)
+        .remove_user(request(message))
+        .await
+        .map_err(from_status)?;
+    let user = views::User::new(&reply.into_inner().user.unwrap_or_default());
+    if out.is_json() {
+        return out.json(&user);
+    }
+    out.line(format!("removed {} as {}", label(&user), roles(&user)))?;
+    out.note("tokens that the user holds or created stay valid: see `nodectl token ls`");
+    Ok(())
+}
+
+async fn set_role(args: SetRoleArguments, client: &Client) -> anyhow::Result<()> {
+    let out = Out::new(args.output);
+    let role = v1::TenantRole::from(args.role).into();
+    let message = v1::SetRoleRequest { tenant: String::new(), user: args.user, role };
+    let reply =
+        TenantsClient::new(client.channel().await?).set_role(request(message)).await.map_err(from_status)?;
+    let user = views::User::new(&reply.into_inner().user.unwrap_or_default());
+    if out.is_json() {
+        out.json(&user)
+    } else {
+        out.line(format!("{} is now {}", label(&user), roles(&user)))
+    }
+}
+
+async fn whoami(args: OutputOnly, client: &Client) -> anyhow::Result<()> {
+    let out = Out::new(args.output);
+    let mut tenants = TenantsClient::new(client.channel().await?);
+    let reply = tenants.who_am_i(request(v1::WhoAmIRequest {})).await.map_err(from_status)?.into_inner();
+    let user = views::User::new(&reply.user.unwrap_or_default());
+    if out.is_json() {
+        return out.json(&views::CurrentUser { user, tenant: reply.tenant });
+    }
+    out.line(format!("user    {}", label(&user)))?;
+    out.line(format!("role    {}", roles(&user)))?;
+    out.line(format!("tenant  {}", plain(&reply.tenant)))
+}
+
+fn short_id(user: &views::User) -> Option<&str> {
+    user.id.as_deref()?.get(..8)
+}
+
+/// `ann#1a2b3c4d`.
+fn label(user: &views::User) -> String {
+    let name = plain(&user.name);
+    short_id(user).map_or_else(|| name.clone(), |id| format!("{name}#{id}"))
+}
+
+fn roles(user: &views::User) -> String {
+    if user.is_administrator {
+        return "administrator".into();
+    }
+    user.grants.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }

@@ -17,6 +17,9 @@ use std::sync::Arc;
 pub const SERVERS_WANTED: usize = 5;
 pub const SERVERS_MAX: usize = 9;
 
+/// Owners create tokens, and every server keeps them in memory.
+const TENANT_TOKENS_MAX: usize = 1000;
+
 /// What a token lets in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum TokenKind {
@@ -107,6 +110,15 @@ impl ClusterState {
         if self.tokens.contains_key(&token.id) {
             return Err(Rejection::Conflict(format!("there is a token {} already", token.id)));
         }
+        if let Some(Grant { tenant, .. }) = &token.grant {
+            let grants = self.tokens.values().filter_map(|token| token.grant.as_ref());
+            if grants.filter(|grant| grant.tenant == *tenant).count() >= TENANT_TOKENS_MAX {
+                return Err(Rejection::Conflict(format!(
+                    "tenant {tenant} has reached the limit of {TENANT_TOKENS_MAX} tokens: revoke unused ones \
+                     (see `nodectl token ls`)"
+                )));
+            }
+        }
         let token = Token {
             created_at: fx.command.at,
             created_by: fx.command.by.clone(),
@@ -120,20 +132,21 @@ impl ClusterState {
         Ok(Reply::Done)
     }
 
-    /// With it go the operators that it let in.
+    /// Also removes the logins and memberships that the token gave.
     pub(in crate::model) fn revoke_token(
         &mut self,
         fx: &mut Effects<'_>,
         id: &str,
     ) -> Result<Reply, Rejection> {
-        let with_it: Vec<u128> = self.operators.values().filter(|o| o.token == id).map(|o| o.id).collect();
+        let with_it: Vec<_> = self.operators.values().filter(|o| o.depends_on_token(id)).cloned().collect();
         let was = self.tokens.remove(id);
         if was.is_none() && with_it.is_empty() {
             return Err(Rejection::NotFound(format!("there is no token {id}: see `nodectl token ls`")));
         }
-        for operator in &with_it {
-            self.operators.remove(operator);
+        for administrator in with_it.iter().filter(|operator| operator.memberships.is_none()) {
+            self.operators.remove(&administrator.id);
         }
+        self.end_memberships(|_, membership| membership.token == id);
         let message = match with_it.len() {
             0 => format!("token {id} revoked"),
             n => format!("token {id} revoked, along with {n} operator logins"),
@@ -143,13 +156,13 @@ impl ClusterState {
         Ok(Reply::Done)
     }
 
-    /// Takes a use of the token, if it is good for `kinds` now.
-    fn use_token(
-        &mut self,
+    /// The token, if it is valid for one of `kinds` now.
+    pub(in crate::model) fn usable_token(
+        &self,
         id: &str,
         secret_hash: &[u8; 32],
         kinds: &[TokenKind],
-    ) -> Result<TokenKind, Rejection> {
+    ) -> Result<&Token, Rejection> {
         let fresh = "make another with `nodectl token create`";
         let token =
             self.tokens.get(id).filter(|token| token.secret_hash == *secret_hash).ok_or_else(|| {
@@ -168,7 +181,17 @@ impl ClusterState {
                 kinds[0].as_str()
             )));
         }
-        let mut token = Token::clone(token);
+        Ok(token.as_ref())
+    }
+
+    /// Takes one use of a valid token.
+    pub(in crate::model) fn use_token(
+        &mut self,
+        id: &str,
+        secret_hash: &[u8; 32],
+        kinds: &[TokenKind],
+    ) -> Result<TokenKind, Rejection> {
+        let mut token = self.usable_token(id, secret_hash, kinds)?.clone();
         token.uses_left = token.uses_left.map(|left| left - 1);
         token.used += 1;
         let kind = token.kind;
@@ -316,11 +339,12 @@ impl ClusterState {
             created_at,
             memberships,
         };
+        let name = made.label();
         self.operators.insert(operator, Arc::new(made));
         fx.event(
             EventKind::AccessChanged,
             None,
-            name.to_owned(),
+            name.clone(),
             format!("{name} logged in with token {token}"),
         );
         fx.touched.members = true;

@@ -1,0 +1,160 @@
+//! Creates, lists and revokes tokens. Owners manage those of their tenant, and administrators all.
+
+use super::{addressed_tenant, caller_rights};
+use crate::api::public::cluster::members::servers;
+use crate::api::{Api, Fault};
+use crate::clock;
+use crate::model::ClusterState;
+use crate::model::cluster::members::{Token as Record, TokenKind};
+use crate::model::command::Action;
+use crate::model::ids::AppName;
+use crate::model::tenant::rights::{Grant, Rights, Role};
+use crate::pki::{Kind, Token};
+use crate::proto::{convert, v1};
+use bytes::Bytes;
+use std::time::Duration;
+use tonic::{Request, Response, Status};
+
+/// A token that is passed on by hand is used soon.
+const TOKEN_LIFE: Duration = Duration::from_secs(24 * 3600);
+/// Metrics and push tokens live in the configuration of other systems, so they last a year.
+const HTTP_TOKEN_LIFE: Duration = Duration::from_secs(365 * 86_400);
+
+#[tonic::async_trait]
+impl v1::tokens_server::Tokens for Api {
+    async fn create(
+        &self,
+        request: Request<v1::CreateTokenRequest>,
+    ) -> Result<Response<v1::CreateTokenReply>, Status> {
+        Ok(Response::new(self.make_token(request.into_inner()).await?))
+    }
+
+    async fn list(
+        &self,
+        _request: Request<v1::ListTokensRequest>,
+    ) -> Result<Response<v1::ListTokensReply>, Status> {
+        let tenant = addressed_tenant("")?;
+        let state = self.view(false).await?.state;
+        let token_tenant = |token: &Record| token.grant.as_ref().map(|grant| grant.tenant.clone());
+        let visible = state.tokens.values().filter(|token| tenant.is_none() || token_tenant(token) == tenant);
+        let tokens = visible.map(|token| token_view(&state, token)).collect();
+        Ok(Response::new(v1::ListTokensReply { tokens }))
+    }
+
+    async fn revoke(
+        &self,
+        request: Request<v1::RevokeTokenRequest>,
+    ) -> Result<Response<v1::RevokeTokenReply>, Status> {
+        // The whole token is accepted too, since that is at hand after a leak.
+        let written = request.into_inner().id;
+        let id = written.parse::<Token>().map_or(written, |token| token.id);
+        let rights = caller_rights();
+        if rights != Rights::Administrator {
+            let state = self.view(false).await?.state;
+            let grant = state.tokens.get(&id).and_then(|token| token.grant.as_ref());
+            if !grant.is_some_and(|grant| rights.allows(&grant.tenant, None, Role::Owner)) {
+                return Err(Fault::NotFound(format!("there is no token {id}: see `nodectl token ls`")).into());
+            }
+        }
+        self.store.propose(&self.by(), Action::RevokeToken { id }).await.map_err(Fault::from)?;
+        Ok(Response::new(v1::RevokeTokenReply {}))
+    }
+}
+
+impl Api {
+    async fn make_token(&self, message: v1::CreateTokenRequest) -> Result<v1::CreateTokenReply, Fault> {
+        let gate = self.gatekeeper()?;
+        let kind = convert::members::token_kind(message.kind, "kind")
+            .map_err(|error| Fault::Invalid(error.to_string()))?;
+        if message.uses == Some(0) {
+            return Err(Fault::Invalid("--uses must be at least 1; omit it for unlimited uses".into()));
+        }
+        let grant = resolve_grant(kind, message.grant)?;
+        let of_kind = match kind {
+            TokenKind::Server => Kind::Server,
+            TokenKind::Worker => Kind::Worker,
+            TokenKind::Operator => Kind::Operator,
+            TokenKind::Metrics => Kind::Metrics,
+            TokenKind::Push => Kind::Push,
+        };
+        let token = Token::new(of_kind, clock::random_bytes(), gate.authority.certificate())
+            .map_err(|error| Fault::Internal(error.to_string()))?;
+        let is_for_http = matches!(kind, TokenKind::Metrics | TokenKind::Push);
+        if is_for_http && message.uses.is_some() {
+            return Err(Fault::Invalid(format!("a token for {of_kind} is not used up: leave --uses out")));
+        }
+        let life = if is_for_http { HTTP_TOKEN_LIFE } else { TOKEN_LIFE };
+        let life = message.lifetime_s.map_or(Some(life), |s| (s > 0).then(|| Duration::from_secs(s)));
+        let record = Record {
+            id: token.id.clone(),
+            kind,
+            secret_hash: token.secret_hash(),
+            created_at: self.store.now(),
+            created_by: self.by(),
+            expires_at: life.map(|life| self.store.now().saturating_add(life)),
+            uses_left: message.uses,
+            used: 0,
+            grant,
+        };
+        self.store.propose(&self.by(), Action::CreateToken(record.clone())).await?;
+        // Built from the proposal: the token exists even if this node's store fails before showing it.
+        let made = Some(without_hash(&record));
+        let addresses =
+            servers(&self.store.view().state).into_iter().flat_map(|server| server.addresses).collect();
+        Ok(v1::CreateTokenReply { token: token.reveal(), record: made, addresses })
+    }
+}
+
+/// The grant of a new token. `None`, the whole cluster, is only for an administrator who names no
+/// tenant, role or app.
+fn resolve_grant(kind: TokenKind, requested: Option<v1::Grant>) -> Result<Option<Grant>, Fault> {
+    if requested.is_none() && addressed_tenant("")?.is_none() {
+        return Ok(None);
+    }
+    let requested = requested.unwrap_or_default();
+    let tenant = crate::api::tenant(&requested.tenant)?;
+    let rights = caller_rights();
+    if !rights.allows(&tenant, None, Role::Owner) {
+        return Err(Fault::Denied(format!("creating a token needs the role owner in tenant {tenant}")));
+    }
+    if !matches!(kind, TokenKind::Operator | TokenKind::Push) {
+        let problem = format!("a {} token is valid for the whole cluster", kind.as_str());
+        return Err(match rights {
+            Rights::Administrator => Fault::Invalid(format!(
+                "{problem}: create it in the default tenant, without --role and --app, or use --kind operator or push"
+            )),
+            Rights::Member(_) => Fault::Denied(format!(
+                "{problem}, so only an administrator can create it: use --kind operator or push"
+            )),
+        });
+    }
+    let role = match requested.role {
+        0 => Role::Deployer,
+        role => {
+            convert::tenant::role(role, "grant.role").map_err(|error| Fault::Invalid(error.to_string()))?
+        }
+    };
+    let app = requested.app.as_deref().map(AppName::new).transpose();
+    let grant = Grant { tenant, role, app: app.map_err(|error| Fault::Invalid(error.to_string()))? };
+    grant.validate()?;
+    Ok(Some(grant))
+}
+
+fn token_view(state: &ClusterState, token: &Record) -> v1::TokenView {
+    let mut users: Vec<_> =
+        state.operators.values().filter(|user| user.depends_on_token(&token.id)).collect();
+    users.sort_by_key(|user| user.created_at);
+    let operators = users.into_iter().map(|user| {
+        // The user's other tokens and memberships may belong to other tenants.
+        let mut view = v1::Operator { token_id: token.id.clone(), ..(&**user).into() };
+        if let Some(memberships) = &mut view.memberships {
+            memberships.items.retain(|membership| membership.token_id == token.id);
+        }
+        view
+    });
+    v1::TokenView { token: Some(without_hash(token)), operators: operators.collect() }
+}
+
+fn without_hash(record: &Record) -> v1::Token {
+    v1::Token { secret_hash: Bytes::new(), ..record.into() }
+}

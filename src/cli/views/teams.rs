@@ -1,0 +1,120 @@
+//! The JSON output of the commands for tenants and users.
+
+use crate::cli::output::units;
+use crate::proto::v1;
+use serde::Serialize;
+use std::fmt;
+
+#[derive(Serialize)]
+pub struct TenantList {
+    pub tenants: Vec<Tenant>,
+}
+
+#[derive(Serialize)]
+pub struct Tenant {
+    pub name: String,
+    /// The caller's role.
+    pub role: &'static str,
+    pub apps: u32,
+    /// Null is no limit.
+    pub quota: TenantAmounts<Option<u64>>,
+    pub usage: TenantAmounts<u64>,
+    pub created_at: Option<String>,
+}
+
+#[derive(Serialize)]
+pub struct TenantAmounts<T> {
+    pub cpu_milli: T,
+    pub memory_bytes: T,
+    pub instances: T,
+}
+
+impl Tenant {
+    pub fn new(view: &v1::TenantView) -> Self {
+        let (quota, usage) = (view.quota.unwrap_or_default(), view.usage.unwrap_or_default());
+        Self {
+            name: view.name.clone(),
+            role: view.grant.as_ref().map_or("administrator", |grant| Grant::new(grant).role),
+            apps: view.apps,
+            quota: TenantAmounts {
+                cpu_milli: quota.cpu_milli,
+                memory_bytes: quota.memory_bytes,
+                instances: quota.instances,
+            },
+            usage: TenantAmounts {
+                cpu_milli: usage.cpu_milli,
+                memory_bytes: usage.memory_bytes,
+                instances: usage.instances,
+            },
+            created_at: view.created_at_ms.map(units::rfc3339),
+        }
+    }
+}
+
+#[derive(Serialize)]
+pub struct RemovedTenant {
+    pub name: String,
+}
+
+#[derive(Serialize)]
+pub struct Grant {
+    pub tenant: String,
+    pub role: &'static str,
+    pub app: Option<String>,
+}
+
+impl Grant {
+    pub fn new(grant: &v1::Grant) -> Self {
+        let role = match grant.role() {
+            v1::TenantRole::Viewer => "viewer",
+            v1::TenantRole::Deployer => "deployer",
+            v1::TenantRole::Owner => "owner",
+            v1::TenantRole::Unknown => "unknown",
+        };
+        Self { tenant: grant.tenant.clone(), role, app: grant.app.clone() }
+    }
+}
+
+/// `owner of billing`, or `deployer of billing/shop`.
+impl fmt::Display for Grant {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} of {}", self.role, self.tenant)?;
+        self.app.iter().try_for_each(|app| write!(f, "/{app}"))
+    }
+}
+
+#[derive(Serialize)]
+pub struct UserList {
+    pub users: Vec<User>,
+}
+
+#[derive(Serialize)]
+pub struct User {
+    /// Null for a caller without a login.
+    pub id: Option<String>,
+    pub name: String,
+    pub is_administrator: bool,
+    pub grants: Vec<Grant>,
+    pub created_at: Option<String>,
+}
+
+impl User {
+    pub fn new(view: &v1::UserView) -> Self {
+        let has_login = !view.id.is_empty();
+        Self {
+            id: has_login.then(|| view.id.clone()),
+            name: view.name.clone(),
+            is_administrator: view.is_administrator,
+            grants: view.grants.iter().map(Grant::new).collect(),
+            created_at: has_login.then(|| units::rfc3339(view.created_at_ms)),
+        }
+    }
+}
+
+#[derive(Serialize)]
+pub struct CurrentUser {
+    #[serde(flatten)]
+    pub user: User,
+    /// The tenant that commands act in.
+    pub tenant: String,
+}

@@ -1,0 +1,96 @@
+//! Removes a tenant with everything that it owns, so that a later tenant of the same name inherits
+//! nothing.
+
+use super::PREFIX;
+use crate::model::ClusterState;
+use crate::model::apply::Effects;
+use crate::model::cluster::settings::SettingChange;
+use crate::model::command::{Rejection, Reply};
+use crate::model::event::EventKind;
+use crate::model::ids::TenantName;
+use crate::model::task::job;
+
+/// The settings areas whose keys are `AREA/TENANT` or start with `AREA/TENANT/`.
+const AREAS: &[&str] = &[
+    PREFIX,
+    job::STATE_PREFIX,
+    job::ACTIVE_PREFIX,
+    job::HISTORY_PREFIX,
+    job::HEALTH_PREFIX,
+    "oci/",
+    "registry/tenant-login/",
+    "ingress/ssh-key/tenant/",
+    "ingress/cert/tenant/",
+];
+
+impl ClusterState {
+    pub(super) fn remove_tenant(
+        &mut self,
+        fx: &mut Effects<'_>,
+        name: &TenantName,
+    ) -> Result<Reply, Rejection> {
+        self.check_removable(name)?;
+        let changes = self.tenant_setting_removals(name);
+        self.change_settings(&changes)?;
+        self.touch_setting_users(fx, &changes);
+        remove_where(&mut self.images, |(tenant, _), _| tenant == name);
+        remove_where(&mut self.configs, |key, _| key.tenant == *name);
+        let newest = self.secrets_of(name).map(|secret| secret.newest()).max();
+        self.secret_floor = self.secret_floor.max(newest.unwrap_or(0));
+        remove_where(&mut self.secrets, |id, _| id.tenant == *name);
+        self.drop_data_keys();
+        remove_where(&mut self.tokens, |_, token| {
+            token.grant.as_ref().is_some_and(|grant| grant.tenant == *name)
+        });
+        self.end_memberships(|_, membership| membership.grant.tenant == *name);
+        fx.touched.images = true;
+        fx.touched.members = true;
+        fx.event(EventKind::AccessChanged, None, name.to_string(), format!("tenant {name} removed"));
+        Ok(Reply::Done)
+    }
+
+    /// The changes that delete every setting of a tenant.
+    pub(super) fn tenant_setting_removals(&self, name: &TenantName) -> Vec<SettingChange> {
+        let mut removals = Vec::new();
+        for area in AREAS {
+            let start = format!("{area}{name}");
+            let owned =
+                self.settings_under(&start).filter(|(rest, _)| rest.is_empty() || rest.starts_with('/'));
+            removals.extend(owned.map(|(rest, _)| SettingChange::remove(format!("{start}{rest}"))));
+        }
+        removals
+    }
+
+    fn check_removable(&self, name: &TenantName) -> Result<(), Rejection> {
+        if name.is_default() {
+            return Err(Rejection::Invalid("the default tenant cannot be removed".into()));
+        }
+        self.require_tenant(name)?;
+        if let Some(app) = self.apps_of(name).find(|app| !app.removing) {
+            return Err(Rejection::Conflict(format!(
+                "tenant {name} still has apps, such as {}: see `nodectl --tenant {name} app ls`",
+                app.key
+            )));
+        }
+        if let Some(app) = self.apps_of(name).next() {
+            return Err(Rejection::Conflict(format!(
+                "app {} of tenant {name} is still being removed: try again in a moment",
+                app.key
+            )));
+        }
+        if let Some(volume) = self.volumes.keys().find(|volume| volume.app.tenant == *name) {
+            return Err(Rejection::Conflict(format!(
+                "tenant {name} still has volumes, such as {volume}: see `nodectl --tenant {name} volume ls`"
+            )));
+        }
+        Ok(())
+    }
+}
+
+fn remove_where<K: Ord + Clone, V: Clone>(map: &mut imbl::OrdMap<K, V>, is_removed: impl Fn(&K, &V) -> bool) {
+    let keys: Vec<K> =
+        map.iter().filter(|(key, value)| is_removed(key, value)).map(|(key, _)| key.clone()).collect();
+    for key in keys {
+        map.remove(&key);
+    }
+}

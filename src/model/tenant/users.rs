@@ -1,0 +1,153 @@
+//! Users' memberships in tenants. A user is a login; a member's login ends with its last membership.
+
+use super::rights::{Grant, Membership, Role};
+use crate::model::ClusterState;
+use crate::model::apply::Effects;
+use crate::model::cluster::members::{Operator, TokenKind};
+use crate::model::command::{Rejection, Reply};
+use crate::model::event::EventKind;
+use crate::model::ids::TenantName;
+use std::sync::Arc;
+
+impl Operator {
+    /// The first eight hex digits of the ID.
+    pub(crate) fn short_id(&self) -> String {
+        format!("{:08x}", self.id >> 96)
+    }
+
+    /// The name in events and records. Members choose their names freely, so theirs carry the ID:
+    /// `ann#1a2b3c4d`.
+    pub(crate) fn label(&self) -> String {
+        match self.memberships {
+            Some(_) => format!("{}#{}", self.name, self.short_id()),
+            None => self.name.clone(),
+        }
+    }
+
+    /// An administrator has no grants.
+    pub(crate) fn grant_in(&self, tenant: &TenantName) -> Option<&Grant> {
+        let mut grants = self.memberships.iter().flatten().map(|membership| &membership.grant);
+        grants.find(|grant| grant.tenant == *tenant)
+    }
+
+    /// Whether revoking the token takes the login, or one of its memberships, away.
+    pub(crate) fn depends_on_token(&self, id: &str) -> bool {
+        match &self.memberships {
+            Some(memberships) => memberships.iter().any(|membership| membership.token == id),
+            None => self.token == id,
+        }
+    }
+}
+
+impl ClusterState {
+    pub(super) fn join_tenant(
+        &mut self,
+        fx: &mut Effects<'_>,
+        id: u128,
+        token: &str,
+        secret_hash: &[u8; 32],
+    ) -> Result<Reply, Rejection> {
+        let mut user = self.user(id)?;
+        let invitation = self.usable_token(token, secret_hash, &[TokenKind::Operator])?;
+        let Some(grant) = invitation.grant.clone() else {
+            return Err(Rejection::Invalid(format!(
+                "the token {token} is not an invitation to a tenant: use it with `nodectl login`"
+            )));
+        };
+        if let Some(held) = user.grant_in(&grant.tenant) {
+            return Err(Rejection::Conflict(format!(
+                "you have the role {} in tenant {} already: an owner can change it with `nodectl user set-role`",
+                held.role, held.tenant
+            )));
+        }
+        let message = format!("{} joined tenant {} as {}", user.label(), grant.tenant, grant.role);
+        let Some(memberships) = &mut user.memberships else {
+            return Err(Rejection::Conflict(format!(
+                "you are an administrator and need no invitation: use --tenant {}",
+                grant.tenant
+            )));
+        };
+        self.use_token(token, secret_hash, &[TokenKind::Operator])?;
+        memberships.push(Membership { grant, token: token.to_owned() });
+        announce(fx, &user, message);
+        self.operators.insert(id, Arc::new(user));
+        Ok(Reply::Done)
+    }
+
+    pub(super) fn set_role(
+        &mut self,
+        fx: &mut Effects<'_>,
+        id: u128,
+        tenant: &TenantName,
+        role: Role,
+    ) -> Result<Reply, Rejection> {
+        let mut user = self.user(id)?;
+        let label = user.label();
+        let mut grants = user.memberships.iter_mut().flatten().map(|membership| &mut membership.grant);
+        let grant =
+            grants.find(|grant| grant.tenant == *tenant).ok_or_else(|| not_a_member(&label, tenant))?;
+        if grant.role == role {
+            return Ok(Reply::Unchanged);
+        }
+        grant.role = role;
+        grant.validate()?;
+        announce(fx, &user, format!("{label} is now {role} in tenant {tenant}"));
+        self.operators.insert(id, Arc::new(user));
+        Ok(Reply::Done)
+    }
+
+    pub(super) fn remove_user(
+        &mut self,
+        fx: &mut Effects<'_>,
+        id: u128,
+        tenant: Option<&TenantName>,
+    ) -> Result<Reply, Rejection> {
+        let user = self.user(id)?;
+        let Some(tenant) = tenant else {
+            self.operators.remove(&id);
+            announce(fx, &user, format!("login of {} removed", user.label()));
+            return Ok(Reply::Done);
+        };
+        if user.grant_in(tenant).is_none() {
+            return Err(not_a_member(&user.label(), tenant));
+        }
+        self.end_memberships(|user, membership| user == id && membership.grant.tenant == *tenant);
+        announce(fx, &user, format!("{} removed from tenant {tenant}", user.label()));
+        Ok(Reply::Done)
+    }
+
+    /// Removes the memberships that `ends` selects, and each login that has none left.
+    pub(in crate::model) fn end_memberships(&mut self, ends: impl Fn(u128, &Membership) -> bool) {
+        let affected: Vec<Arc<Operator>> = self
+            .operators
+            .values()
+            .filter(|user| user.memberships.iter().flatten().any(|membership| ends(user.id, membership)))
+            .cloned()
+            .collect();
+        for user in affected {
+            let all = user.memberships.iter().flatten();
+            let kept: Vec<Membership> =
+                all.filter(|membership| !ends(user.id, membership)).cloned().collect();
+            if kept.is_empty() {
+                self.operators.remove(&user.id);
+            } else {
+                let changed = Operator { memberships: Some(kept), ..Operator::clone(&user) };
+                self.operators.insert(user.id, Arc::new(changed));
+            }
+        }
+    }
+
+    fn user(&self, id: u128) -> Result<Operator, Rejection> {
+        let user = self.operators.get(&id).map(|user| Operator::clone(user));
+        user.ok_or_else(|| Rejection::NotFound(format!("there is no user {id:032x}: see `nodectl user ls`")))
+    }
+}
+
+fn not_a_member(label: &str, tenant: &TenantName) -> Rejection {
+    Rejection::NotFound(format!("{label} is not a member of tenant {tenant}: see `nodectl user ls`"))
+}
+
+fn announce(fx: &mut Effects<'_>, user: &Operator, message: String) {
+    fx.event(EventKind::AccessChanged, None, user.label(), message);
+    fx.touched.members = true;
+}
