@@ -2,6 +2,7 @@
 
 pub(crate) mod alerts;
 pub(crate) mod counts;
+pub(crate) mod egress;
 pub(crate) mod git;
 pub(crate) mod ingress;
 pub(crate) mod leases;
