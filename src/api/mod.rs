@@ -26,11 +26,13 @@ mod stream;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use auth::authorizer::{Authorizer, catch_up};
+pub use auth::table::{CallerKind, allowed};
 pub use host::{
     ExecInput, ExecOutput, ExecRequest, ExecSession, Freed, Host, HostError, Image, Layer, Loaded, LogItem,
     LogLine, LogQuery, LogSource, LogStream, Progress, Secured, Step, TerminalSize, VolumeUsage,
 };
-pub use middleware::access::{CallerKind, allowed, is_to_a_stranger};
+pub use middleware::access::is_to_a_stranger;
 pub use peer::agents::{Heartbeat, Heartbeats};
 pub use peer::blobs::{Blobs, ImageKeeper, Keeping};
 pub use peer::blobs_remote::RemoteBlobs;
@@ -45,10 +47,13 @@ pub use status::Fault;
 pub use store::{Leader, Store, StoreError, Watch};
 
 use crate::mesh::{Accepted, Caller, Dialer};
-use crate::model::ids::{NodeId, TenantName};
+use crate::model::ids::NodeId;
 use crate::proto::{DESCRIPTORS, v1};
 use crate::raft::View;
 use crate::vault::Vault;
+use auth::tenant;
+use futures_util::TryStreamExt;
+use middleware::access::AccessLayer;
 use public::tasks::machine::NodeTasks;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -124,12 +129,9 @@ struct Api {
 }
 
 impl Api {
-    /// What the caller is called in events.
+    /// The caller's name in events.
     fn by(&self) -> String {
-        let identity = CALLER.try_with(Caller::identity).ok().flatten();
-        identity
-            .and_then(|who| http::operator_name(&self.store.view().state, &who))
-            .unwrap_or_else(|| OPERATOR.to_owned())
+        auth::current().map_or_else(|| OPERATOR.to_owned(), |call| call.name.clone())
     }
 
     /// The state as asked for: of this node, or linearizable.
@@ -155,6 +157,14 @@ impl Api {
 /// # Errors
 /// The upload folder cannot be made or emptied.
 pub fn routes(deps: Deps, stopping: CancellationToken) -> Result<Routes, ServeError> {
+    Ok(routes_and_authorizer(deps, stopping)?.0)
+}
+
+/// As [`routes`], with the authorizer for [`serve_with`].
+pub(crate) fn routes_and_authorizer(
+    deps: Deps,
+    stopping: CancellationToken,
+) -> Result<(Routes, Authorizer), ServeError> {
     let uploads = public::upload::Uploads::open(deps.upload_dir.clone())
         .map_err(|source| ServeError::UploadDir { path: deps.upload_dir, source })?;
     let deps_host = deps.machine;
@@ -234,7 +244,8 @@ pub fn routes(deps: Deps, stopping: CancellationToken) -> Result<Routes, ServeEr
     let routes = public::distribution::with_registry(routes.routes(), api.clone());
     let routes = public::git::with_git(routes, api.clone());
     let routes = http::with_web(routes, api.clone());
-    Ok(public::cluster::metrics::with_page(routes, api))
+    let authorizer = api.authorizer();
+    Ok((public::cluster::metrics::with_page(routes, api), authorizer))
 }
 
 /// The Machine service alone.
@@ -303,7 +314,7 @@ pub enum ApiListener {
 }
 
 /// Serves `routes` at every place until `shutdown` completes; then watches (of `stopping`) end,
-/// other calls have a few seconds, and connections that are left are cut.
+/// other calls have a few seconds, and connections that are left are cut. Members of tenants are denied.
 ///
 /// # Errors
 /// A transport failed; a socket that fails is retried, not returned.
@@ -313,7 +324,19 @@ pub async fn serve(
     stopping: CancellationToken,
     shutdown: impl Future<Output = ()> + Send,
 ) -> Result<(), ServeError> {
-    let serving = places.into_iter().map(|place| serve_at(routes.clone(), place, stopping.clone()));
+    serve_with(routes, None, places, stopping, shutdown).await
+}
+
+/// As [`serve`]. With an authorizer, members of tenants are admitted and calls are audited.
+pub(crate) async fn serve_with(
+    routes: Routes,
+    authorizer: Option<Authorizer>,
+    places: Vec<ApiListener>,
+    stopping: CancellationToken,
+    shutdown: impl Future<Output = ()> + Send,
+) -> Result<(), ServeError> {
+    let serving =
+        places.into_iter().map(|place| serve_at(routes.clone(), authorizer.clone(), place, stopping.clone()));
     let stop = async {
         shutdown.await;
         stopping.cancel();
@@ -327,6 +350,7 @@ pub async fn serve(
 
 async fn serve_at(
     routes: Routes,
+    authorizer: Option<Authorizer>,
     place: ApiListener,
     stopping: CancellationToken,
 ) -> Result<(), tonic::transport::Error> {
@@ -345,7 +369,7 @@ async fn serve_at(
         ApiListener::Unix(listener) => {
             server()
                 .layer(middleware::panics::CatchLayer)
-                .layer(middleware::access::AccessLayer(Some(Caller::Local)))
+                .layer(AccessLayer::new(authorizer, Some(listen::Origin::LOCAL)))
                 .add_routes(routes)
                 .serve_with_incoming_shutdown(listen::connections(listener), stopping.cancelled_owned())
                 .await
@@ -353,9 +377,12 @@ async fn serve_at(
         ApiListener::Mesh(connections) => {
             server()
                 .layer(middleware::panics::CatchLayer)
-                .layer(middleware::access::AccessLayer(None))
+                .layer(AccessLayer::new(authorizer, None))
                 .add_routes(routes)
-                .serve_with_incoming_shutdown(connections, stopping.cancelled_owned())
+                .serve_with_incoming_shutdown(
+                    connections.map_ok(listen::Connection),
+                    stopping.cancelled_owned(),
+                )
                 .await
         }
     }
@@ -371,8 +398,8 @@ pub async fn serve_unix(
     shutdown: impl Future<Output = ()> + Send,
 ) -> Result<(), ServeError> {
     let stopping = CancellationToken::new();
-    let routes = routes(deps, stopping.clone())?;
-    serve(routes, vec![ApiListener::Unix(listener)], stopping, shutdown).await
+    let (routes, authorizer) = routes_and_authorizer(deps, stopping.clone())?;
+    serve_with(routes, Some(authorizer), vec![ApiListener::Unix(listener)], stopping, shutdown).await
 }
 
 /// Why the API cannot be served.
@@ -382,15 +409,6 @@ pub enum ServeError {
     UploadDir { path: PathBuf, source: std::io::Error },
     #[error("the API server failed")]
     Transport(#[source] tonic::transport::Error),
-}
-
-/// Empty is the caller's own tenant.
-fn tenant(name: &str) -> Result<TenantName, Fault> {
-    let default = TenantName::default_tenant();
-    if name.is_empty() || name == default.as_str() {
-        return Ok(default);
-    }
-    Err(Fault::Invalid(format!("tenants are not supported yet: omit the tenant {name:?}")))
 }
 
 #[doc(hidden)]

@@ -1,6 +1,6 @@
 //! Boxed response streams that end with an error when the server stops.
 
-use super::{Api, Fault};
+use super::{Api, Fault, auth};
 use futures_util::{Stream, StreamExt, stream};
 use std::pin::Pin;
 use tonic::Status;
@@ -15,9 +15,11 @@ impl Api {
         inner: impl Stream<Item = Result<T, Fault>> + Send + 'static,
     ) -> Reply<T> {
         let stopping = self.stopping.clone();
+        // The transport polls the stream after the handler has returned.
+        let call = auth::Captured::current();
         Box::pin(stream::unfold(Some(Box::pin(inner)), move |inner| {
             let stopping = stopping.clone();
-            async move {
+            call.scope(async move {
                 let mut inner = inner?;
                 tokio::select! {
                     biased;
@@ -27,7 +29,7 @@ impl Api {
                     },
                     () = stopping.cancelled() => Some((Err(stopped().into()), None)),
                 }
-            }
+            })
         }))
     }
 }

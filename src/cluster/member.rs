@@ -184,7 +184,7 @@ impl Cluster {
     pub fn accept_at_worker(&self, listener: TcpListener, shutdown: CancellationToken) -> ApiListener {
         let may_connect = |caller: &Caller| match caller.identity().map(|who| who.role) {
             Some(Role::Server) => Entry::AsItself,
-            Some(Role::Operator) => Entry::AsStranger,
+            Some(Role::Operator | Role::User) => Entry::AsStranger,
             _ => Entry::Never,
         };
         let cluster = self.clone();
@@ -298,15 +298,20 @@ impl Cluster {
             .authority
             .clone()
             .map(|authority| crate::pki::WebIssuer { authority, addresses: Arc::new(addresses) });
+        let store = raft.clone();
+        let catch_up = move || {
+            let store = store.clone();
+            futures_util::FutureExt::boxed(async move { crate::api::catch_up(&store).await })
+        };
         let raft = raft.clone();
         let is_member = move |caller: &Caller| may_connect(&raft, caller);
-        ApiListener::Mesh(mesh::accept_with_web(
+        ApiListener::Mesh(mesh::accept_with(
             listener,
             &self.credentials,
             self.lifelines.clone(),
             is_member,
             None,
-            web,
+            mesh::Extras { web, catch_up: Some(Arc::new(catch_up)) },
             shutdown,
         ))
     }
@@ -570,7 +575,7 @@ fn may_connect(raft: &raft::Handle, caller: &Caller) -> Entry {
     };
     let state = raft.view().state;
     // An operator may log in again; a node that was removed while it was away stops when it hears so.
-    let was_of_it = peer.identity.role == Role::Operator
+    let was_of_it = peer.identity.role.is_login()
         || peer.identity.cluster == state.cluster_id
             && state.removed_nodes.contains(&NodeId(peer.identity.id));
     match admits(&state, &peer.identity) {

@@ -5,9 +5,11 @@ use super::connection_registry::{ConnectionRegistry, Lifeline};
 use super::handshake_limiter::{Guest, HandshakeLimiter};
 use super::tunnel;
 use crate::pki::{Credentials, Rotating, WebIssuer, peer_of, server_config};
+use futures_util::future::BoxFuture;
 use rustls::ServerConfig;
 use std::future::Future;
 use std::io;
+use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -41,17 +43,26 @@ pub fn accept(
     servers: Option<Servers>,
     shutdown: CancellationToken,
 ) -> ReceiverStream<io::Result<Accepted>> {
-    accept_with_web(listener, credentials, lifelines, admits, servers, None, shutdown)
+    accept_with(listener, credentials, lifelines, admits, servers, Extras::default(), shutdown)
 }
 
-/// As [`accept`]; with `web`, ordinary HTTPS clients can connect too.
-pub(crate) fn accept_with_web(
+/// The additions of a server to [`accept`].
+#[derive(Default)]
+pub(crate) struct Extras {
+    /// Lets ordinary HTTPS clients connect too.
+    pub web: Option<WebIssuer>,
+    /// Updates the state that `admits` reads, before an unknown login is refused.
+    pub catch_up: Option<Arc<dyn Fn() -> BoxFuture<'static, ()> + Send + Sync>>,
+}
+
+/// As [`accept`], with `extras`.
+pub(crate) fn accept_with(
     listener: TcpListener,
     credentials: &Rotating,
     lifelines: ConnectionRegistry,
     admits: impl Fn(&Caller) -> Entry + Send + Sync + 'static,
     servers: Option<Servers>,
-    web: Option<WebIssuer>,
+    extras: Extras,
     shutdown: CancellationToken,
 ) -> ReceiverStream<io::Result<Accepted>> {
     // One at a time is enough: the server takes them as they come.
@@ -61,7 +72,7 @@ pub(crate) fn accept_with_web(
     tokio::spawn(async move {
         tokio::select! {
             () = shutdown.cancelled() => {}
-            () = accept_all(listener, credentials, lifelines, admits, servers, web, ready) => {}
+            () = accept_all(listener, credentials, lifelines, admits, servers, extras, ready) => {}
         }
     });
     ReceiverStream::new(taken)
@@ -87,7 +98,7 @@ async fn accept_all(
     lifelines: ConnectionRegistry,
     admits: AdmissionCheck,
     servers: Option<Servers>,
-    web: Option<WebIssuer>,
+    extras: Extras,
     ready: mpsc::Sender<io::Result<Accepted>>,
 ) {
     let (shaking, strangers) = (HandshakeLimiter::of(HANDSHAKES_MAX), HandshakeLimiter::of(STRANGERS_MAX));
@@ -105,7 +116,7 @@ async fn accept_all(
             let now = credentials.borrow_and_update().clone();
             match server_config(&now, false, true) {
                 Ok(mut made) => {
-                    if let Some(web) = &web {
+                    if let Some(web) = &extras.web {
                         web.extend(&mut made);
                     }
                     config = Some(Arc::new(made));
@@ -116,6 +127,7 @@ async fn accept_all(
         let Some(config) = config.clone() else { continue };
         let (ready, lifelines, admits) = (ready.clone(), lifelines.clone(), admits.clone());
         let (servers, place, strangers) = (servers.clone(), shaking.enter(), strangers.clone());
+        let catch_up = extras.catch_up.clone();
         tokio::spawn(async move {
             if let Some(servers) = servers {
                 match in_time(&place, tunnel::wants_a_server(&stream)).await {
@@ -129,11 +141,18 @@ async fn accept_all(
                 }
             }
             let shaken = in_time(&place, shake(stream, config)).await;
-            drop(place);
             let (stream, mut caller) = match shaken {
                 Ok(shaken) => shaken,
                 Err(error) => return tracing::debug!(%error, "a handshake failed"),
             };
+            // The login may have been made a moment ago on another server.
+            if let Some(catch_up) = catch_up
+                && caller.identity().is_some_and(|identity| identity.role.is_login())
+                && admits(&caller) != Entry::AsItself
+            {
+                place.out.run_until_cancelled(catch_up()).await;
+            }
+            drop(place);
             match admits(&caller) {
                 Entry::AsItself => {}
                 Entry::AsStranger => caller = Caller::Stranger,
@@ -198,6 +217,11 @@ impl Accepted {
             Hold::Stranger(guest) => guest.out.clone(),
         };
         Self { stream, caller, cut: Box::pin(cut.cancelled_owned()), _hold: hold }
+    }
+
+    /// The address of the peer, which is a worker's if that worker relays the connection.
+    pub(crate) fn source(&self) -> Option<IpAddr> {
+        self.stream.get_ref().0.peer_addr().ok().map(|address| address.ip().to_canonical())
     }
 }
 

@@ -16,8 +16,8 @@ pub(crate) mod probe;
 mod tunnel;
 
 pub use accept::Servers;
-pub(crate) use accept::accept_with_web;
 pub use accept::{Accepted, Entry, accept};
+pub(crate) use accept::{Extras, accept_with};
 pub use caller::Caller;
 pub use connection_registry::{ConnectionRegistry, Lifeline};
 pub use dial::{Dialer, Timing, channel_to_any, dial_pinned};

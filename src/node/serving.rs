@@ -261,12 +261,13 @@ pub(super) fn spawn_api(
     }
     let (shutdown, stopping) = (tasks.shutdown.clone(), CancellationToken::new());
     let upgrades = crate::upgrade::Service::server(node, data, Some(raft.clone()), deps.dialer.clone());
-    let mut routes = api::routes(deps, stopping.clone())?.add_service(upgrades);
+    let (routes, authorizer) = api::routes_and_authorizer(deps, stopping.clone())?;
+    let mut routes = routes.add_service(upgrades);
     if let Some(blobs) = blobs {
         routes = routes.add_service(raft::Service::new(raft.clone())).add_service(blobs);
     }
     tasks.spawn("api", Policy::Essential, async move {
-        api::serve(routes, places, stopping, shutdown.cancelled_owned()).await?;
+        api::serve_with(routes, Some(authorizer), places, stopping, shutdown.cancelled_owned()).await?;
         Ok(())
     });
     Ok(())

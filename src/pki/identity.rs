@@ -15,12 +15,14 @@ pub enum Role {
     Worker,
     /// A node's proxy: opens hops and nothing else.
     Proxy,
-    /// A person, or a program on behalf of one.
+    /// The login of a cluster administrator.
     Operator,
+    /// The login of a member of tenants. The cluster state has its roles.
+    User,
 }
 
 impl Role {
-    pub const ALL: [Role; 4] = [Role::Server, Role::Worker, Role::Proxy, Role::Operator];
+    pub const ALL: [Role; 5] = [Role::Server, Role::Worker, Role::Proxy, Role::Operator, Role::User];
 
     pub fn as_str(self) -> &'static str {
         match self {
@@ -28,11 +30,16 @@ impl Role {
             Role::Worker => "worker",
             Role::Proxy => "proxy",
             Role::Operator => "operator",
+            Role::User => "user",
         }
     }
 
     pub fn is_node(self) -> bool {
         matches!(self, Role::Server | Role::Worker)
+    }
+
+    pub(crate) fn is_login(self) -> bool {
+        matches!(self, Role::Operator | Role::User)
     }
 }
 

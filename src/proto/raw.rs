@@ -14,6 +14,8 @@ use tower::ServiceExt;
 
 /// Request metadata that lets a read-only method answer from the server's own state, without a quorum.
 pub(crate) const STALE_KEY: &str = "nodectl-stale";
+/// Request metadata with the tenant of a request whose message names none.
+pub(crate) const TENANT_KEY: &str = "nodectl-tenant";
 
 type Exchange = BoxFuture<'static, Result<Response<Body>, Status>>;
 
@@ -30,6 +32,21 @@ impl RawClient {
         Self::new(move |request| {
             let response = channel.clone().oneshot(request);
             Box::pin(async move { response.await.map_err(|_| Status::unavailable("no server is reachable")) })
+        })
+    }
+
+    /// A client whose calls act in `tenant`. An empty name leaves the choice to the server.
+    pub fn with_tenant(&self, tenant: &str) -> Self {
+        if tenant.is_empty() {
+            return self.clone();
+        }
+        let (inner, tenant) = (self.clone(), http::HeaderValue::from_str(tenant).ok());
+        Self::new(move |mut request| {
+            let Some(tenant) = tenant.clone() else {
+                return Box::pin(async { Err(Status::invalid_argument("invalid tenant name")) });
+            };
+            request.headers_mut().insert(TENANT_KEY, tenant);
+            (inner.0)(request)
         })
     }
 

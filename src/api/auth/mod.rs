@@ -1,13 +1,24 @@
 //! Authorization: each RPC's rule, and the rights of the call that is being handled.
+//!
+//! `table.rs` has the rules and `authorizer.rs` finds a caller's rights. The access layer refuses a
+//! caller that lacks the rule's role in every tenant. Only the handler sees the request message, so
+//! it completes the check with [`tenant`] and [`check_app`].
 
-use super::Fault;
+pub(super) mod authorizer;
+mod credential;
+pub(super) mod table;
+
+pub(in crate::api) use credential::Credential;
+
+use super::{Fault, Store};
 use crate::mesh::Caller;
-use crate::model::ids::{AppKey, TenantName};
-use crate::model::tenant::rights::{Rights, Role};
+use crate::model::ids::{AppKey, AppName, TenantName};
+use crate::model::tenant::rights::{Grant, Rights, Role};
+use crate::proto::raw::TENANT_KEY;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-/// Who may call a public RPC.
+/// The rights that a public RPC requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::api) enum Requirement {
     Administrator,
@@ -43,6 +54,7 @@ pub(in crate::api) type Rules = &'static [(&'static str, Rule)];
 #[derive(Clone, Debug)]
 pub(in crate::api) struct Call {
     pub caller: Caller,
+    pub credential: Credential,
     /// The caller's name in events and in the audit log.
     pub name: String,
     pub rights: Rights,
@@ -55,30 +67,149 @@ pub(in crate::api) struct Call {
     pub source: Option<IpAddr>,
 }
 
+impl Call {
+    /// Refuses a caller that meets the rule in no tenant.
+    pub fn check_rule(&self) -> Result<(), Fault> {
+        let Rights::Member(grants) = &self.rights else { return Ok(()) };
+        if self.rule.requires == Requirement::Authenticated
+            || grants.iter().any(|grant| self.check_tenant(&grant.tenant).is_ok())
+        {
+            return Ok(());
+        }
+        self.check_tenant(&self.tenant)
+    }
+
+    /// Refuses a tenant in which the caller does not meet the rule. The error is the same whether
+    /// or not the tenant exists.
+    pub fn check_tenant(&self, tenant: &TenantName) -> Result<(), Fault> {
+        let Rights::Member(grants) = &self.rights else { return Ok(()) };
+        let (name, method) = (&self.name, &self.method);
+        let grant = grants.iter().find(|grant| grant.tenant == *tenant);
+        let reason = match (self.rule.requires, grant) {
+            (Requirement::Administrator, _) => format!("{method} is only for cluster administrators"),
+            (_, None) => format!("{name} has no role in tenant {tenant}: see `nodectl tenant ls`"),
+            (Requirement::Tenant(role) | Requirement::App(role), Some(grant)) if grant.role < role => {
+                format!(
+                    "{method} needs the role {role} in tenant {tenant}; {name} has the role {}",
+                    grant.role
+                )
+            }
+            (Requirement::Tenant(_), Some(Grant { app: Some(app), .. })) => {
+                format!("{method} applies to all of tenant {tenant}; {name} is limited to app {app}")
+            }
+            _ => return Ok(()),
+        };
+        Err(Fault::Denied(reason))
+    }
+
+    /// The role that the rule requires for an app.
+    fn required_role(&self) -> Role {
+        match self.rule.requires {
+            Requirement::Tenant(role) | Requirement::App(role) => role,
+            Requirement::Administrator | Requirement::Authenticated => Role::Viewer,
+        }
+    }
+}
+
+#[derive(Clone)]
+struct Context {
+    call: Arc<Call>,
+    /// Tells whether a tenant exists.
+    store: Option<Arc<dyn Store>>,
+}
+
 tokio::task_local! {
-    static CALL: Arc<Call>;
+    static CONTEXT: Option<Context>;
+}
+
+fn context() -> Option<Context> {
+    CONTEXT.try_with(Option::clone).ok().flatten()
 }
 
 /// The call that this task handles. A spawned task has none unless it runs in a [`scope`].
 pub(in crate::api) fn current() -> Option<Arc<Call>> {
-    CALL.try_with(Arc::clone).ok()
+    context().map(|context| context.call)
 }
 
 /// Runs `future` on behalf of `call`.
 pub(in crate::api) fn scope<F: Future>(call: Arc<Call>, future: F) -> impl Future<Output = F::Output> {
-    CALL.scope(call, future)
+    scope_with(call, context().and_then(|context| context.store), future)
+}
+
+/// As [`scope`], with the store in which [`tenant`] looks for tenants.
+pub(in crate::api) fn scope_with<F: Future>(
+    call: Arc<Call>,
+    store: Option<Arc<dyn Store>>,
+    future: F,
+) -> impl Future<Output = F::Output> {
+    CONTEXT.scope(Some(Context { call, store }), future)
+}
+
+/// Runs `future` on behalf of the current call: `tokio::spawn(auth::inherit(future))`.
+pub(in crate::api) fn inherit<F: Future>(future: F) -> impl Future<Output = F::Output> {
+    Captured::current().scope(future)
+}
+
+/// The current call, kept for futures that are created later.
+pub(in crate::api) struct Captured(Option<Context>);
+
+impl Captured {
+    pub fn current() -> Self {
+        Self(context())
+    }
+
+    pub fn scope<F: Future>(&self, future: F) -> impl Future<Output = F::Output> + use<F> {
+        CONTEXT.scope(self.0.clone(), future)
+    }
 }
 
 pub(in crate::api) fn is_administrator() -> bool {
     current().is_some_and(|call| call.rights == Rights::Administrator)
 }
 
-/// Refuses an app that the caller lacks the rule's role for.
+/// Resolves and authorizes a request's `tenant` field. An empty one selects [`Call::tenant`].
+pub(in crate::api) fn tenant(name: &str) -> Result<TenantName, Fault> {
+    let Context { call, store } =
+        context().ok_or_else(|| Fault::Internal("the caller of this request is unknown".into()))?;
+    let tenant = if name.is_empty() { call.tenant.clone() } else { parse_tenant(name)? };
+    call.check_tenant(&tenant)?;
+    if !tenant.is_default() && store.is_some_and(|store| !store.view().state.has_tenant(&tenant)) {
+        return Err(Fault::NotFound(format!("there is no tenant {tenant}: see `nodectl tenant ls`")));
+    }
+    Ok(tenant)
+}
+
+fn parse_tenant(name: &str) -> Result<TenantName, Fault> {
+    TenantName::new(name).map_err(|error| Fault::Invalid(error.to_string()))
+}
+
+/// The tenant that the request metadata names, or else the default of `rights`.
+pub(in crate::api) fn requested_tenant(
+    headers: &http::HeaderMap,
+    rights: &Rights,
+) -> Result<TenantName, Fault> {
+    match headers.get(TENANT_KEY).filter(|name| !name.is_empty()) {
+        Some(name) => parse_tenant(&String::from_utf8_lossy(name.as_bytes())),
+        None => Ok(rights.default_tenant()),
+    }
+}
+
+/// Refuses an app that the caller lacks the rule's role for. The server's own loops have no caller.
 pub(in crate::api) fn check_app(key: &AppKey) -> Result<(), Fault> {
     let Some(call) = current() else { return Ok(()) };
-    let (Requirement::Tenant(role) | Requirement::App(role)) = call.rule.requires else { return Ok(()) };
+    let role = call.required_role();
     if call.rights.allows(&key.tenant, Some(&key.app), role) {
         return Ok(());
     }
     Err(Fault::Denied(format!("{} needs the role {role} for app {}", call.name, key.qualified())))
+}
+
+/// Whether the caller has `role` for `app`, or for the whole tenant if `app` is `None`.
+pub(in crate::api) fn has_role(tenant: &TenantName, app: Option<&AppName>, role: Role) -> bool {
+    current().is_some_and(|call| call.rights.allows(tenant, app, role))
+}
+
+/// Whether a list may show the app to the caller.
+pub(in crate::api) fn sees_app(key: &AppKey) -> bool {
+    has_role(&key.tenant, Some(&key.app), Role::Viewer)
 }

@@ -6,12 +6,17 @@
 mod json;
 mod web;
 
-pub(super) use web::{operator_name, with_web};
+pub(super) use web::with_web;
 
 use super::Api;
+use super::auth::authorizer::Principal;
+use super::auth::{Call, Requirement, Rule};
+use super::listen::Origin;
+use super::middleware::revocation::Lease;
 use crate::mesh::Caller;
 use crate::model::ClusterState;
 use crate::model::cluster::members::{self, TokenKind};
+use crate::model::tenant::rights;
 use crate::pki::{Role, Token};
 use http::request::Parts;
 use http::{Request, Response, header};
@@ -76,13 +81,32 @@ pub(super) fn query(request: &Parts, name: &str) -> Option<String> {
 }
 
 impl Api {
-    /// The caller's name for events, if it is an operator or has a valid token of `kind`.
-    pub(super) async fn authenticate(&self, request: &Parts, kind: TokenKind) -> Option<String> {
-        if caller_role(request) == Some(Role::Operator) {
-            return Some(self.by());
+    /// The call of a login, or of a valid token of `kind`. The handler must check its rights. The
+    /// bodies of the request and its response fail if those are revoked.
+    pub(super) async fn authenticate(&self, request: &Parts, kind: TokenKind) -> Option<Call> {
+        let (method, rule) = match kind {
+            TokenKind::Push => ("Http/Push", Rule::write(Requirement::App(rights::Role::Deployer))),
+            _ => ("Http/Metrics", Rule::read(Requirement::Administrator)),
+        };
+        let origin = Origin::of(&request.extensions);
+        let principal = if caller_role(request).is_some_and(Role::is_login) {
+            Principal::Connection(origin.caller)
+        } else {
+            // Docker and git first try without credentials, which is not worth an audit entry.
+            let token = presented_token(header_text(request, header::AUTHORIZATION)?)?;
+            let Some(known) = self.verify_token(&token, kind).await else {
+                let reason = format!("not a valid {} token", kind.as_str());
+                self.audit.record_refusal(&Call::anonymous(origin, method), "", &reason);
+                return None;
+            };
+            Principal::Token(known)
+        };
+        let authorizer = self.authorizer();
+        let call = authorizer.call(&principal, origin, &request.headers, method, rule).await.ok()??;
+        if let Some(lease) = request.extensions.get::<Lease>() {
+            lease.start(authorizer, principal, call.rights.clone());
         }
-        let token = presented_token(header_text(request, header::AUTHORIZATION)?)?;
-        self.verify_token(&token, kind).await.map(|known| format!("token {}", known.id))
+        Some(call)
     }
 
     /// The cluster's record of `token`, if it is a valid token of `kind`.

@@ -1,103 +1,24 @@
-//! The API authorization table. Calls that are not listed are denied.
+//! Checks every call against its rule before the handler runs, and passes it to the audit log.
 
+use super::revocation::{Lease, revoked};
+use crate::api::auth::authorizer::{Authorizer, Principal};
+use crate::api::auth::table::{self, CallerKind, allowed};
+use crate::api::auth::{self, Call, Rule};
+use crate::api::listen::Origin;
+use crate::api::{CALLER, Store};
 use crate::mesh::Caller;
-use crate::pki::Role;
 use crate::proto::raw::STALE_KEY;
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 use http::{Request, Response};
 use std::convert::Infallible;
-use std::future::Future;
-use std::pin::Pin;
+use std::net::IpAddr;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use tonic::Status;
 use tonic::body::Body;
 use tonic::service::Routes;
-use tower::{Layer, Service};
-
-/// A kind of caller, as the table tells them apart.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum CallerKind {
-    /// Root on a server, through the Unix socket.
-    Local,
-    Operator,
-    Server,
-    Worker,
-    /// A node's proxy.
-    Proxy,
-    /// A member whose certificate has expired.
-    Expired,
-    /// No certificate.
-    Stranger,
-}
-
-impl CallerKind {
-    pub const ALL: [CallerKind; 7] = [
-        CallerKind::Local,
-        CallerKind::Operator,
-        CallerKind::Server,
-        CallerKind::Worker,
-        CallerKind::Proxy,
-        CallerKind::Expired,
-        CallerKind::Stranger,
-    ];
-
-    fn of(caller: &Caller) -> CallerKind {
-        match caller {
-            Caller::Local => CallerKind::Local,
-            Caller::Stranger => CallerKind::Stranger,
-            Caller::Member(peer) if peer.expired => CallerKind::Expired,
-            Caller::Member(peer) => match peer.identity.role {
-                Role::Operator => CallerKind::Operator,
-                Role::Server => CallerKind::Server,
-                Role::Worker => CallerKind::Worker,
-                Role::Proxy => CallerKind::Proxy,
-            },
-        }
-    }
-}
-
-const PEOPLE: &[CallerKind] = &[CallerKind::Local, CallerKind::Operator];
-const SERVERS: &[CallerKind] = &[CallerKind::Server];
-const NODES: &[CallerKind] = &[CallerKind::Server, CallerKind::Worker];
-
-/// Who may call `service` and its `method`.
-pub fn allowed(service: &str, method: &str) -> &'static [CallerKind] {
-    match (service, method) {
-        ("nodectl.v1.Apps" | "nodectl.v1.Instances" | "nodectl.v1.Images", _)
-        | ("nodectl.v1.Nodes" | "nodectl.v1.Cluster" | "nodectl.v1.Events" | "nodectl.v1.Tokens", _)
-        | ("nodectl.v1.Volumes" | "nodectl.v1.Config" | "nodectl.v1.Secrets", _)
-        | ("nodectl.v1.Registry", _)
-        | ("nodectl.v1.Ingress" | "nodectl.v1.SshKeys", _)
-        | ("nodectl.v1.Routing", _)
-        | ("grpc.health.v1.Health", _)
-        | ("grpc.reflection.v1.ServerReflection" | "grpc.reflection.v1alpha.ServerReflection", _) => PEOPLE,
-        ("nodectl.v1.Access", "Join" | "Login") => &[CallerKind::Stranger],
-        ("nodectl.v1.Access", "Renew") => {
-            &[CallerKind::Operator, CallerKind::Server, CallerKind::Worker, CallerKind::Expired]
-        }
-        ("nodectl.v1.Upgrades", "Upload" | "Stage" | "Activate" | "Status") => {
-            &[CallerKind::Local, CallerKind::Operator, CallerKind::Server]
-        }
-        ("nodectl.v1.VolumeData" | "nodectl.v1.Rebalancer", _) => PEOPLE,
-        // Servers forward these calls to the one that runs the task.
-        ("nodectl.v1.Tasks", _) => &[CallerKind::Local, CallerKind::Operator, CallerKind::Server],
-        ("nodectl.v1.Jobs" | "nodectl.v1.Uptests" | "nodectl.v1.Usage" | "nodectl.v1.Alerts", _) => PEOPLE,
-        ("nodectl.v1.Raft", _) => SERVERS,
-        // What a node has: logs, commands in its instances.
-        ("nodectl.v1.Machine", _) => SERVERS,
-        ("nodectl.v1.Agents", "Ages") => SERVERS,
-        ("nodectl.v1.Agents", _) => NODES,
-        ("nodectl.v1.Blobs", "Has" | "Fetch") => NODES,
-        ("nodectl.v1.Blobs", _) => SERVERS,
-        _ => &[],
-    }
-}
-
-/// Whether a public method changes nothing, so that it may read stale state and be called with GET.
-pub(in crate::api) fn is_read_only(method: &str) -> bool {
-    const READS: &str = "AccessLog Compare Current Explain Get GetOptions History Inspect Logs Metrics \
-        Releases Show Simulate Status Watch WatchDeployment Why";
-    method.starts_with("List") || READS.split(' ').any(|read| read == method)
-}
+use tower::{Layer, Service, ServiceExt};
 
 tokio::task_local! {
     static ALLOWS_STALE: bool;
@@ -125,60 +46,194 @@ pub fn is_to_a_stranger(refusal: &Status) -> bool {
     refusal.metadata().contains_key(STRANGER)
 }
 
-/// Refuses calls that the table does not allow, before anything of them is read. `None`: the
-/// caller is in each request, since its connection says who it is.
-#[derive(Clone, Debug)]
-pub struct AccessLayer(pub Option<Caller>);
+#[derive(Clone)]
+pub(in crate::api) struct AccessLayer {
+    /// Without one, members of tenants are denied and nothing is audited.
+    authorizer: Option<Authorizer>,
+    /// The origin of every request, if connections do not provide one.
+    origin: Option<Origin>,
+    /// The sender of every request, which can then call only public RPCs.
+    principal: Option<Principal>,
+}
 
-#[derive(Clone, Debug)]
-pub struct Access<S> {
+impl AccessLayer {
+    pub fn new(authorizer: Option<Authorizer>, origin: Option<Origin>) -> Self {
+        Self { authorizer, origin, principal: None }
+    }
+
+    /// A layer for the calls of `principal`, which was authenticated elsewhere.
+    pub fn acting_as(authorizer: Authorizer, principal: Principal, source: Option<IpAddr>) -> Self {
+        let origin = Origin { caller: principal.caller(authorizer.store.view().state.cluster_id), source };
+        Self { authorizer: Some(authorizer), origin: Some(origin), principal: Some(principal) }
+    }
+}
+
+#[derive(Clone)]
+pub(in crate::api) struct Access<S> {
     inner: S,
-    everyone: Option<Caller>,
+    layer: AccessLayer,
 }
 
 impl<S> Layer<S> for AccessLayer {
     type Service = Access<S>;
     fn layer(&self, inner: S) -> Access<S> {
-        Access { inner, everyone: self.0 }
+        Access { inner, layer: self.clone() }
     }
 }
 
 impl Service<Request<Body>> for Access<Routes> {
     type Response = Response<Body>;
     type Error = Infallible;
-    type Future = Pin<Box<dyn Future<Output = Result<Self::Response, Self::Error>> + Send>>;
+    type Future = BoxFuture<'static, Result<Self::Response, Self::Error>>;
 
-    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
-        Service::<Request<Body>>::poll_ready(&mut self.inner, cx)
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
+        Poll::Ready(Ok(()))
     }
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
-        let caller = self.everyone.or_else(|| request.extensions().get::<Caller>().copied());
-        // A connection without a caller is a fault of ours: it may do nothing.
-        let caller = caller.unwrap_or(Caller::Stranger);
-        let path = request.uri().path();
-        // Not gRPC: it has an answer of its own for those who may not.
-        if crate::api::http::is_mounted(path) {
-            // The JSON API and the dashboard call the services, some of which are added after them.
-            request.extensions_mut().insert(self.inner.clone());
-            request.extensions_mut().insert(caller);
-            return Box::pin(crate::api::CALLER.scope(caller, self.inner.call(request)));
-        }
-        let mut parts = path.trim_start_matches('/').split('/');
-        let (service, method) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
-        if !allowed(service, method).contains(&CallerKind::of(&caller)) {
-            let status = match caller {
-                Caller::Stranger => stranger(),
-                Caller::Member(peer) if peer.expired => {
-                    Status::unauthenticated("your certificate has expired: log in again, with a new token")
-                }
-                caller => Status::permission_denied(format!("{caller} may not call {service}/{method}")),
-            };
-            return Box::pin(async move { Ok(status.into_http()) });
-        }
-        let is_stale =
-            request.headers().get(STALE_KEY).is_some_and(|value| value == "true") && is_read_only(method);
-        request.extensions_mut().insert(caller);
-        Box::pin(crate::api::CALLER.scope(caller, ALLOWS_STALE.scope(is_stale, self.inner.call(request))))
+        let origin = self.layer.origin.unwrap_or_else(|| Origin::of(request.extensions()));
+        request.extensions_mut().insert(origin);
+        request.extensions_mut().insert(origin.caller);
+        let AccessLayer { authorizer, principal, .. } = self.layer.clone();
+        let gate = Gate { routes: self.inner.clone(), authorizer, origin, principal };
+        Box::pin(CALLER.scope(origin.caller, async move {
+            if gate.principal.is_none() && crate::api::http::is_mounted(request.uri().path()) {
+                return Ok(gate.handle_http(request).await);
+            }
+            Ok(gate.handle_grpc(request).await.unwrap_or_else(Status::into_http))
+        }))
     }
+}
+
+/// The access check of one request.
+struct Gate {
+    routes: Routes,
+    authorizer: Option<Authorizer>,
+    origin: Origin,
+    principal: Option<Principal>,
+}
+
+impl Gate {
+    /// Plain HTTP endpoints authenticate for themselves.
+    async fn handle_http(self, mut request: Request<Body>) -> Response<Body> {
+        let lease = Lease::default();
+        // The JSON API and the dashboard call the services, some of which are added after them.
+        request.extensions_mut().insert(self.routes.clone());
+        request.extensions_mut().insert(lease.clone());
+        dispatch(self.routes, request.map(|body| lease.guard(body))).await.map(|body| lease.guard(body))
+    }
+
+    async fn handle_grpc(self, request: Request<Body>) -> Result<Response<Body>, Status> {
+        let uri = request.uri().clone();
+        let (service, method) = uri.path().trim_start_matches('/').split_once('/').unwrap_or_default();
+        let name = || format!("{}/{method}", table::short_name(service));
+        let kind = CallerKind::of(&self.origin.caller);
+        let is_allowed = allowed(service, method).contains(&kind);
+        let Some(rule) = table::rule(service, method) else {
+            if !is_allowed || self.principal.is_some() {
+                return Err(self.refuse_unlisted(service, method));
+            }
+            // A stranger can only log in or join. All else here is traffic between nodes.
+            let call = (kind == CallerKind::Stranger).then(|| Call::anonymous(self.origin, &name()));
+            return Ok(match self.authorizer.zip(call) {
+                Some((authorizer, call)) => audited(&authorizer, self.routes, call, request).await,
+                None => dispatch(self.routes, request).await,
+            });
+        };
+        let has_rights = matches!(kind, CallerKind::Local | CallerKind::Operator | CallerKind::User)
+            || matches!(self.principal, Some(Principal::Delegate(_)));
+        match self.authorizer.clone() {
+            Some(authorizer) if has_rights => self.authorize(authorizer, &name(), rule, request).await,
+            _ if is_allowed && kind != CallerKind::User => {
+                let call = Call::trusted(self.origin, request.headers(), &name(), rule)?;
+                Ok(dispatch_as(self.routes, Arc::new(call), None, request).await)
+            }
+            _ => Err(self.record(&name(), refusal(self.origin.caller, service, method))),
+        }
+    }
+
+    /// Handles a public RPC for a login, a token or the Unix socket.
+    async fn authorize(
+        self,
+        authorizer: Authorizer,
+        method: &str,
+        rule: Rule,
+        request: Request<Body>,
+    ) -> Result<Response<Body>, Status> {
+        let (parts, body) = request.into_parts();
+        let principal = self.principal.clone().unwrap_or(Principal::Connection(self.origin.caller));
+        let call = authorizer.call(&principal, self.origin, &parts.headers, method, rule).await?;
+        let call = call.ok_or_else(|| self.record(method, revoked()))?;
+        if let Err(fault) = call.check_rule() {
+            authorizer.audit.record_refusal(&call, "", &fault.to_string());
+            return Err(fault.into());
+        }
+        if call.caller == Caller::Local {
+            return Ok(audited(&authorizer, self.routes, call, Request::from_parts(parts, body)).await);
+        }
+        let lease = Lease::default();
+        lease.start(authorizer.clone(), principal, call.rights.clone());
+        // A client that stops reading stops the checks of the replies, but could still send input.
+        let request = Request::from_parts(parts, lease.guard(body));
+        Ok(audited(&authorizer, self.routes, call, request).await.map(|body| lease.guard_replies(body)))
+    }
+
+    /// Newer clients and nodes detect a missing method by its status.
+    fn refuse_unlisted(&self, service: &str, method: &str) -> Status {
+        let kind = CallerKind::of(&self.origin.caller);
+        let may_use_service = table::methods(service).any(|known| allowed(service, known).contains(&kind));
+        if may_use_service && table::methods(service).all(|known| known != method) {
+            return Status::unimplemented(format!("this server has no method {service}/{method}"));
+        }
+        refusal(self.origin.caller, service, method)
+    }
+
+    fn record(&self, method: &str, refusal: Status) -> Status {
+        if let Some(authorizer) = &self.authorizer {
+            authorizer.audit.record_refusal(&Call::anonymous(self.origin, method), "", refusal.message());
+        }
+        refusal
+    }
+}
+
+fn refusal(caller: Caller, service: &str, method: &str) -> Status {
+    match caller {
+        Caller::Stranger => stranger(),
+        Caller::Member(peer) if peer.expired => {
+            Status::unauthenticated("your certificate has expired: log in again, with a new token")
+        }
+        caller => Status::permission_denied(format!("{caller} may not call {service}/{method}")),
+    }
+}
+
+async fn audited(
+    authorizer: &Authorizer,
+    routes: Routes,
+    call: Call,
+    request: Request<Body>,
+) -> Response<Body> {
+    let (call, store) = (Arc::new(call), authorizer.store.clone());
+    let handled = call.clone();
+    let handle = move |request: Request<Body>| dispatch_as(routes, handled, Some(store), request).boxed();
+    authorizer.audit.observe(&call, request, Box::new(handle)).await
+}
+
+async fn dispatch_as(
+    routes: Routes,
+    call: Arc<Call>,
+    store: Option<Arc<dyn Store>>,
+    request: Request<Body>,
+) -> Response<Body> {
+    let is_stale =
+        call.rule.is_read_only && request.headers().get(STALE_KEY).is_some_and(|value| value == "true");
+    let caller = call.caller;
+    let handler = auth::scope_with(call, store, ALLOWS_STALE.scope(is_stale, dispatch(routes, request)));
+    CALLER.scope(caller, handler).await
+}
+
+fn dispatch(routes: Routes, request: Request<Body>) -> BoxFuture<'static, Response<Body>> {
+    Box::pin(async move {
+        let Ok(response) = routes.oneshot(request).await;
+        response
+    })
 }

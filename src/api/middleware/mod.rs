@@ -2,3 +2,4 @@
 
 pub(super) mod access;
 pub(super) mod panics;
+pub(super) mod revocation;

@@ -38,7 +38,7 @@ pub(in crate::api) fn with_git(routes: Routes, api: Api) -> Routes {
 
 impl Api {
     async fn receive_push(&self, request: &Parts, body: Body) -> Result<http::Response<Body>, Refusal> {
-        let Some(by) = self.authenticate(request, TokenKind::Push).await else {
+        let Some(by) = self.authenticate(request, TokenKind::Push).await.map(|call| call.name) else {
             return Err((
                 StatusCode::UNAUTHORIZED,
                 "use a token from `nodectl token create --kind push` as the password".into(),

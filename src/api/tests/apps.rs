@@ -138,8 +138,8 @@ async fn an_image_that_cannot_be_deployed_says_why_and_what_to_do() {
         ),
         (
             v1::DeployRequest { tenant: "acme".into(), ..image("shop", "", None) },
-            Code::InvalidArgument,
-            "tenants are not supported yet: omit the tenant \"acme\"",
+            Code::NotFound,
+            "there is no tenant acme: see `nodectl tenant ls`",
         ),
     ] {
         let status = world.apps().deploy(request).await.expect_err(message);

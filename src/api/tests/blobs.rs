@@ -1,6 +1,7 @@
 //! Blobs between nodes over TLS, with real stores: what a server may fetch, what a worker may,
 //! and keeping an image when told to.
 
+use crate::api::listen::Connection;
 use crate::api::middleware::access::AccessLayer;
 use crate::api::{Blobs, Freed, HostError, ImageKeeper, Keeping, RemoteBlobs};
 use crate::clock;
@@ -8,6 +9,7 @@ use crate::images::{Limits, Peer, Store};
 use crate::mesh::{Caller, ConnectionRegistry, Dialer, Entry, Timing, accept};
 use crate::model::ids::{Digest, NodeId};
 use crate::pki::{Authority, Identity, Role, Rotating, SHORT_LIVED};
+use futures_util::TryStreamExt;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read, Write};
 use std::path::Path;
@@ -114,9 +116,9 @@ impl World {
             accept(listener, &credentials, ConnectionRegistry::default(), everybody, None, self.stop.clone());
         let service = Blobs::server(store.clone(), keeper.clone());
         let serving = Server::builder()
-            .layer(AccessLayer(None))
+            .layer(AccessLayer::new(None, None))
             .add_service(service)
-            .serve_with_incoming_shutdown(incoming, self.stop.clone().cancelled_owned());
+            .serve_with_incoming_shutdown(incoming.map_ok(Connection), self.stop.clone().cancelled_owned());
         tokio::spawn(serving);
         (address, keeper)
     }

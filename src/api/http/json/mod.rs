@@ -6,14 +6,15 @@ mod response;
 
 use super::web::Principal;
 use super::{header_text, mount, presented_token};
-use crate::api::middleware::access::is_read_only;
+use crate::api::auth::{Call, table};
+use crate::api::listen::Origin;
 use crate::api::{Api, PUBLIC_SERVICES};
 use crate::mesh::Caller;
-use crate::proto::raw::STALE_KEY;
+use crate::proto::raw::{STALE_KEY, TENANT_KEY};
 use http::request::Parts;
 use http::{Method, Response, StatusCode, header};
 use prost::Message;
-use prost_reflect::{DescriptorPool, MethodDescriptor, ServiceDescriptor};
+use prost_reflect::{DescriptorPool, DynamicMessage, MethodDescriptor, ServiceDescriptor};
 use response::{Error, Framing};
 use std::sync::LazyLock;
 use tonic::body::Body;
@@ -42,17 +43,26 @@ impl Api {
             static DOCUMENT: LazyLock<String> = LazyLock::new(|| openapi::document().to_string());
             return Ok(response::json(StatusCode::OK, DOCUMENT.clone()));
         }
-        let principal = self.principal(&request).await?;
-        let method = find_method(path)?;
+        let found = find_method(path);
+        let name = found.as_ref().map_or_else(
+            |_| "Http/Json".to_owned(),
+            |method| format!("{}/{}", method.parent_service().name(), method.name()),
+        );
+        let principal = self.principal(&request).await.inspect_err(|refusal| {
+            let call = Call::anonymous(Origin::of(&request.extensions), &name);
+            self.audit.record_refusal(&call, "", refusal.message());
+        })?;
+        let method = found?;
+        let is_read_only = table::is_read_only(method.parent_service().full_name(), method.name());
         let mut messages = match request.method {
             Method::POST if request.uri.query().is_some_and(|query| !query.is_empty()) => {
                 return Err(Error::invalid("a POST takes its fields from the JSON body, not from the query"));
             }
             Method::POST => request::from_body(&method, &request::read_body(body).await?)?,
-            Method::GET if is_read_only(method.name()) => {
+            Method::GET if is_read_only => {
                 vec![request::from_query(&method.input(), request.uri.query().unwrap_or_default())?]
             }
-            _ => return Err(Error::method_not_allowed(is_read_only(method.name()))),
+            _ => return Err(Error::method_not_allowed(is_read_only)),
         };
         if let Some(id) = request.headers.get("last-event-id") {
             request::resume(&mut messages[0], id.to_str().unwrap_or("?"))?;
@@ -62,8 +72,8 @@ impl Api {
         let framing = Framing::choose(header_text(&request, header::ACCEPT).unwrap_or_default(), follows);
         let is_stale = request.headers.get(STALE_KEY).is_some_and(|value| value == "true");
         let encoded = messages.iter().map(|message| message.encode_to_vec().into()).collect();
-        let name = format!("{}/{}", method.parent_service().name(), method.name());
-        let mut replies = self.client_for(principal, &request).call(&name, encoded, is_stale).await?;
+        let client = self.client_for(principal, &request).with_tenant(&tenant_of(&request, &messages[0]));
+        let mut replies = client.call(&name, encoded, is_stale).await?;
         if method.is_server_streaming() {
             return Ok(response::stream(method.output(), replies, framing));
         }
@@ -95,6 +105,14 @@ impl Api {
             Some(caller) => Ok(Principal::Connection(*caller)),
         }
     }
+}
+
+/// The message's tenant, or else the header's.
+fn tenant_of(request: &Parts, message: &DynamicMessage) -> String {
+    let field = message.get_field_by_name("tenant");
+    let in_message = field.as_deref().and_then(|value| value.as_str()).filter(|name| !name.is_empty());
+    let in_header = request.headers.get(TENANT_KEY).map(|name| String::from_utf8_lossy(name.as_bytes()));
+    in_message.or(in_header.as_deref()).unwrap_or_default().to_owned()
 }
 
 fn public_services() -> impl Iterator<Item = ServiceDescriptor> {

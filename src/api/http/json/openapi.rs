@@ -1,7 +1,7 @@
 //! Generates the OpenAPI 3.1 document from the proto descriptors and their comments.
 
 use super::{BASE, public_services};
-use crate::api::middleware::access::is_read_only;
+use crate::api::auth::table::is_read_only;
 use prost_reflect::{FieldDescriptor, FileDescriptor, Kind, MessageDescriptor, MethodDescriptor};
 use serde_json::{Map, Value, json};
 
@@ -55,7 +55,7 @@ fn operations(method: &MethodDescriptor, schemas: &mut Schemas) -> Value {
     let mut item = json!({"post": common});
     item["post"]["operationId"] = json!(id);
     item["post"]["requestBody"]["content"][body_type]["schema"] = reference(&method.input(), schemas);
-    if is_read_only(method.name()) {
+    if is_read_only(service.full_name(), method.name()) {
         item["get"] = common;
         item["get"]["operationId"] = json!(id + "_get");
         item["get"]["parameters"] = Value::Array(parameters("", &method.input(), schemas));

@@ -124,7 +124,10 @@ impl Api {
         let secret_hash = hash_of_secret(&message.secret);
         self.check_token(&message.token_id, &secret_hash).await?;
         let operator = clock::random_u128();
-        let identity = Identity { cluster: self.cluster_id(), role: Role::Operator, id: operator };
+        let state = self.store.view().state;
+        let is_cluster_wide = state.tokens.get(&message.token_id).is_some_and(|token| token.grant.is_none());
+        let role = if is_cluster_wide { Role::Operator } else { Role::User };
+        let identity = Identity { cluster: self.cluster_id(), role, id: operator };
         let certificate = gate
             .authority
             .issue(&message.certificate_request, identity, self.store.now(), gate.operator_life)
@@ -153,10 +156,10 @@ impl Api {
             ));
         }
         let (role, life) = match who.role {
-            Role::Operator if message.proxy => {
+            Role::Operator | Role::User if message.proxy => {
                 return Err(Fault::Denied("an operator has no proxy".into()));
             }
-            Role::Operator => (Role::Operator, gate.operator_life),
+            Role::Operator | Role::User => (who.role, gate.operator_life),
             _ if message.proxy => (Role::Proxy, gate.node_life),
             role => (role, gate.node_life),
         };
@@ -182,7 +185,7 @@ pub fn is_member(state: &ClusterState, who: &Identity) -> bool {
         return false;
     }
     match who.role {
-        Role::Operator => state.operators.contains_key(&who.id),
+        Role::Operator | Role::User => state.operators.contains_key(&who.id),
         Role::Server => state.nodes.get(&NodeId(who.id)).is_some_and(|node| node.raft_id.is_some()),
         Role::Worker | Role::Proxy => state.nodes.contains_key(&NodeId(who.id)),
     }

@@ -33,11 +33,15 @@ impl Api {
         if !matches!(request.method, Method::GET | Method::HEAD) {
             return plain(StatusCode::METHOD_NOT_ALLOWED, "method not allowed: use GET\n".into());
         }
-        if self.authenticate(request, TokenKind::Metrics).await.is_none() {
+        let Some(call) = self.authenticate(request, TokenKind::Metrics).await else {
             let why = "a metrics token is required: create one with `nodectl token create --kind metrics`\n";
             let mut refused = plain(StatusCode::UNAUTHORIZED, why.into());
             refused.headers_mut().insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
             return refused;
+        };
+        if let Err(fault) = call.check_rule() {
+            self.audit.record_refusal(&call, "", &fault.to_string());
+            return plain(StatusCode::FORBIDDEN, format!("{fault}\n"));
         }
         match self.metrics_of(&query(request, "node").unwrap_or_default()).await {
             Ok(text) => {

@@ -86,7 +86,7 @@ impl Registry {
         let by = if is_server {
             Some("server".to_owned())
         } else {
-            self.api.authenticate(request, TokenKind::Push).await
+            self.api.authenticate(request, TokenKind::Push).await.map(|call| call.name)
         };
         let Some(by) = by else {
             let message = "log in with any username and a token from `nodectl token create --kind push`";

@@ -4,10 +4,9 @@
 use super::blocking;
 use crate::api::public::images::{PROGRESS_EVERY, loaded_image};
 use crate::api::stream::Reply;
-use crate::api::{Api, CALLER, Fault, Loaded, Progress, tenant};
+use crate::api::{Api, Fault, Loaded, Progress, auth, tenant};
 use crate::images::name::ImageName;
 use crate::images::{self, Fetched, Imported};
-use crate::mesh::Caller;
 use crate::model::command::ImageRecord;
 use crate::model::ids::{Digest, TenantName};
 use crate::model::{ClusterState, manifest};
@@ -71,9 +70,8 @@ impl Api {
     /// Runs a pull for as long as the returned stream is held.
     pub(super) fn pull_with_progress(&self, request: v1::PullRequest) -> Reply<v1::PullProgress> {
         let (progress, steps) = Progress::new();
-        let (api, caller) = (self.clone(), CALLER.try_with(|caller| *caller).unwrap_or(Caller::Local));
-        let task =
-            tokio::spawn(CALLER.scope(caller, async move { api.handle_pull(request, &progress).await }));
+        let api = self.clone();
+        let task = tokio::spawn(auth::inherit(async move { api.handle_pull(request, &progress).await }));
         let running = Some((AbortOnDropHandle::new(task), steps));
         self.until_stopped(futures_util::stream::unfold(running, |running| async {
             let (mut task, steps) = running?;

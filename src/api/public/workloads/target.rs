@@ -1,6 +1,6 @@
 //! Resolves a target to an app, process or instances, and suggests similar names on a miss.
 
-use crate::api::Fault;
+use crate::api::{Fault, auth};
 use crate::model::ClusterState;
 use crate::model::app::{App, Release};
 use crate::model::ids::{AppKey, AppName, ProcessName, TenantName};
@@ -22,21 +22,32 @@ pub(in crate::api) fn process_name(text: &str) -> Result<ProcessName, Fault> {
     ProcessName::new(text).map_err(|error| Fault::Invalid(error.to_string()))
 }
 
-/// The app of that name.
+/// The app of that name, if the caller may use it.
 pub(in crate::api) fn app<'a>(
     state: &'a ClusterState,
     tenant: &TenantName,
     name: &AppName,
 ) -> Result<&'a Arc<App>, Fault> {
     let key = AppKey { tenant: tenant.clone(), app: name.clone() };
+    auth::check_app(&key)?;
     state.app(&key).ok_or_else(|| no_app(state, tenant, name))
 }
 
+/// The apps of `tenant` that the caller may see.
+pub(in crate::api) fn visible_apps<'a>(
+    state: &'a ClusterState,
+    tenant: &TenantName,
+) -> impl Iterator<Item = &'a Arc<App>> + use<'a> {
+    state.apps_of(tenant).filter(|app| auth::sees_app(&app.key))
+}
+
 pub(in crate::api) fn no_app(state: &ClusterState, tenant: &TenantName, name: &AppName) -> Fault {
-    let names = state.apps.keys().filter(|key| key.tenant == *tenant).map(|key| key.app.as_str());
+    let names = visible_apps(state, tenant).map(|app| app.key.app.as_str());
     let hint = match nearest(name.as_str(), names) {
         Some(near) => format!("did you mean {near}?"),
-        None if state.apps.is_empty() => "no apps exist yet; create one with `nodectl deploy`".into(),
+        None if state.apps_of(tenant).next().is_none() => {
+            "no apps exist yet; create one with `nodectl deploy`".into()
+        }
         None => "see `nodectl app ls`".into(),
     };
     Fault::NotFound(format!("there is no app {name}: {hint}"))

@@ -1,0 +1,171 @@
+//! Finds the name and rights of a caller in the cluster state.
+
+use super::{Call, Credential, Requirement, Rule, requested_tenant};
+use crate::api::listen::Origin;
+use crate::api::public::audit::Recorder;
+use crate::api::{Api, Fault, OPERATOR, Store};
+use crate::mesh::Caller;
+use crate::model::ClusterState;
+use crate::model::cluster::members::Token;
+use crate::model::tenant::rights::Rights;
+use crate::pki::{self, Identity, Peer};
+use http::HeaderMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::Semaphore;
+
+/// Long enough for an election. Without a leader, refusals take this long.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Waits until `store` has every acknowledged change, if a leader answers in time.
+pub(crate) async fn catch_up(store: &dyn Store) {
+    let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, store.read()).await;
+}
+
+/// The credentials of a request.
+#[derive(Clone)]
+pub(in crate::api) enum Principal {
+    /// Identified by the connection: a certificate or the Unix socket.
+    Connection(Caller),
+    /// The holder of a verified token.
+    Token(Arc<Token>),
+    /// A process that acts for a call with its rights, such as the hook of a `git push`.
+    Delegate(Arc<Call>),
+}
+
+/// Gives the access layer the cluster state and the audit log.
+#[derive(Clone)]
+pub(crate) struct Authorizer {
+    pub(in crate::api) store: Arc<dyn Store>,
+    pub(in crate::api) audit: Recorder,
+    /// Limits the reads that refused callers cause.
+    reads: Arc<Semaphore>,
+}
+
+impl Api {
+    pub(in crate::api) fn authorizer(&self) -> Authorizer {
+        Authorizer { store: self.store.clone(), audit: self.audit.clone(), reads: self.strangers.clone() }
+    }
+}
+
+impl Authorizer {
+    /// The call of `principal`, which is not checked against `rule` yet. `None` if the credentials
+    /// are not valid.
+    pub(in crate::api) async fn call(
+        &self,
+        principal: &Principal,
+        origin: Origin,
+        headers: &HeaderMap,
+        method: &str,
+        rule: Rule,
+    ) -> Result<Option<Call>, Fault> {
+        let read = |state: &ClusterState| -> Result<Option<Call>, Fault> {
+            let Some((name, rights)) = self.identify(state, principal) else { return Ok(None) };
+            let tenant = match principal {
+                Principal::Delegate(call) => call.tenant.clone(),
+                _ => requested_tenant(headers, &rights)?,
+            };
+            let (caller, credential) = (principal.caller(state.cluster_id), principal.credential());
+            Ok(Some(Call {
+                caller,
+                credential,
+                name,
+                rights,
+                tenant,
+                method: method.into(),
+                rule,
+                source: origin.source,
+            }))
+        };
+        let state = self.store.view().state;
+        let call = read(&state)?;
+        let passes = |call: &Call| state.has_tenant(&call.tenant) && call.check_tenant(&call.tenant).is_ok();
+        if call.as_ref().is_some_and(passes) {
+            return Ok(call);
+        }
+        // The login, role or tenant may have been created a moment ago on another server.
+        let Ok(_permit) = self.reads.try_acquire() else { return Ok(call) };
+        catch_up(&*self.store).await;
+        read(&self.store.view().state)
+    }
+
+    /// The current rights of `principal`. `None` once it is revoked or has expired.
+    pub(in crate::api) fn rights_of(&self, principal: &Principal) -> Option<Rights> {
+        self.identify(&self.store.view().state, principal).map(|(_, rights)| rights)
+    }
+
+    fn identify(&self, state: &ClusterState, principal: &Principal) -> Option<(String, Rights)> {
+        if let Principal::Delegate(call) = principal {
+            return Some((call.name.clone(), call.rights.clone()));
+        }
+        let credential = principal.credential();
+        let rights = credential.rights(state, self.store.now())?;
+        let identity = principal.caller(state.cluster_id).identity();
+        let exceeds_certificate = identity.is_some_and(|identity| {
+            identity.cluster != state.cluster_id
+                || identity.role == pki::Role::User && rights == Rights::Administrator
+        });
+        let name = match credential {
+            Credential::Login(id) => state.operators.get(&id)?.label(),
+            Credential::Token(id) => format!("token {id}"),
+            Credential::Local | Credential::None => OPERATOR.to_owned(),
+        };
+        (!exceeds_certificate).then_some((name, rights))
+    }
+}
+
+impl Principal {
+    /// The holder of a token has no certificate, so its identity is derived from the token.
+    pub fn caller(&self, cluster: u128) -> Caller {
+        let token = match self {
+            Principal::Connection(caller) => return *caller,
+            Principal::Delegate(call) => return call.caller,
+            Principal::Token(token) => token,
+        };
+        let hash = blake3::hash(token.id.as_bytes());
+        let id = u128::from_be_bytes(*hash.as_bytes().first_chunk().expect("a hash has 32 bytes"));
+        let role = if token.grant.is_some() { pki::Role::User } else { pki::Role::Operator };
+        Caller::Member(Peer { identity: Identity { cluster, role, id }, expired: false })
+    }
+
+    fn credential(&self) -> Credential {
+        match self {
+            Principal::Connection(Caller::Local) => Credential::Local,
+            Principal::Connection(caller) => {
+                let login = caller.identity().filter(|identity| identity.role.is_login());
+                login.map_or(Credential::None, |identity| Credential::Login(identity.id))
+            }
+            Principal::Token(token) => Credential::Token(token.id.clone()),
+            Principal::Delegate(call) => call.credential.clone(),
+        }
+    }
+}
+
+impl Call {
+    /// The call of a caller without rights, for the audit log.
+    pub fn anonymous(origin: Origin, method: &str) -> Self {
+        let name = match origin.caller {
+            Caller::Member(peer) => format!("{} {:032x}", peer.identity.role, peer.identity.id),
+            Caller::Local | Caller::Stranger => "anonymous".to_owned(),
+        };
+        let rights = Rights::Member(Vec::new());
+        Call {
+            caller: origin.caller,
+            credential: Credential::None,
+            name,
+            tenant: rights.default_tenant(),
+            rights,
+            method: method.to_owned(),
+            rule: Rule::write(Requirement::Authenticated),
+            source: origin.source,
+        }
+    }
+
+    /// A call that its certificate alone authorizes: a server's, or an administrator's on a server
+    /// without an authorizer.
+    pub fn trusted(origin: Origin, headers: &HeaderMap, method: &str, rule: Rule) -> Result<Self, Fault> {
+        let rights = Rights::Administrator;
+        let tenant = requested_tenant(headers, &rights)?;
+        Ok(Call { name: OPERATOR.to_owned(), rights, tenant, rule, ..Call::anonymous(origin, method) })
+    }
+}

@@ -1,0 +1,32 @@
+//! Names the login or token behind a call, so that its rights can be read again later.
+
+use crate::model::ClusterState;
+use crate::model::tenant::rights::Rights;
+use crate::model::time::Timestamp;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(in crate::api) enum Credential {
+    /// The caller has no login or token.
+    None,
+    /// The Unix socket.
+    Local,
+    Login(u128),
+    Token(String),
+}
+
+impl Credential {
+    /// `None` once the credential is revoked or has expired.
+    pub fn rights(&self, state: &ClusterState, now: Timestamp) -> Option<Rights> {
+        match self {
+            Credential::None => None,
+            Credential::Local => Some(Rights::Administrator),
+            Credential::Login(id) => {
+                Some(Rights::of_memberships(state.operators.get(id)?.memberships.as_deref()))
+            }
+            Credential::Token(id) => {
+                let token = state.tokens.get(id)?;
+                token.expires_at.is_none_or(|at| at > now).then(|| Rights::of_grant(token.grant.as_ref()))
+            }
+        }
+    }
+}

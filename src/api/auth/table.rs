@@ -1,0 +1,242 @@
+//! The rule of every RPC. An RPC that is not listed is denied.
+
+use super::Requirement::{Administrator, App, Authenticated, Tenant};
+use super::{Rule, Rules};
+use crate::api::public::{audit, network, tenants};
+use crate::mesh::Caller;
+use crate::model::tenant::rights::Role::{Deployer, Owner, Viewer};
+use crate::pki;
+
+const ANY_LOGIN: Rule = Rule::read(Authenticated);
+const VIEW_APP: Rule = Rule::read(App(Viewer));
+const OPERATE_APP: Rule = Rule::write(App(Deployer));
+const VIEW_TENANT: Rule = Rule::read(Tenant(Viewer));
+const OPERATE_TENANT: Rule = Rule::write(Tenant(Deployer));
+const VIEW_ACCESS: Rule = Rule::read(Tenant(Owner));
+const MANAGE_TENANT: Rule = Rule::write(Tenant(Owner));
+const VIEW_CLUSTER: Rule = Rule::read(Administrator);
+const ADMINISTER: Rule = Rule::write(Administrator);
+
+/// Volume exports and backups count as writes, so that they are audited. `Apps/Plan` may pull an image.
+#[rustfmt::skip]
+const PUBLIC: &[(&str, Rules)] = &[
+    ("Apps", &[
+        ("Deploy", OPERATE_APP), ("Plan", OPERATE_APP), ("CancelDeployment", OPERATE_APP),
+        ("Promote", OPERATE_APP), ("Pause", OPERATE_APP), ("Resume", OPERATE_APP),
+        ("SetTraffic", OPERATE_APP), ("Rollback", OPERATE_APP), ("Scale", OPERATE_APP),
+        ("Restart", OPERATE_APP), ("Stop", OPERATE_APP), ("Start", OPERATE_APP), ("Remove", OPERATE_APP),
+        ("WatchDeployment", VIEW_APP), ("Releases", VIEW_APP), ("Compare", VIEW_APP), ("List", VIEW_APP),
+        ("Status", VIEW_APP), ("Why", VIEW_APP),
+    ]),
+    ("Instances", &[
+        ("Logs", VIEW_APP), ("Exec", OPERATE_APP),
+    ]),
+    ("Config", &[
+        ("Change", OPERATE_APP), ("Show", VIEW_APP), ("History", VIEW_APP), ("ListSets", VIEW_TENANT),
+        ("RemoveSet", OPERATE_TENANT),
+    ]),
+    ("Secrets", &[
+        ("Set", OPERATE_TENANT), ("Remove", OPERATE_TENANT), ("List", VIEW_APP), ("RotateKey", ADMINISTER),
+    ]),
+    ("Volumes", &[
+        ("List", VIEW_APP), ("Inspect", VIEW_APP), ("Remove", OPERATE_APP),
+    ]),
+    ("VolumeData", &[
+        ("Export", OPERATE_APP), ("Import", OPERATE_APP), ("Move", ADMINISTER),
+    ]),
+    ("Jobs", &[
+        ("List", VIEW_APP), ("History", VIEW_APP), ("Run", OPERATE_APP), ("Stop", OPERATE_APP),
+    ]),
+    ("Uptests", &[
+        ("Get", VIEW_APP), ("Run", OPERATE_APP),
+    ]),
+    ("Events", &[
+        ("Watch", VIEW_APP),
+    ]),
+    ("Tasks", &[
+        ("Start", OPERATE_APP), ("Cancel", OPERATE_APP), ("List", VIEW_APP), ("Logs", VIEW_APP),
+        ("PruneCache", OPERATE_APP),
+    ]),
+    ("Images", &[
+        ("Load", OPERATE_APP), ("BuildStatic", OPERATE_APP), ("List", VIEW_APP), ("Inspect", VIEW_APP),
+        ("Remove", OPERATE_APP), ("Gc", ADMINISTER),
+    ]),
+    ("Registry", &[
+        ("Pull", OPERATE_APP), ("Save", VIEW_APP), ("Login", MANAGE_TENANT),
+        ("Logout", MANAGE_TENANT), ("List", VIEW_TENANT), ("Configure", ADMINISTER),
+    ]),
+    ("Routing", &[
+        ("List", VIEW_APP), ("Explain", VIEW_APP), ("AccessLog", VIEW_APP),
+    ]),
+    ("Ingress", &[
+        ("AddCertificate", MANAGE_TENANT), ("RemoveCertificate", MANAGE_TENANT),
+        ("RenewCertificate", MANAGE_TENANT), ("ListCertificates", VIEW_TENANT),
+        ("GetOptions", VIEW_CLUSTER), ("SetOptions", ADMINISTER),
+    ]),
+    ("Usage", &[
+        ("Current", VIEW_APP), ("History", VIEW_APP),
+    ]),
+    ("Alerts", &[
+        ("List", VIEW_APP), ("Silence", OPERATE_APP), ("Unsilence", OPERATE_APP),
+        ("ListReceivers", VIEW_CLUSTER), ("SetReceiver", ADMINISTER), ("RemoveReceiver", ADMINISTER),
+        ("TestReceiver", ADMINISTER),
+    ]),
+    ("Tokens", &[
+        ("Create", MANAGE_TENANT), ("Revoke", MANAGE_TENANT), ("List", VIEW_ACCESS),
+    ]),
+    ("SshKeys", &[
+        ("Add", OPERATE_APP), ("Remove", OPERATE_APP), ("List", VIEW_APP),
+    ]),
+    ("Nodes", &[
+        ("List", VIEW_CLUSTER), ("SetMode", ADMINISTER), ("Label", ADMINISTER), ("Remove", ADMINISTER),
+    ]),
+    ("Cluster", &[
+        ("Status", ANY_LOGIN), ("Simulate", VIEW_CLUSTER), ("Metrics", VIEW_CLUSTER),
+        ("Backup", ADMINISTER), ("SetRecoveryKey", ADMINISTER),
+    ]),
+    ("Rebalancer", &[
+        ("Step", ADMINISTER), ("Configure", ADMINISTER),
+    ]),
+    ("Upgrades", &[
+        ("Upload", ADMINISTER), ("Stage", ADMINISTER), ("Activate", ADMINISTER), ("Status", VIEW_CLUSTER),
+    ]),
+    ("Tenants", tenants::RULES),
+    ("Network", network::RULES),
+    ("Audit", audit::RULES),
+    ("grpc.health.v1.Health", &[("Check", ANY_LOGIN), ("Watch", ANY_LOGIN)]),
+    ("grpc.reflection.v1.ServerReflection", &[("ServerReflectionInfo", ANY_LOGIN)]),
+    ("grpc.reflection.v1alpha.ServerReflection", &[("ServerReflectionInfo", ANY_LOGIN)]),
+];
+
+/// Public RPCs that a server forwards to another node after it has authorized them.
+const FORWARDED: &[(&str, &[&str])] = &[
+    ("Tasks", &["Start", "Logs", "Cancel", "PruneCache"]),
+    ("Upgrades", &["Upload", "Stage", "Activate", "Status"]),
+];
+
+type Callers = &'static [CallerKind];
+
+const STRANGERS: Callers = &[CallerKind::Stranger];
+const SERVERS: Callers = &[CallerKind::Server];
+const NODES: Callers = &[CallerKind::Server, CallerKind::Worker];
+const CERTIFICATE_HOLDERS: Callers =
+    &[CallerKind::Operator, CallerKind::User, CallerKind::Server, CallerKind::Worker, CallerKind::Expired];
+
+/// The RPCs of enrolment and between nodes, which depend only on the caller's certificate.
+#[rustfmt::skip]
+const INTERNAL: &[(&str, &[(&str, Callers)])] = &[
+    ("Access", &[
+        ("Join", STRANGERS), ("Login", STRANGERS), ("Renew", CERTIFICATE_HOLDERS),
+    ]),
+    ("Raft", &[
+        ("Append", SERVERS), ("Vote", SERVERS), ("Snapshot", SERVERS), ("TransferLeader", SERVERS),
+        ("Propose", SERVERS), ("ReadIndex", SERVERS),
+    ]),
+    ("Machine", &[
+        ("KeptLogs", SERVERS), ("Log", SERVERS), ("Exec", SERVERS), ("RunUptests", SERVERS),
+        ("RunTask", SERVERS), ("TaskLog", SERVERS), ("SweepTasks", SERVERS), ("VolumeUsage", SERVERS),
+        ("Metrics", SERVERS), ("AccessLog", SERVERS), ("ProbePort", SERVERS), ("ExportVolume", SERVERS),
+        ("StageVolume", SERVERS),
+    ]),
+    ("Agents", &[
+        ("Heartbeat", NODES), ("Register", NODES), ("Report", NODES), ("Project", NODES),
+        ("Confirm", NODES), ("Claim", NODES), ("ReportDuplicate", NODES), ("Membership", NODES),
+        ("ReportFindings", NODES), ("ReportUsage", NODES), ("Wake", NODES), ("Ages", SERVERS),
+    ]),
+    ("Blobs", &[
+        ("Has", NODES), ("Fetch", NODES), ("Keep", SERVERS), ("Collect", SERVERS),
+    ]),
+];
+
+/// A kind of caller, as the table tells them apart.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum CallerKind {
+    /// Root on a server, through the Unix socket.
+    Local,
+    Operator,
+    Server,
+    Worker,
+    /// A node's proxy.
+    Proxy,
+    /// A member whose certificate has expired.
+    Expired,
+    /// No certificate.
+    Stranger,
+    /// A member of tenants. Its roles decide the rest.
+    User,
+}
+
+impl CallerKind {
+    pub const ALL: [CallerKind; 8] = [
+        CallerKind::Local,
+        CallerKind::Operator,
+        CallerKind::Server,
+        CallerKind::Worker,
+        CallerKind::Proxy,
+        CallerKind::Expired,
+        CallerKind::Stranger,
+        CallerKind::User,
+    ];
+
+    pub(in crate::api) fn of(caller: &Caller) -> CallerKind {
+        match caller {
+            Caller::Local => CallerKind::Local,
+            Caller::Stranger => CallerKind::Stranger,
+            Caller::Member(peer) if peer.expired => CallerKind::Expired,
+            Caller::Member(peer) => match peer.identity.role {
+                pki::Role::Operator => CallerKind::Operator,
+                pki::Role::User => CallerKind::User,
+                pki::Role::Server => CallerKind::Server,
+                pki::Role::Worker => CallerKind::Worker,
+                pki::Role::Proxy => CallerKind::Proxy,
+            },
+        }
+    }
+}
+
+/// The kinds of caller that may call `method` of `service`, such as `nodectl.v1.Apps`.
+pub fn allowed(service: &str, method: &str) -> &'static [CallerKind] {
+    use CallerKind::{Local, Operator, Server, User};
+    let Some(rule) = rule(service, method) else {
+        return find(INTERNAL, service, method).unwrap_or_default();
+    };
+    match (rule.requires == Administrator, entries(FORWARDED, service).contains(&method)) {
+        (true, false) => &[Local, Operator],
+        (true, true) => &[Local, Operator, Server],
+        (false, false) => &[Local, Operator, User],
+        (false, true) => &[Local, Operator, User, Server],
+    }
+}
+
+/// The rule of a public RPC.
+pub(in crate::api) fn rule(service: &str, method: &str) -> Option<Rule> {
+    find(PUBLIC, service, method)
+}
+
+pub(in crate::api) fn is_read_only(service: &str, method: &str) -> bool {
+    rule(service, method).is_some_and(|rule| rule.is_read_only)
+}
+
+/// The names of the methods of `service` that have a rule.
+pub(in crate::api) fn methods(service: &str) -> impl Iterator<Item = &'static str> + use<> {
+    let public = entries(PUBLIC, service).iter().map(|entry| entry.0);
+    public.chain(entries(INTERNAL, service).iter().map(|entry| entry.0))
+}
+
+/// `Apps` for `nodectl.v1.Apps`. Services of other packages keep their full names.
+pub(in crate::api) fn short_name(service: &str) -> &str {
+    service.strip_prefix("nodectl.v1.").unwrap_or(service)
+}
+
+fn find<T: Copy + 'static>(
+    table: &[(&str, &'static [(&'static str, T)])],
+    service: &str,
+    method: &str,
+) -> Option<T> {
+    entries(table, service).iter().find(|entry| entry.0 == method).map(|entry| entry.1)
+}
+
+fn entries<T: 'static>(table: &[(&str, &'static [T])], service: &str) -> &'static [T] {
+    let service = short_name(service);
+    table.iter().find(|row| row.0 == service).map(|row| row.1).unwrap_or_default()
+}

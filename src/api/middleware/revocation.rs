@@ -1,0 +1,126 @@
+//! Ends the request and response bodies of a call whose caller loses its rights.
+
+use crate::api::auth::authorizer::{Authorizer, Principal};
+use crate::model::tenant::rights::Rights;
+use bytes::Bytes;
+use http::HeaderMap;
+use http_body::{Frame, SizeHint};
+use std::pin::Pin;
+use std::sync::{Arc, OnceLock};
+use std::task::{Context, Poll};
+use std::time::Duration;
+use tokio::time::Sleep;
+use tonic::Status;
+use tonic::body::Body;
+
+/// The time by which an idle stream can outlive its credentials.
+const RECHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The rights with which a call started. A plain HTTP request has an empty lease as an extension
+/// until its handler authenticates it.
+#[derive(Clone, Default)]
+pub(in crate::api) struct Lease(Arc<OnceLock<(Authorizer, Principal, Rights)>>);
+
+impl Lease {
+    pub fn start(&self, authorizer: Authorizer, principal: Principal, rights: Rights) {
+        self.0.get_or_init(|| (authorizer, principal, rights));
+    }
+
+    /// `body`, which fails after a revocation.
+    pub fn guard(&self, body: Body) -> Body {
+        self.wrap(body, false)
+    }
+
+    /// The body of a gRPC response, which ends with an error status after a revocation.
+    pub fn guard_replies(&self, body: Body) -> Body {
+        self.wrap(body, true)
+    }
+
+    fn wrap(&self, body: Body, has_trailers: bool) -> Body {
+        Body::new(Guarded {
+            body: Some(body),
+            lease: self.clone(),
+            has_trailers,
+            has_data: false,
+            timer: None,
+        })
+    }
+
+    fn check(&self) -> Result<(), Status> {
+        let Some((authorizer, principal, before)) = self.0.get() else { return Ok(()) };
+        let now = authorizer.rights_of(principal).ok_or_else(revoked)?;
+        let is_kept = match before {
+            Rights::Administrator => now == Rights::Administrator,
+            Rights::Member(grants) => {
+                grants.iter().all(|grant| now.allows(&grant.tenant, grant.app.as_ref(), grant.role))
+            }
+        };
+        if is_kept {
+            Ok(())
+        } else {
+            Err(Status::permission_denied("one of your roles was revoked or reduced"))
+        }
+    }
+}
+
+pub(in crate::api) fn revoked() -> Status {
+    Status::unauthenticated("the credentials were revoked or have expired")
+}
+
+struct Guarded {
+    /// `None` after a revocation.
+    body: Option<Body>,
+    lease: Lease,
+    has_trailers: bool,
+    has_data: bool,
+    /// Started when the body first waits, so that a short call needs no timer.
+    timer: Option<Pin<Box<Sleep>>>,
+}
+
+impl Guarded {
+    fn is_check_due(&mut self, cx: &mut Context<'_>) -> bool {
+        let timer = self.timer.get_or_insert_with(|| Box::pin(tokio::time::sleep(RECHECK_INTERVAL)));
+        if timer.as_mut().poll(cx).is_pending() {
+            return false;
+        }
+        self.timer = None;
+        cx.waker().wake_by_ref();
+        true
+    }
+}
+
+impl http_body::Body for Guarded {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let Some(body) = &mut self.body else { return Poll::Ready(None) };
+        let polled = http_body::Body::poll_frame(Pin::new(body), cx);
+        let must_check = match &polled {
+            // The first frame is exempt, so that a caller who revokes itself receives the reply.
+            Poll::Ready(Some(Ok(frame))) if frame.is_data() => std::mem::replace(&mut self.has_data, true),
+            Poll::Ready(_) => false,
+            Poll::Pending => self.is_check_due(cx),
+        };
+        let Some(status) = must_check.then(|| self.lease.check()).and_then(Result::err) else {
+            return polled;
+        };
+        self.body = None;
+        if !self.has_trailers {
+            return Poll::Ready(Some(Err(status)));
+        }
+        let mut trailers = HeaderMap::new();
+        Poll::Ready(Some(status.add_header(&mut trailers).map(|()| Frame::trailers(trailers))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.as_ref().is_none_or(http_body::Body::is_end_stream)
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.as_ref().map(http_body::Body::size_hint).unwrap_or_default()
+    }
+}
