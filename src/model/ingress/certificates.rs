@@ -1,6 +1,7 @@
 //! Stored certificates and ACME orders, and the rules for when a host needs a new certificate.
 
 use crate::model::ClusterState;
+use crate::model::cluster::settings::Setting;
 use crate::model::edge::wildcard_for;
 use crate::model::ids::TenantName;
 use serde::{Deserialize, Serialize};
@@ -85,12 +86,21 @@ pub(crate) struct CertificateIndex {
 
 impl CertificateIndex {
     pub fn of(state: &ClusterState) -> Self {
+        let all = state.settings_under(CERTIFICATES);
+        Self::parse(all.filter_map(|(key, setting)| Some((key.split_once('/')?.1, setting))))
+    }
+
+    /// The uploads that can serve `tenant`: the cluster's and its own, here without `TENANT/`.
+    pub fn of_uploads(state: &ClusterState, tenant: &TenantName) -> Self {
+        Self::parse(
+            state.settings_under(&manual_key("")).chain(state.settings_under(&tenant_key(tenant, ""))),
+        )
+    }
+
+    fn parse<'a>(settings: impl Iterator<Item = (&'a str, &'a Setting)>) -> Self {
         let mut index = Self::default();
-        for (key, setting) in state.settings_under(CERTIFICATES) {
-            let Some(((_, name), certificate)) = key.split_once('/').zip(setting.json::<Certificate>())
-            else {
-                continue;
-            };
+        for (name, setting) in settings {
+            let Some(certificate) = setting.json::<Certificate>() else { continue };
             for host in &certificate.hosts {
                 index.by_host.entry(host.clone()).or_default().push(index.all.len());
             }
@@ -102,11 +112,6 @@ impl CertificateIndex {
     pub fn covering(&self, host: &str) -> impl Iterator<Item = &Certificate> {
         let wildcard = wildcard_for(host).and_then(|name| self.by_host.get(&name));
         self.by_host.get(host).into_iter().chain(wildcard).flatten().map(|at| &self.all[*at].1)
-    }
-
-    /// The expiry of the longest-lived certificate for `host`.
-    pub fn not_after_ms(&self, host: &str) -> Option<u64> {
-        self.covering(host).map(|certificate| certificate.not_after_ms).max()
     }
 
     /// Whether `host` needs a certificate from `directory`. One from another directory does not

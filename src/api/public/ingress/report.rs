@@ -5,7 +5,7 @@ use crate::model::ClusterState;
 use crate::model::app::AppSpec;
 use crate::model::edge::covers;
 use crate::model::ids::{AppKey, TenantName};
-use crate::model::ingress::certificates::{Certificate, CertificateIndex};
+use crate::model::ingress::certificates::{Certificate, CertificateIndex, acme_key};
 use crate::model::ingress::options::IngressOption;
 use crate::model::ingress::{acme_directory, is_orderable};
 use crate::model::project::public_process;
@@ -13,11 +13,13 @@ use crate::model::routes::options::TlsMode;
 use crate::model::tenant::hosts::LOCALHOST;
 use crate::model::time::Timestamp;
 use crate::proto::v1;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Mutex, PoisonError};
 
 pub(in crate::api) struct IngressReport<'a> {
     state: &'a ClusterState,
-    index: CertificateIndex,
+    /// Parsed on first use, so that an app's status does not pay for other tenants' certificates.
+    uploads: Mutex<BTreeMap<TenantName, CertificateIndex>>,
     http_port: Option<u16>,
     node: IngressStatus,
     now_ms: u64,
@@ -26,14 +28,15 @@ pub(in crate::api) struct IngressReport<'a> {
 impl<'a> IngressReport<'a> {
     /// The ports are those of the node that answers.
     pub fn new(state: &'a ClusterState, http_port: Option<u16>, node: IngressStatus, now: Timestamp) -> Self {
-        Self { state, index: CertificateIndex::of(state), http_port, node, now_ms: now.unix_ms }
+        Self { state, uploads: Mutex::default(), http_port, node, now_ms: now.unix_ms }
     }
 
     /// The app's own host (under the cluster domain, else under `localhost`), then its routes.
     pub fn urls(&self, app: &AppKey, spec: &AppSpec) -> Vec<String> {
         let Some(http_port) = self.http_port else { return Vec::new() };
         let url = |host: &str, tls: TlsMode, path: &str| {
-            let has_certificate = self.index.not_after_ms(host).is_some_and(|at| at > self.now_ms);
+            let has_certificate =
+                self.covering(&app.tenant, host).iter().any(|it| it.not_after_ms > self.now_ms);
             match self.node.https_port.filter(|_| tls != TlsMode::Off || has_certificate) {
                 Some(443) => format!("https://{host}{path}"),
                 Some(port) => format!("https://{host}:{port}{path}"),
@@ -66,7 +69,7 @@ impl<'a> IngressReport<'a> {
     /// One sentence for each closed port, and each certificate that is absent, expired or failing to renew.
     pub fn problems(&self, app: &AppKey, spec: &AppSpec) -> Vec<String> {
         let problem = |(host, tls): (String, TlsMode)| {
-            let (status, detail) = self.host_problem(&host, tls)?;
+            let (status, detail) = self.host_problem(&host, tls, &self.covering(&app.tenant, &host))?;
             Some(format!("the certificate for {host} is {status}: {detail}"))
         };
         let closed =
@@ -78,15 +81,16 @@ impl<'a> IngressReport<'a> {
 
     /// The stored certificates, then the hosts that have none.
     pub fn certificates(&self) -> Vec<v1::CertificateView> {
-        let stored = self.index.all.iter().map(|(name, certificate)| self.stored(name, certificate));
-        stored.chain(self.waiting(self.state.all_tls_hosts())).collect()
+        let index = CertificateIndex::of(self.state);
+        let stored = index.all.iter().map(|(name, certificate)| self.stored(name, certificate));
+        stored.chain(self.waiting(&index, self.state.all_tls_hosts())).collect()
     }
 
     /// [`Self::certificates`] for one tenant. A certificate of the cluster may also name hosts of other
     /// tenants, so it appears with only the names that serve this one.
     pub fn certificates_of(&self, tenant: &TenantName) -> Vec<v1::CertificateView> {
-        let hosts = self.state.hosts_of(tenant);
-        let stored = self.index.all.iter().filter_map(|(name, certificate)| {
+        let (index, hosts) = (CertificateIndex::of(self.state), self.state.hosts_of(tenant));
+        let stored = index.all.iter().filter_map(|(name, certificate)| {
             if let Some((owner, name)) = name.split_once('/') {
                 return (owner == tenant.as_str()).then(|| self.stored(name, certificate));
             }
@@ -95,13 +99,17 @@ impl<'a> IngressReport<'a> {
             let first = names.first()?.clone();
             Some(v1::CertificateView { name: first, hosts: names, ..self.stored(name, certificate) })
         });
-        stored.chain(self.waiting(self.state.tls_hosts_of(tenant))).collect()
+        stored.chain(self.waiting(&index, self.state.tls_hosts_of(tenant))).collect()
     }
 
-    fn waiting(&self, hosts: BTreeSet<(String, TlsMode)>) -> Vec<v1::CertificateView> {
-        let hosts = hosts.into_iter().filter(|(host, _)| self.index.not_after_ms(host).is_none());
+    fn waiting(
+        &self,
+        index: &CertificateIndex,
+        hosts: BTreeSet<(String, TlsMode)>,
+    ) -> Vec<v1::CertificateView> {
+        let hosts = hosts.into_iter().filter(|(host, _)| index.covering(host).next().is_none());
         let waiting = hosts.filter_map(|(host, tls)| {
-            let (status, detail) = self.host_problem(&host, tls)?;
+            let (status, detail) = self.host_problem(&host, tls, &[])?;
             Some(v1::CertificateView {
                 name: host.clone(),
                 hosts: vec![host],
@@ -154,13 +162,26 @@ impl<'a> IngressReport<'a> {
         acme_directory(self.state, self.node.has_local_ca)
     }
 
-    fn host_problem(&self, host: &str, tls: TlsMode) -> Option<(&'static str, String)> {
+    /// The certificates that serve a host of `tenant`.
+    fn covering(&self, tenant: &TenantName, host: &str) -> Vec<Certificate> {
+        let mut uploads = self.uploads.lock().unwrap_or_else(PoisonError::into_inner);
+        let index =
+            uploads.entry(tenant.clone()).or_insert_with(|| CertificateIndex::of_uploads(self.state, tenant));
+        let ordered = self.state.setting(&acme_key(host)).and_then(|setting| setting.json::<Certificate>());
+        index.covering(host).cloned().chain(ordered).collect()
+    }
+
+    fn host_problem(
+        &self,
+        host: &str,
+        tls: TlsMode,
+        covering: &[Certificate],
+    ) -> Option<(&'static str, String)> {
         let is_ordered = tls == TlsMode::Auto && is_orderable(host) && self.directory().is_some();
         let needs_action =
             !is_ordered || self.state.acme_order(host).is_some_and(|order| order.last_error.is_some());
-        let is_near_expiry =
-            self.index.covering(host).all(|certificate| certificate.renew_at_ms() <= self.now_ms);
-        let status = match self.index.not_after_ms(host) {
+        let is_near_expiry = covering.iter().all(|certificate| certificate.renew_at_ms() <= self.now_ms);
+        let status = match covering.iter().map(|certificate| certificate.not_after_ms).max() {
             None if is_ordered => "pending",
             None if self.node.has_local_ca => return None,
             None => "missing",
