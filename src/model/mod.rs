@@ -7,6 +7,7 @@ mod apply;
 pub(crate) mod audit;
 pub mod cluster;
 pub mod command;
+mod dependencies;
 pub mod edge;
 pub mod event;
 pub mod idempotency;

@@ -1,7 +1,9 @@
 //! Variables of apps and shared config sets, their history, and merging into a release's
-//! environment. Precedence per variable: sets in order < the manifest's `[env]` < the app's config.
+//! environment. Precedence per variable: dependencies < sets in order < the manifest's `[env]` < the
+//! app's config.
 
 use super::AppSpec;
+use super::network::Dependency;
 use crate::model::ids::{AppKey, AppName, ConfigSetName, SecretName, TenantName};
 use crate::model::time::Timestamp;
 use std::collections::{BTreeMap, VecDeque};
@@ -206,6 +208,8 @@ pub enum Origin {
     Manifest,
     /// `config set` on the app.
     App,
+    /// An entry of `depends_on`.
+    Dependency(Dependency),
 }
 
 impl fmt::Display for Origin {
@@ -214,6 +218,7 @@ impl fmt::Display for Origin {
             Origin::Set(set) => write!(f, "set {set}"),
             Origin::Manifest => f.write_str("[env]"),
             Origin::App => f.write_str("config set"),
+            Origin::Dependency(dependency) => write!(f, "dependency {dependency}"),
         }
     }
 }

@@ -5,7 +5,7 @@ use crate::model::app::AppSpec;
 use crate::model::app::config::{
     Config, ConfigKey, ConfigRecord, Merged, Origin, Override, Owner, check_variable,
 };
-use crate::model::app::secret::SecretRef;
+use crate::model::app::secret::{SecretId, SecretRef};
 use crate::model::command::{Rejection, Reply};
 use crate::model::event::EventKind;
 use crate::model::ids::{AppKey, ConfigSetName, SecretName, TenantName};
@@ -38,6 +38,8 @@ impl std::fmt::Display for Missing {
 pub struct Configured {
     pub spec: AppSpec,
     pub overrides: Vec<Override>,
+    /// About variables that a dependency publishes and the release lacks.
+    pub(crate) warnings: Vec<String>,
     /// What was read, by the log index of its last change; 0 where there is none.
     pub reads: BTreeMap<ConfigKey, u64>,
 }
@@ -56,12 +58,19 @@ impl ClusterState {
     }
 
     /// Merges the environment of a release of `app`: of what `spec` says of its manifest and its sets,
-    /// and of the configs as they are now. Its secrets are the newest there are.
+    /// and of the configs and dependencies as they are now. Its secrets are the newest there are.
     ///
     /// # Errors
     /// What is not there.
     pub fn configure(&self, app: &AppKey, spec: &AppSpec) -> Result<Configured, Missing> {
         let (mut merged, mut reads) = (Merged::default(), BTreeMap::new());
+        let exists = |name: &SecretName| {
+            self.secret(&SecretId { tenant: app.tenant.clone(), name: name.clone() }).is_some()
+        };
+        if let Some(name) = spec.network.published_secrets.values().find(|name| !exists(name)) {
+            return Err(Missing::Secret(name.clone()));
+        }
+        let mut warnings = self.inject_dependencies(app, spec, &mut merged);
         for set in spec.config_sets() {
             let key = ConfigKey::of_set(&app.tenant, set);
             let record = self.config(&key).ok_or_else(|| Missing::Set(set.clone()))?;
@@ -76,7 +85,9 @@ impl ClusterState {
         if let Some(record) = record {
             merged.lay(&Origin::App, &record.values);
         }
-        let is_merged = record.is_some() || !spec.config_sets().is_empty();
+        warnings.retain(|variable, _| !merged.origins.contains_key(variable));
+        let is_merged =
+            record.is_some() || !spec.config_sets().is_empty() || !spec.network.depends_on.is_empty();
         // Also that there is none: one that is made meanwhile must not be passed over.
         reads.insert(own, record.map_or(0, |record| record.modified));
         let mut result = spec.clone();
@@ -91,7 +102,12 @@ impl ClusterState {
         let newest = merged.secrets.into_iter().map(|(variable, name)| (variable, SecretRef::newest(name)));
         result.secrets = newest.collect();
         self.pin_secrets(&app.tenant, &mut result).map_err(Missing::Secret)?;
-        Ok(Configured { spec: result, overrides: merged.overrides, reads })
+        Ok(Configured {
+            spec: result,
+            overrides: merged.overrides,
+            warnings: warnings.into_values().collect(),
+            reads,
+        })
     }
 
     /// Whether what a deploy has read is still so.

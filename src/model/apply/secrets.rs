@@ -169,6 +169,13 @@ impl ClusterState {
                 named(&users)
             )));
         }
+        let publishers = self.publishers_of(id);
+        if !publishers.is_empty() {
+            return Err(Rejection::Conflict(format!(
+                "the secret {id} is published by {}: take it out of [publish], and deploy",
+                named(&publishers)
+            )));
+        }
         self.secret_floor = self.secret_floor.max(secret.newest());
         self.secrets.remove(id);
         self.drop_data_keys();

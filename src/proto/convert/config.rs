@@ -35,6 +35,7 @@ impl From<&Origin> for v1::ConfigOrigin {
             Origin::Set(set) => Wire::Set(set.to_string()),
             Origin::Manifest => Wire::Manifest(true),
             Origin::App => Wire::App(true),
+            Origin::Dependency(dependency) => Wire::Dependency(dependency.into()),
         };
         v1::ConfigOrigin { origin: Some(origin) }
     }
@@ -48,6 +49,7 @@ impl TryFrom<v1::ConfigOrigin> for Origin {
             Some(Wire::Set(set)) => Origin::Set(name(ConfigSetName::new(&set), "set")?),
             Some(Wire::Manifest(_)) => Origin::Manifest,
             Some(Wire::App(_)) => Origin::App,
+            Some(Wire::Dependency(dependency)) => Origin::Dependency(dependency.try_into()?),
             None => return Err(Error::unknown("origin", "is of an unknown kind")),
         })
     }

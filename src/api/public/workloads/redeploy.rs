@@ -64,6 +64,9 @@ fn next(state: &ClusterState, key: &AppKey, force: bool) -> Result<Next, What> {
         .ok_or_else(|| skipped("was removed or is being removed"))?;
     let current = target::base_of(state, app).cloned();
     let current = current.ok_or_else(|| skipped("has no release: the change applies to its next deploy"))?;
+    state
+        .check_dependencies(key, &current.spec)
+        .map_err(|refusal| What::Refused(format!("was refused: {refusal}")))?;
     let configured = state
         .configure(key, &current.spec)
         .map_err(|missing| What::Refused(format!("uses the {missing}, which does not exist")))?;
