@@ -26,6 +26,11 @@ impl Failure {
         Self { code: 2, message: message.into(), hint: None }
     }
 
+    /// The errors of a manifest, one on each line.
+    pub(super) fn of_manifest(errors: Vec<crate::model::manifest::ManifestError>) -> Self {
+        Self::new(errors.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n"))
+    }
+
     /// Adds what to try.
     pub fn hint(mut self, hint: impl Into<String>) -> Self {
         self.hint = Some(hint.into());

@@ -17,10 +17,12 @@ mod canary;
 mod config;
 mod container;
 mod deploy;
+mod environment;
 mod health;
 mod job;
 mod network;
 mod overrides;
+mod pipeline;
 mod placement;
 mod process;
 mod reader;
@@ -38,7 +40,9 @@ mod uptest;
 mod volumes;
 
 pub(crate) use build::SourceBuild;
+pub(crate) use environment::{environments, flatten};
 pub(crate) use overrides::Overrides;
+pub(crate) use pipeline::{Destination, parse_pipeline};
 pub use process::COUNT_MAX;
 pub use reader::ManifestError;
 pub use resolve::{ImageFacts, Resolved, from_image};
@@ -105,10 +109,11 @@ const TOP_KEYS: Keys = Keys {
         "depends_on",
         "network",
         "publish",
+        "environment",
+        "pipeline",
     ],
     later: &[
-        "secret", "volumes", "volume", "group", "groups", "tenant", "service", "cron", "pipeline", "domains",
-        "include",
+        "secret", "volumes", "volume", "group", "groups", "tenant", "service", "cron", "domains", "include",
     ],
     elsewhere: &[
         (
@@ -156,6 +161,15 @@ const TOP_KEYS: Keys = Keys {
 /// # Errors
 /// Every fault, in the order of the file.
 pub fn parse(file_name: &str, text: &str) -> Result<Manifest, Vec<ManifestError>> {
+    parse_environment(file_name, text, None)
+}
+
+/// Reads a manifest with the overrides of an environment. The other environments are checked too.
+pub(crate) fn parse_environment(
+    file_name: &str,
+    text: &str,
+    environment: Option<&str>,
+) -> Result<Manifest, Vec<ManifestError>> {
     let reader = Reader::new(file_name, text);
     if text.len() > TEXT_BYTES_MAX {
         reader.error(1, "", || {
@@ -172,11 +186,7 @@ pub fn parse(file_name: &str, text: &str) -> Result<Manifest, Vec<ManifestError>
     if !faults.is_empty() {
         return Err(reader.into_errors());
     }
-    let manifest = read(&Section::top(&reader, document.get_ref()), file_name);
-    match manifest {
-        Some(manifest) if !reader.has_errors() => Ok(manifest),
-        _ => Err(reader.into_errors()),
-    }
+    environment::read(file_name, text, document.get_ref(), environment)
 }
 
 /// `None` when a part without which there is no manifest is missing; its fault is noted.

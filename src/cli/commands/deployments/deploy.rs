@@ -8,10 +8,12 @@ use crate::cli::client::upload::{TransferBar, spawn_upload};
 use crate::cli::client::{Client, request, request_within};
 use crate::cli::commands::images::build::{self, Checkout, Project};
 use crate::cli::commands::images::image::watch_load;
+use crate::cli::commands::images::image_transfer::pull_for_deploy;
 use crate::cli::failure::{Failure, from_status};
 use crate::cli::output::{Out, OutputArguments, Tone};
 use crate::cli::target::{MANIFEST, label_from, parse_app};
 use crate::cli::views;
+use crate::model::manifest::{environments, flatten, parse_environment};
 use crate::proto::v1::{self, BuildChunk, DeployRequest, ImageSource, ManifestSource};
 use clap::{Args, ValueHint};
 use std::path::{Path, PathBuf};
@@ -19,7 +21,7 @@ use std::process::ExitCode;
 use tokio_stream::StreamExt;
 
 /// The server first copies the image to the app's nodes, which takes minutes for a large one.
-const DEPLOY_WITHIN: std::time::Duration = std::time::Duration::from_secs(30 * 60);
+pub const DEPLOY_WITHIN: std::time::Duration = std::time::Duration::from_secs(30 * 60);
 
 /// The source of a release.
 #[derive(Args, Debug, Default, Clone)]
@@ -30,6 +32,9 @@ pub struct SourceArguments {
     /// Manifest file [default: ./nodectl.toml]
     #[arg(short, long, value_name = "FILE", value_hint = ValueHint::FilePath, conflicts_with = "image")]
     pub file: Option<PathBuf>,
+    /// Apply the overrides in the manifest's [environment.NAME] table
+    #[arg(long, value_name = "NAME", conflicts_with = "image", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    pub environment: Option<String>,
     /// Deploy an image without a manifest; it is pulled if the cluster lacks it
     #[arg(long, value_name = "REF")]
     pub image: Option<String>,
@@ -168,12 +173,43 @@ pub(in crate::cli) async fn request_of(
         ))
         .into());
     }
-    let message = prepare(args, source, client, out, notes).await?;
-    notes.extend(
-        crate::cli::commands::images::image_transfer::pull_for_deploy(&message, args.build.pull, client, out)
-            .await?,
-    );
+    let (source, original) = select_environment(source, args.environment.as_deref(), notes)?;
+    let mut message = prepare(args, source, client, out, notes).await?;
+    notes.extend(pull_for_deploy(&message, args.build.pull, client, out).await?);
+    // The server gets the author's text, so that its errors name the right lines.
+    if let Some(original) = original {
+        message.source = Some(v1::deploy_request::Source::Manifest(original));
+        message.environment = args.environment.clone().unwrap_or_default();
+    }
     Ok(message)
+}
+
+/// Applies an environment to the source for its build or pull, and returns the original manifest.
+fn select_environment(
+    source: Source,
+    environment: Option<&str>,
+    notes: &mut Vec<String>,
+) -> Result<(Source, Option<ManifestSource>), Failure> {
+    let Some(name) = environment else {
+        if let Source::Manifest { text, .. } = &source
+            && let names @ [_, ..] = environments(text).as_slice()
+        {
+            notes.push(format!(
+                "no environment is applied; --environment selects one of {}",
+                names.join(", ")
+            ));
+        }
+        return Ok((source, None));
+    };
+    let Source::Manifest { file_name, text, folder } = source else {
+        return Err(Failure::usage(format!(
+            "--environment needs a {MANIFEST} with an [environment.{name}] table"
+        )));
+    };
+    parse_environment(&file_name, &text, environment).map_err(Failure::of_manifest)?;
+    notes.push(format!("environment {name}"));
+    let flat = Source::Manifest { file_name: file_name.clone(), text: flatten(&text, environment), folder };
+    Ok((flat, Some(ManifestSource { file_name, text })))
 }
 
 fn find(args: &SourceArguments, notes: &mut Vec<String>) -> anyhow::Result<Source> {
@@ -306,14 +342,7 @@ async fn prepare(
                 let app = project.app().unwrap_or_default();
                 message.image_override = Some(build::for_deploy(client, &project, &args.build, &app).await?);
             } else if let Some((app, public)) = static_build(&text) {
-                let public = folder.join(public);
-                if !public.join("index.html").is_file() {
-                    return Err(Failure::new(format!(
-                        "{file_name}: [build] static: {} has no index.html",
-                        public.display()
-                    ))
-                    .into());
-                }
+                let public = site_folder(&file_name, folder.join(public))?;
                 message.image_override = Some(build_site(client, out, &public, &app, notes).await?);
             }
             v1::deploy_request::Source::Manifest(ManifestSource { file_name, text })
@@ -329,6 +358,14 @@ fn static_build(text: &str) -> Option<(String, PathBuf)> {
     let folder = table.get("build")?.get("static")?.as_str()?;
     let app = parse_app(table.get("app")?.as_str()?).ok()?;
     Some((app, PathBuf::from(folder)))
+}
+
+/// Checks the directory that `[build] static` names.
+pub fn site_folder(file_name: &str, folder: PathBuf) -> Result<PathBuf, Failure> {
+    if folder.join("index.html").is_file() {
+        return Ok(folder);
+    }
+    Err(Failure::new(format!("{file_name}: [build] static: {} has no index.html", folder.display())))
 }
 
 /// The folder's own name as an app.
@@ -347,7 +384,7 @@ fn app_of(folder: &Path, notes: &mut Vec<String>) -> anyhow::Result<String> {
 
 /// Sends a folder and returns the image that serves it: by digest, so that a build that somebody
 /// else finishes under the same name meanwhile is not taken for this one.
-async fn build_site(
+pub async fn build_site(
     client: &Client,
     out: &Out,
     folder: &Path,

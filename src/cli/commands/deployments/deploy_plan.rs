@@ -72,7 +72,7 @@ fn taken_away(plan: &PlanReply) -> Vec<String> {
     gone.into_iter().collect()
 }
 
-fn ask(question: &str) -> io::Result<bool> {
+pub fn ask(question: &str) -> io::Result<bool> {
     let mut stderr = io::stderr().lock();
     write!(stderr, "{question}")?;
     stderr.flush()?;

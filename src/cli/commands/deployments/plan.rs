@@ -109,6 +109,9 @@ async fn compare(
     to: u64,
     client: Client,
 ) -> anyhow::Result<()> {
+    if args.what.environment.is_some() {
+        return Err(Failure::usage("--environment cannot be used to compare releases").into());
+    }
     let chosen = choose_app(args.what.name.as_ref())?;
     if let Some(note) = &chosen.note {
         out.note(note);
