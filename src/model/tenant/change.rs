@@ -74,7 +74,11 @@ impl ClusterState {
     /// Refuses to create anything in a tenant that does not exist, so that no command races with
     /// the tenant's removal. Level 1 has no tenant records, and its logs replay as they were.
     pub(in crate::model) fn check_tenant_exists(&self, action: &Action) -> Result<(), Rejection> {
+        if self.feature_level < LEVEL_2 {
+            return Ok(());
+        }
         let tenant = match action {
+            Action::ChangeSettings(changes) => return self.check_new_tasks(changes),
             Action::Deploy { app, .. } => Some(&app.tenant),
             Action::SetConfig { key, .. } => Some(&key.tenant),
             Action::SetSecret { id, .. } => Some(&id.tenant),
@@ -82,7 +86,7 @@ impl ClusterState {
             Action::CreateToken(token) => token.grant.as_ref().map(|grant| &grant.tenant),
             _ => None,
         };
-        tenant.filter(|_| self.feature_level >= LEVEL_2).map_or(Ok(()), |tenant| self.require_tenant(tenant))
+        tenant.map_or(Ok(()), |tenant| self.require_tenant(tenant))
     }
 
     fn create_tenant(

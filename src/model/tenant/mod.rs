@@ -7,6 +7,9 @@ pub(crate) mod quota;
 mod removal;
 pub(crate) mod reservation;
 pub(crate) mod rights;
+mod tasks;
+#[cfg(test)]
+mod tests;
 mod users;
 
 use super::ClusterState;

@@ -9,7 +9,7 @@ use crate::model::ClusterState;
 use crate::model::app::autoscale::{Autoscaled, AutoscaledProcess};
 use crate::model::apply::Effects;
 use crate::model::command::{Action, Rejection, Reply, Touched};
-use crate::model::ids::AppKey;
+use crate::model::ids::{AppKey, TenantName};
 use crate::model::resources::{Bytes, Cpu};
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -54,6 +54,14 @@ const DIMENSIONS: [Dimension; 3] = [
 impl Quota {
     pub(crate) fn is_unlimited(&self) -> bool {
         *self == Self::default()
+    }
+
+    /// `1 GB of its memory quota of 4 GB`, for each limit.
+    pub(crate) fn describe_usage(&self, used: Reservation) -> String {
+        let describe = |Dimension { name, limit, amount, format }: &Dimension| {
+            Some(format!("{} of its {name} quota of {}", format(amount(&used)), format(limit(self)?)))
+        };
+        DIMENSIONS.iter().filter_map(describe).collect::<Vec<_>>().join(", ")
     }
 
     /// Describes each limit that `request` would exceed on top of `used`; `None` if it fits.
@@ -109,6 +117,23 @@ impl ClusterState {
              administrator to raise the quota",
             key.tenant
         )))
+    }
+
+    /// Checks that a task fits, on top of the `starting` ones that the state does not have yet.
+    pub(crate) fn check_task_quota(
+        &self,
+        tenant: &TenantName,
+        starting: Reservation,
+        need: Reservation,
+    ) -> Result<(), String> {
+        let quota = self.tenant(tenant).quota;
+        if quota.is_unlimited() {
+            return Ok(());
+        }
+        match quota.excess(self.tenant_usage(tenant).plus(starting), need) {
+            Some(excess) => Err(format!("the task would exceed the quota of tenant {tenant}: {excess}")),
+            None => Ok(()),
+        }
     }
 
     /// The highest count up to `wanted` that the quota allows an autoscaled process. The quota never

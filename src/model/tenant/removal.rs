@@ -7,8 +7,8 @@ use crate::model::apply::Effects;
 use crate::model::cluster::settings::SettingChange;
 use crate::model::command::{Rejection, Reply};
 use crate::model::event::EventKind;
-use crate::model::ids::TenantName;
-use crate::model::task::job;
+use crate::model::ids::{AppKey, TenantName};
+use crate::model::task::{State, job};
 
 /// The settings areas whose keys are `AREA/TENANT` or start with `AREA/TENANT/`.
 const AREAS: &[&str] = &[
@@ -22,6 +22,15 @@ const AREAS: &[&str] = &[
     "ingress/ssh-key/tenant/",
     "ingress/cert/tenant/",
 ];
+
+const SILENCES: &str = "alert/silence/";
+
+/// The fields of an alert silence that name its tenant.
+#[derive(serde::Deserialize)]
+struct SilenceScope {
+    tenant: Option<TenantName>,
+    app: Option<AppKey>,
+}
 
 impl ClusterState {
     pub(super) fn remove_tenant(
@@ -58,6 +67,16 @@ impl ClusterState {
                 self.settings_under(&start).filter(|(rest, _)| rest.is_empty() || rest.starts_with('/'));
             removals.extend(owned.map(|(rest, _)| SettingChange::remove(format!("{start}{rest}"))));
         }
+        let tasks = self.task_records_of(name).into_iter().map(|(key, _)| key);
+        removals.extend(tasks.chain(self.network_settings_of(name)).map(SettingChange::remove));
+        for (id, record) in self.settings_under(SILENCES) {
+            let owner = record
+                .json()
+                .and_then(|scope: SilenceScope| scope.app.map(|app| app.tenant).or(scope.tenant));
+            if owner.as_ref() == Some(name) {
+                removals.push(SettingChange::remove(format!("{SILENCES}{id}")));
+            }
+        }
         removals
     }
 
@@ -76,6 +95,13 @@ impl ClusterState {
             return Err(Rejection::Conflict(format!(
                 "app {} of tenant {name} is still being removed: try again in a moment",
                 app.key
+            )));
+        }
+        let tasks = self.task_records_of(name);
+        if let Some((_, task)) = tasks.iter().find(|(_, task)| task.observed_state(self) == State::Running) {
+            return Err(Rejection::Conflict(format!(
+                "task {} of tenant {name} is still running: see `nodectl --tenant {name} task ls`",
+                task.id
             )));
         }
         if let Some(volume) = self.volumes.keys().find(|volume| volume.app.tenant == *name) {

@@ -63,7 +63,8 @@ impl std::iter::Sum for Reservation {
 
 impl ClusterState {
     pub(crate) fn tenant_usage(&self, tenant: &TenantName) -> Reservation {
-        self.apps_of(tenant).map(|app| self.app_reservation(app)).sum()
+        let apps: Reservation = self.apps_of(tenant).map(|app| self.app_reservation(app)).sum();
+        apps.plus(self.task_reservation(tenant))
     }
 
     /// The most that the app needs in any state that it can reach without another checked command.

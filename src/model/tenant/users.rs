@@ -9,6 +9,9 @@ use crate::model::event::EventKind;
 use crate::model::ids::TenantName;
 use std::sync::Arc;
 
+/// With the ID, a label fits the 40 bytes that a job run keeps of its author.
+const LABEL_NAME_BYTES_MAX: usize = 31;
+
 impl Operator {
     /// The first eight hex digits of the ID.
     pub(crate) fn short_id(&self) -> String {
@@ -18,10 +21,13 @@ impl Operator {
     /// The name in events and records. Members choose their names freely, so theirs carry the ID:
     /// `ann#1a2b3c4d`.
     pub(crate) fn label(&self) -> String {
-        match self.memberships {
-            Some(_) => format!("{}#{}", self.name, self.short_id()),
-            None => self.name.clone(),
+        if self.memberships.is_none() {
+            return self.name.clone();
         }
+        // A name must not imitate an ID, reorder the text or push the real ID out of a column.
+        let keep = |c: char| if c.is_alphanumeric() || ".-@".contains(c) { c } else { '_' };
+        let name: String = self.name.chars().map(keep).collect();
+        format!("{}#{}", &name[..name.floor_char_boundary(LABEL_NAME_BYTES_MAX)], self.short_id())
     }
 
     /// An administrator has no grants.

@@ -22,9 +22,10 @@ pub(crate) use draft::{Draft, QUEUE_MAX};
 use super::task::Reservations;
 use crate::model::ClusterState;
 use crate::model::command::Action;
-use crate::model::ids::NodeId;
+use crate::model::ids::{NodeId, TenantName};
 use crate::model::task::Outcome;
 use crate::model::task::job::{JobKey, Run, RunRequest, RunTask, STATE_PREFIX};
+use crate::model::tenant::reservation::Reservation;
 use crate::model::time::Timestamp;
 use imbl::ordmap::DiffItem;
 use std::collections::{BTreeMap, BTreeSet};
@@ -79,6 +80,8 @@ struct Context<'a> {
     unreachable: Vec<NodeId>,
     /// Computed when a task first needs a node.
     reservations: Option<Reservations>,
+    /// The tasks of this step, which count against quotas before they are committed.
+    starting: &'a mut BTreeMap<TenantName, Reservation>,
 }
 
 impl Planner {
@@ -89,13 +92,21 @@ impl Planner {
         self.unreachable.retain(|_, until| *until > now_ms);
         let history_max = (HISTORY_TOTAL_MAX / self.job_count.max(1)).max(1);
         let (mut decisions, mut reservations) = (Vec::new(), None);
+        let mut starting = BTreeMap::new();
         while decisions.len() < DECISIONS_MAX
             && let Some(key) = self.dirty.pop_first()
         {
             let mut draft = Draft::load(state, &key, now);
             self.index_tasks(&key, &draft.active);
             let unreachable = self.unreachable.keys().copied().collect();
-            let mut context = Context { state, now_ms, outcomes: &self.outcomes, unreachable, reservations };
+            let mut context = Context {
+                state,
+                now_ms,
+                outcomes: &self.outcomes,
+                unreachable,
+                reservations,
+                starting: &mut starting,
+            };
             // Runs end first, so that they do not cause a due time to be skipped.
             runs::advance_active(&mut context, &mut draft);
             due::enqueue_due(&mut draft);

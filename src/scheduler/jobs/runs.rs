@@ -11,6 +11,7 @@ use crate::model::ids::NodeId;
 use crate::model::syntax::quantity::Span;
 use crate::model::task::job::{Run, RunTask};
 use crate::model::task::{Outcome, State};
+use crate::model::tenant::reservation::Reservation;
 use crate::model::time::Timestamp;
 use crate::scheduler::task::{Requirements, Reservations, mismatch};
 
@@ -237,6 +238,9 @@ fn new_task(
     needs: &Requirements,
 ) -> Result<RunTask, String> {
     let (state, now_ms) = (context.state, context.now_ms);
+    let (tenant, need) = (draft.key.app.tenant.clone(), Reservation::of_task(needs.memory_bytes));
+    let starting = context.starting.get(&tenant).copied().unwrap_or_default();
+    state.check_task_quota(&tenant, starting, need)?;
     let mut failure = None;
     let node = match slot.node {
         None => reservations(context).place(state, needs)?,
@@ -267,6 +271,7 @@ fn new_task(
     );
     task.id = blake3::hash(seed.as_bytes()).to_hex()[..16].to_owned();
     reservations(context).add(node, needs.memory_bytes);
+    context.starting.insert(tenant, starting.plus(need));
     draft.new_nodes.insert(node);
     Ok(task)
 }

@@ -9,6 +9,8 @@ use crate::model::manifest;
 use crate::model::resources::Resources;
 use crate::model::task::State;
 use crate::model::task::job::{ACTIVE_PREFIX, HISTORY_PREFIX, Trigger};
+use crate::model::tenant::change::TenantChange;
+use crate::model::tenant::quota::Quota;
 use crate::scheduler::tests::world::{World, key};
 use std::time::Duration;
 
@@ -331,4 +333,17 @@ fn a_step_reads_only_the_jobs_that_changed() {
     cluster.planner.observe(&cluster.world.state);
     assert_eq!(cluster.planner.dirty.iter().map(ToString::to_string).collect::<Vec<_>>(), ["other/j"]);
     assert_eq!(cluster.planner.job_count, 101);
+}
+
+#[test]
+fn tasks_wait_for_room_in_the_quota() {
+    let mut cluster = Cluster::with_job("everywhere = true");
+    let quota = Quota { instances: Some(2), ..Quota::default() };
+    cluster.act(Action::ChangeTenant(TenantChange::SetQuota { tenant: TenantName::default_tenant(), quota }));
+    cluster.request();
+    assert_eq!(cluster.running(), ["j", "j"]);
+    assert!(cluster.runs()[0].message.contains("the instance quota is 2"));
+    cluster.end("j", State::Succeeded);
+    cluster.wait(2);
+    assert_eq!(cluster.running(), ["j"]);
 }

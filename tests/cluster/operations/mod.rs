@@ -1,7 +1,7 @@
 //! Operating a cluster on separate hosts: accidents, status, networks and backups.
 
 mod accidents;
-mod lab;
+pub mod lab;
 mod networks;
 mod status;
 mod upkeep;

@@ -1,11 +1,11 @@
 //! Previews a deploy: prepares it as usual and runs the scheduler without proposing anything.
 
 use super::deploy::Prepared;
-use crate::api::{Api, Fault};
+use crate::api::{Api, Fault, auth};
 use crate::model::ClusterState;
 use crate::model::app::describe::{Difference, Line, differences};
 use crate::model::app::{AppSpec, ProcessSpec};
-use crate::model::command::Action;
+use crate::model::command::{Action, Command};
 use crate::model::ids::{AppKey, Digest};
 use crate::proto::v1;
 use crate::scheduler::simulate::{self, Foreseen};
@@ -53,6 +53,15 @@ pub(in crate::api) async fn foresee(
         .map_err(|refused| Fault::from(crate::api::StoreError::Rejected(refused)))
 }
 
+/// The tenant's usage after a deploy, if it has a quota. [`foresee`] reports a refusal.
+fn quota_note(state: &ClusterState, key: &AppKey, action: &Action) -> Option<String> {
+    let tenant = &key.tenant;
+    let quota = Some(state.tenant(tenant).quota).filter(|quota| !quota.is_unlimited())?;
+    let mut after = state.clone();
+    after.apply(state.index + 1, &Command::new(state.now, "simulation", action.clone()));
+    Some(format!("tenant {tenant} would use {}", quota.describe_usage(after.tenant_usage(tenant))))
+}
+
 impl Api {
     pub(in crate::api) async fn plan_deploy(
         &self,
@@ -60,7 +69,7 @@ impl Api {
     ) -> Result<v1::PlanReply, Fault> {
         let values = request.values;
         let prepared = self.prepare_deploy(request).await?;
-        let Prepared { app: key, action, spec, hash, image, notes, state, .. } = prepared;
+        let Prepared { app: key, action, spec, hash, image, mut notes, state, .. } = prepared;
         let app = state.app(&key);
         let current = app.and_then(|app| app.serving.or(app.target));
         let current = current.and_then(|number| state.release(&key, number)).cloned();
@@ -71,10 +80,15 @@ impl Api {
             None => unusual(&spec),
         };
         changed.splice(0..0, image_difference(current.as_ref().map(|release| &release.image), &image));
+        notes.extend(quota_note(&state, &key, &action));
         let Foreseen { simulation, places, stopped } = foresee(&state, &key, action).await?;
         let place = |(instance, node): (String, String)| v1::PlannedPlace { instance, node };
+        // Other apps may belong to other tenants, so only administrators see the effects on them.
+        let own = format!("{}/", key.qualified());
         let others =
-            simulation.moves.iter().filter(|moved| !places.iter().any(|(name, _)| *name == moved.name));
+            simulation.moves.iter().filter(|moved| auth::is_administrator() && !moved.name.starts_with(&own));
+        let unplaced =
+            simulation.unplaced.iter().filter(|unplaced| auth::is_administrator() || unplaced.app == key);
         Ok(v1::PlanReply {
             app: key.app.to_string(),
             release: equal.unwrap_or(next),
@@ -84,7 +98,7 @@ impl Api {
             moves: others.map(|moved| place((moved.name.clone(), moved.to.to_string()))).collect(),
             places: places.iter().map(|(name, node)| place((name.clone(), node.to_string()))).collect(),
             stopped,
-            unplaced: simulation.unplaced.iter().map(ToString::to_string).collect(),
+            unplaced: unplaced.map(ToString::to_string).collect(),
             notes,
             supports_overrides: true,
             settles: !simulation.unsettled,

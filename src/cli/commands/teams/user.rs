@@ -72,7 +72,7 @@ pub async fn run(verb: UserVerb, client: Client) -> anyhow::Result<ExitCode> {
 
 async fn list(args: OutputOnly, client: &Client) -> anyhow::Result<()> {
     let out = Out::new(args.output);
-    let message = v1::ListUsersRequest { tenant: String::new() };
+    let message = v1::ListUsersRequest { tenant: named_tenant(client) };
     let reply = TenantsClient::new(client.channel().await?)
         .list_users(request(message))
         .await
@@ -95,7 +95,7 @@ async fn list(args: OutputOnly, client: &Client) -> anyhow::Result<()> {
 
 async fn remove(args: UserArguments, client: &Client) -> anyhow::Result<()> {
     let out = Out::new(args.output);
-    let message = v1::RemoveUserRequest { tenant: String::new(), user: args.user };
+    let message = v1::RemoveUserRequest { tenant: named_tenant(client), user: args.user };
     let reply = TenantsClient::new(client.channel().await?)
         .remove_user(request(message))
         .await
@@ -112,7 +112,7 @@ async fn remove(args: UserArguments, client: &Client) -> anyhow::Result<()> {
 async fn set_role(args: SetRoleArguments, client: &Client) -> anyhow::Result<()> {
     let out = Out::new(args.output);
     let role = v1::TenantRole::from(args.role).into();
-    let message = v1::SetRoleRequest { tenant: String::new(), user: args.user, role };
+    let message = v1::SetRoleRequest { tenant: named_tenant(client), user: args.user, role };
     let reply =
         TenantsClient::new(client.channel().await?).set_role(request(message)).await.map_err(from_status)?;
     let user = views::User::new(&reply.into_inner().user.unwrap_or_default());
@@ -134,6 +134,11 @@ async fn whoami(args: OutputOnly, client: &Client) -> anyhow::Result<()> {
     out.line(format!("user    {}", label(&user)))?;
     out.line(format!("role    {}", roles(&user)))?;
     out.line(format!("tenant  {}", plain(&reply.tenant)))
+}
+
+/// The message repeats `--tenant`, because `--tenant default` must not address the whole cluster.
+fn named_tenant(client: &Client) -> String {
+    client.given_tenant().unwrap_or_default().to_owned()
 }
 
 fn short_id(user: &views::User) -> Option<&str> {
