@@ -98,12 +98,19 @@ impl Cache {
 
     /// Deletes the least recently used idle entries until `max_bytes` remain. Returns the bytes freed.
     pub fn evict(&self, max_bytes: u64) -> u64 {
+        self.evict_from("", max_bytes)
+    }
+
+    /// As [`Cache::evict`], among the entries whose keys start with `namespace`.
+    pub fn evict_from(&self, namespace: &str, max_bytes: u64) -> u64 {
+        let is_inside = |entry: &Entry| entry.record().key.starts_with(namespace);
         let mut entries = self.entries();
         entries.sort_by_key(|entry| entry.record().used_at_ms);
-        let total: u64 = entries.iter().map(|entry| entry.record().size_bytes).sum();
+        let total: u64 =
+            entries.iter().filter(|entry| is_inside(entry)).map(|entry| entry.record().size_bytes).sum();
         let mut freed = 0;
         let evicted = entries.extract_if(.., |entry| {
-            let evict = total.saturating_sub(freed) > max_bytes && is_idle(entry);
+            let evict = total.saturating_sub(freed) > max_bytes && is_idle(entry) && is_inside(entry);
             freed += if evict { entry.record().size_bytes } else { 0 };
             evict
         });

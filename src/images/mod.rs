@@ -25,6 +25,7 @@ mod unpack;
 pub use document::{Image, Layer};
 pub use error::Error;
 pub use fetch::{Fetched, Peer};
+pub(crate) use import::Reuse;
 pub(crate) use import::extend::NewLayer;
 pub use import::{Imported, LayerWriter, Progress};
 pub use limits::Limits;

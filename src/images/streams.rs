@@ -169,6 +169,17 @@ pub(crate) fn pass_layer<T>(
     Ok(result)
 }
 
+/// Reads a layer's archive without unpacking it.
+pub(crate) fn skip_archive(plain: &mut dyn Read) -> Result<(), Fault> {
+    const TAR_BLOCK_BYTES: u64 = 512;
+    let bytes = io::copy(plain, &mut io::sink()).doing(|| "read the layer".to_owned())?;
+    // Layers are also stored by chain id, the digest of a short text that anyone can write.
+    if (1..TAR_BLOCK_BYTES).contains(&bytes) {
+        refuse!("it is too short to be a tar archive");
+    }
+    Ok(())
+}
+
 /// Returns the result of `consume` and, for a compressed layer, the digest of the plain bytes.
 fn consume_inflated<T>(
     raw: &mut Metered<impl Read>,

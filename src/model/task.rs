@@ -13,8 +13,10 @@ use super::ids::NodeId;
 use serde::{Deserialize, Serialize};
 
 const KEY_PREFIX: &str = "task/";
-/// Finished tasks kept of each kind.
+/// Finished tasks kept of each kind, for each tenant.
 const HISTORY_LENGTH: usize = 100;
+/// The same for all tenants together, since every new task reads all records.
+const CLUSTER_HISTORY_LENGTH: usize = 2_000;
 pub(crate) const DEFAULT_DISK_BYTES: u64 = 20_000_000_000;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -170,11 +172,39 @@ impl ClusterState {
     /// The changes that add a task and drop the oldest finished ones of its kind.
     pub(crate) fn plan_new_task(&self, task: &Task) -> Vec<SettingChange> {
         let is_history = |old: &Task| old.kind == task.kind && old.observed_state(self) != State::Running;
-        let expired = self.tasks().into_iter().filter(is_history).skip(HISTORY_LENGTH - 1);
+        let mut history: Vec<Task> = self.tasks().into_iter().filter(is_history).collect();
+        let mut own = 0;
+        let is_surplus = |old: &mut Task| {
+            own += usize::from(old.tenant == task.tenant);
+            old.tenant == task.tenant && own >= HISTORY_LENGTH
+        };
+        let surplus: Vec<Task> = history.extract_if(.., is_surplus).collect();
+        let expired = surplus.into_iter().chain(history.into_iter().skip(CLUSTER_HISTORY_LENGTH - 1));
         expired.map(|old| SettingChange::remove(key(&old.id))).chain([task.write().if_version(0)]).collect()
     }
 }
 
 fn key(id: &str) -> String {
     format!("{KEY_PREFIX}{id}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_tenants_tasks_expire_only_its_own_history() {
+        let mut state = ClusterState::default();
+        for number in 0..=HISTORY_LENGTH as u64 + 1 {
+            let task = Task {
+                id: number.to_string(),
+                tenant: if number == 0 { "quiet" } else { "busy" }.into(),
+                created_at_ms: number,
+                state: State::Succeeded,
+                ..Task::default()
+            };
+            state.change_settings(&state.plan_new_task(&task)).unwrap();
+        }
+        assert_eq!(["0", "1", "2"].map(|id| state.task(id).is_some()), [true, false, true]);
+    }
 }

@@ -128,7 +128,10 @@ impl Repository {
 
     /// The images that were loaded, pulled or built. Their content has no records.
     pub fn unrecorded_images(&self, state: &ClusterState) -> BTreeSet<Digest> {
-        let digests = self.tags(state).into_values();
+        // Only a name shows that the repository has an image; a pushed tag may be of any manifest.
+        let digests = self.tags(state).into_keys().filter_map(|tag| {
+            self.named_image(state, &tag).filter(|named| self.resolve(state, &tag).as_ref() == Some(named))
+        });
         digests
             .filter(|digest| self.record(state, Kind::Manifest, &digest.clone().into()).is_none())
             .collect()

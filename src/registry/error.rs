@@ -12,6 +12,7 @@ pub struct Error {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Code {
     BlobUnknown,
+    Denied,
     DigestInvalid,
     ManifestBlobUnknown,
     ManifestInvalid,
@@ -38,6 +39,7 @@ impl Code {
     pub fn on_the_wire(self) -> (StatusCode, &'static str) {
         match self {
             Code::BlobUnknown => (StatusCode::NOT_FOUND, "BLOB_UNKNOWN"),
+            Code::Denied => (StatusCode::FORBIDDEN, "DENIED"),
             Code::DigestInvalid => (StatusCode::BAD_REQUEST, "DIGEST_INVALID"),
             Code::ManifestBlobUnknown => (StatusCode::BAD_REQUEST, "MANIFEST_BLOB_UNKNOWN"),
             Code::ManifestInvalid => (StatusCode::BAD_REQUEST, "MANIFEST_INVALID"),

@@ -79,10 +79,10 @@ impl Runner {
         }
     }
 
-    /// Empties the build cache and returns the bytes freed.
-    pub(crate) async fn prune_cache(&self) -> Result<u64> {
+    /// Empties a namespace of the build cache and returns the bytes freed.
+    pub(crate) async fn prune_cache(&self, namespace: String) -> Result<u64> {
         let cache = self.cache().await?;
-        blocking(move || Ok(cache.evict(0))).await
+        blocking(move || Ok(cache.evict_from(&namespace, 0))).await
     }
 
     async fn cache(&self) -> Result<Arc<Cache>> {

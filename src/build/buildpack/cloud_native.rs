@@ -1,13 +1,13 @@
 //! Builds with Cloud Native Buildpacks by running the builder image's own lifecycle.
 //!
 //! The lifecycle reads the run image from an OCI layout and writes the app's image to another, so it
-//! needs neither a registry nor credentials. Both layouts omit the layers that the store already has.
+//! needs neither a registry nor credentials. Both layouts omit the layers of the run image.
 
 use super::{Plan, build_template, procfile, set_processes};
 use crate::build::dockerfile::{Image, Options, Workspace};
 use crate::build::executor::{Result, fail};
 use crate::build::layer::{Attributes, Writer};
-use crate::images::{Limits, Store};
+use crate::images::{Limits, Reuse, Store};
 use crate::model::ids::Digest;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -46,7 +46,7 @@ pub(super) fn build(workspace: Workspace<'_>, plan: &Plan, options: &Options) ->
         options,
     )?;
 
-    let mut image = import_app(store, &built)?;
+    let mut image = import_app(store, &built, run_image)?;
     let declared = procfile::parse(&built.tree()?.read_text("workspace/Procfile")?)?;
     let mut processes = processes(&image);
     // Buildpacks also offer alternatives to `web`, such as `task`, which are not meant to run beside it.
@@ -98,12 +98,16 @@ fn write_run_layout(workspace: Workspace<'_>, digest: &Digest) -> Result<()> {
     Ok(())
 }
 
-fn import_app(store: &Store, built: &Image) -> Result<Image> {
+fn import_app(store: &Store, built: &Image, run_image: Digest) -> Result<Image> {
     let Some(layout) = built.tree()?.get(APP_LAYOUT)? else { fail!("the lifecycle exported no image") };
     if layout.clone().walk()?.iter().any(|(_, node)| !node.metadata.is_file() && !node.metadata.is_dir()) {
         fail!("the exported image layout contains links or special files");
     }
-    let Some(imported) = store.import(&layout.path, &Limits::default(), &mut |_| {})?.pop() else {
+    // The build wrote the layout, so it may name any layer.
+    let reuse = Reuse::LayersOf([run_image].into());
+    let mut images =
+        store.import_reusing("the exported image", &layout.path, &Limits::default(), &reuse, &mut |_| {})?;
+    let Some(imported) = images.pop() else {
         fail!("the exported image layout is empty");
     };
     Image::load(store, (imported.manifest, imported.pin))

@@ -24,6 +24,7 @@ use super::executor::{Executor, Result, fail};
 use super::layer::{Tree, Writer};
 use crate::images::{Platform, Store};
 use crate::model::app::secret::SecretValue;
+use crate::model::ids::TenantName;
 use expand::Scope;
 use parse::{Dockerfile, Instruction, Setting, Stage, Step};
 use serde_json::{Value, json};
@@ -33,13 +34,17 @@ use std::path::Path;
 use std::sync::Arc;
 
 /// The user's choices for one build.
-#[derive(Clone, Default)]
+#[derive(Clone)]
 pub(crate) struct Options {
+    /// The steps have the network access of this tenant.
+    pub tenant: TenantName,
     /// Empty: the last stage.
     pub target: String,
     pub args: BTreeMap<String, String>,
     pub secrets: BTreeMap<String, SecretValue>,
     pub no_cache: bool,
+    /// Starts every cache key. Builds in different namespaces share nothing.
+    pub cache_namespace: String,
     /// Builds with the same scope share cache mounts, and layers that were built with secrets.
     pub cache_scope: String,
     pub disk_bytes: u64,
@@ -251,7 +256,8 @@ impl Builder<'_> {
         produce: impl FnOnce(&Self, &Entry) -> Result<()>,
     ) -> Result<Arc<Entry>> {
         let cache = self.workspace.cache;
-        let key = blake3::hash(json!([image.id, inputs]).to_string().as_bytes()).to_hex();
+        let hash = blake3::hash(json!([image.id, inputs]).to_string().as_bytes());
+        let key = format!("{}{hash}", self.options.cache_namespace);
         if !self.options.no_cache
             && let Some(layer) = cache.get(&key)
         {

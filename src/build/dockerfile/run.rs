@@ -157,7 +157,8 @@ impl Setup<'_> {
     fn volume(&self, spec: &Spec, content: Option<&Source>, target: &Path) -> Result<Arc<Entry>> {
         let Builder { workspace, options, .. } = self.builder;
         let id = if spec.id.is_empty() { target } else { Path::new(&spec.id) };
-        let key = json!(["mount", options.cache_scope, id, spec.owner, spec.mode]).to_string();
+        let mount = json!(["mount", options.cache_scope, id, spec.owner, spec.mode]);
+        let key = format!("{}{mount}", options.cache_namespace);
         let is_cache = spec.kind == Kind::Cache;
         let is_reusable =
             is_cache && (!options.no_cache || !self.builder.reset_mounts.borrow_mut().insert(key.clone()));

@@ -5,7 +5,7 @@ use super::super::error::{Doing, Fault, refuse};
 use super::super::limits::Limits;
 use super::super::store::Staging;
 use super::super::unpack::Unpacked;
-use super::{LayerSource, Progress, SourceImage};
+use super::{LayerSource, Progress, ReusableLayers, SourceImage};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read};
 use std::sync::Mutex;
@@ -30,14 +30,15 @@ enum Event {
     Done(Unpacked),
 }
 
-/// Stages every layer that the store does not have.
+/// Stages every layer that the store does not have or may not supply.
 pub(super) fn stage(
     staging: &mut Staging,
     found: &[SourceImage],
     limits: &Limits,
+    reusable: &ReusableLayers,
     progress: &mut dyn FnMut(Progress),
 ) -> Result<(), Fault> {
-    let jobs = plan(staging, found)?;
+    let jobs = plan(staging, found, reusable)?;
     let mut state = Progress {
         layers: jobs.len(),
         layers_done: 0,
@@ -94,8 +95,8 @@ pub(crate) fn check_sum(sum: Unpacked, limits: &Limits) -> Result<(), Fault> {
     Ok(())
 }
 
-/// One job for each blob that is not in the store; the first of each content unpacks.
-fn plan(staging: &mut Staging, found: &[SourceImage]) -> Result<Vec<Job>, Fault> {
+/// One job for each blob that cannot be reused; the first of each content unpacks.
+fn plan(staging: &mut Staging, found: &[SourceImage], reusable: &ReusableLayers) -> Result<Vec<Job>, Fault> {
     let mut jobs: Vec<Job> = Vec::new();
     let mut unpacking = BTreeSet::new();
     let mut planned = BTreeMap::new();
@@ -110,7 +111,7 @@ fn plan(staging: &mut Staging, found: &[SourceImage]) -> Result<Vec<Job>, Fault>
         if let LayerSource::Member(member) = source {
             check_size(layer, member.size())?;
         }
-        let has_blob = staging.has_blob(layer)?;
+        let has_blob = reusable.contains(layer) && staging.has_blob(layer)?;
         let has_folder = staging.has_layer(&layer.diff_id);
         if has_blob && has_folder {
             continue;

@@ -13,6 +13,7 @@ pub(super) mod extend;
 mod layers;
 mod oci;
 mod remote;
+mod reuse;
 mod select;
 
 use super::document::Image;
@@ -29,6 +30,8 @@ use std::sync::Arc;
 pub use assemble::LayerWriter;
 pub(crate) use layers::check_sum;
 pub(crate) use remote::BlobSource;
+use reuse::ReusableLayers;
+pub(crate) use reuse::Reuse;
 pub(crate) use select::DocumentKind;
 pub(super) use select::select_one;
 
@@ -105,14 +108,26 @@ impl Store {
         limits: &Limits,
         progress: &mut dyn FnMut(Progress),
     ) -> Result<Vec<Imported>, Error> {
-        let what = source.display().to_string();
+        self.import_reusing(&source.display().to_string(), source, limits, &Reuse::Any, progress)
+    }
+
+    /// As [`Store::import`], but the source must supply every layer outside `reuse`. `what` names
+    /// the source in errors.
+    pub(crate) fn import_reusing(
+        &self,
+        what: &str,
+        source: &Path,
+        limits: &Limits,
+        reuse: &Reuse,
+        progress: &mut dyn FnMut(Progress),
+    ) -> Result<Vec<Imported>, Error> {
         let mut run = || -> Result<Vec<Imported>, Problem> {
             let staging = self.stage()?;
             let source = Source::open(source, limits, || staging.scratch_file())?;
             let found = find(&source, limits)?;
-            Ok(store_images(staging, found, limits, progress)?)
+            Ok(store_images(staging, found, limits, &self.reusable_layers(reuse), progress)?)
         };
-        run().map_err(|problem| problem.into_error(&what, self.root()))
+        run().map_err(|problem| problem.into_error(what, self.root()))
     }
 }
 
@@ -121,9 +136,10 @@ fn store_images(
     mut staging: Staging,
     found: Vec<SourceImage>,
     limits: &Limits,
+    reusable: &ReusableLayers,
     progress: &mut dyn FnMut(Progress),
 ) -> Result<Vec<Imported>, Fault> {
-    layers::stage(&mut staging, &found, limits, progress)?;
+    layers::stage(&mut staging, &found, limits, reusable, progress)?;
     for one in &found {
         staging.add_document(&one.image.config_digest, &one.config_bytes)?;
         staging.add_document(&one.image.manifest, &one.manifest_bytes)?;

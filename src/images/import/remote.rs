@@ -5,7 +5,7 @@ use super::super::error::{Doing, Error, Fault};
 use super::super::limits::Limits;
 use super::super::store::Store;
 use super::select::{DocumentKind, select_one};
-use super::{Imported, LayerSource, Problem, Progress};
+use super::{Imported, LayerSource, Problem, Progress, Reuse};
 use crate::model::ids::Digest;
 use std::io::{self, Read};
 use std::sync::Arc;
@@ -26,6 +26,7 @@ impl Store {
         what: &str,
         root: &[u8],
         source: Arc<dyn BlobSource>,
+        reuse: &Reuse,
         progress: &mut dyn FnMut(Progress),
     ) -> Result<Imported, Error> {
         let limits = Limits::default();
@@ -38,7 +39,8 @@ impl Store {
                 return Err(Fault::Refused(reason).into());
             }
             found.layers = vec![LayerSource::Remote(source.clone()); found.image.layers.len()];
-            Ok(super::store_images(self.stage()?, vec![found], &limits, progress)?.remove(0))
+            let reusable = self.reusable_layers(reuse);
+            Ok(super::store_images(self.stage()?, vec![found], &limits, &reusable, progress)?.remove(0))
         };
         run().map_err(|problem| problem.into_error(what, self.root()))
     }

@@ -19,7 +19,7 @@ mod tls;
 pub(crate) use tls::parse_certificates;
 
 use super::name::ImageName;
-use super::{Imported, Progress, Store};
+use super::{Imported, Progress, Reuse, Store};
 use crate::model::app::secret::SecretValue;
 use client::Client;
 use repository::Repository;
@@ -67,12 +67,13 @@ impl Store {
         &self,
         name: &ImageName,
         endpoint: Endpoint,
+        reuse: &Reuse,
         cancel: &CancellationToken,
         progress: &mut dyn FnMut(Progress),
     ) -> Result<Imported, Error> {
         let repository = Arc::new(Repository::connect(endpoint, name, cancel.child_token())?);
         let root = repository.resolve(name)?;
-        self.import_from(&format!("image {name}"), &root, repository.clone(), progress)
+        self.import_from(&format!("image {name}"), &root, repository.clone(), reuse, progress)
             .map_err(|error| repository.take_failure().unwrap_or(Error::Store(error)))
     }
 }

@@ -3,7 +3,7 @@
 use super::super::document::Layer;
 use super::super::error::{Doing, Fault, refuse};
 use super::super::limits::Limits;
-use super::super::streams::{digest_bytes, pass_layer};
+use super::super::streams::{digest_bytes, pass_layer, skip_archive};
 use super::super::unpack::{Unpacked, unpack};
 use super::{Key, Pin, Record, Store, remove_tree, sync_folder};
 use crate::model::ids::Digest;
@@ -138,10 +138,7 @@ impl Staging {
     ) -> Result<Unpacked, Fault> {
         pass_layer(layer, source, copy, limits, |plain| match unpacking {
             true => self.unpack_into(&layer.diff_id, plain, &[], limits),
-            false => {
-                std::io::copy(plain, &mut std::io::sink()).doing(|| "read the layer".to_owned())?;
-                Ok(Unpacked::default())
-            }
+            false => skip_archive(plain).map(|()| Unpacked::default()),
         })
     }
 

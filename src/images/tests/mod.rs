@@ -8,6 +8,7 @@ mod good;
 mod hostile;
 mod pull;
 mod random;
+mod reuse;
 mod store;
 mod tools;
 

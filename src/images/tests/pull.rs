@@ -2,7 +2,7 @@
 //! authentication, redirects, rate limits, broken connections and corrupt content.
 
 use super::super::pull::{Endpoint, Error, Login, verify_login};
-use super::super::{Imported, Store, Usage, name::ImageName};
+use super::super::{Imported, Reuse, Store, Usage, name::ImageName};
 use super::build::*;
 use super::{import, is_root, open};
 use crate::model::app::secret::SecretValue;
@@ -80,7 +80,7 @@ fn with_store(test: impl FnOnce(&Store)) {
 
 fn pull(store: &Store, endpoint: Endpoint, reference: &str) -> Result<Imported, Error> {
     let name = ImageName::parse(&format!("{}/{reference}", endpoint.host)).unwrap();
-    store.pull(&name, endpoint, &CancellationToken::new(), &mut |_| ())
+    store.pull(&name, endpoint, &Reuse::Any, &CancellationToken::new(), &mut |_| ())
 }
 
 fn assert_pulled(store: &Store, image: &Imported) {

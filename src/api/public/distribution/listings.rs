@@ -2,9 +2,9 @@
 
 use super::{Call, Reply, json_response, set_header};
 use crate::api::http::query;
+use crate::api::public::images::ImageScope;
 use crate::images::OCI_INDEX;
 use crate::model::ClusterState;
-use crate::model::ids::TenantName;
 use crate::registry::catalog::Repository;
 use crate::registry::{Code, OciDigest};
 use http::Response;
@@ -12,8 +12,9 @@ use http::request::Parts;
 use serde_json::{Value, json};
 use tonic::body::Body;
 
-pub(super) fn catalog(request: &Parts, state: &ClusterState, tenant: &TenantName) -> Reply {
-    let own = Repository::all(state).into_iter().filter(|repository| repository.tenant == *tenant);
+pub(super) fn catalog(request: &Parts, state: &ClusterState, scope: &ImageScope) -> Reply {
+    let is_own = |repository: &Repository| repository.tenant == scope.tenant && scope.owns(&repository.name);
+    let own = Repository::all(state).into_iter().filter(is_own);
     page(request, own.map(|repository| repository.name).collect(), |names| json!({"repositories": names}))
 }
 

@@ -111,7 +111,10 @@ impl Call<'_> {
         }) {
             return Err(Fault::Invalid(format!("layer {} was not pushed", layer.blob)));
         }
-        Ok(self.registry.api.host.fetch_image(&image.manifest).await?)
+        let (images, reuse) = (replicas.images.clone(), self.scope.reuse(&self.state));
+        let (manifest, peers) = (image.manifest.clone(), replicas.peers(&image.manifest));
+        blocking(move || images.verify_layers(&image, &reuse, &peers)).await?;
+        Ok(self.registry.api.host.fetch_image(&manifest).await?)
     }
 
     async fn name_image(&self, tag: &str, fetched: &Fetched) -> Result<(), Fault> {

@@ -5,6 +5,7 @@
 //! tag    ─► the same for its manifest ─► unpacked here ─► image name ─► 201
 //! ```
 
+mod access;
 mod blobs;
 mod listings;
 mod manifests;
@@ -12,12 +13,11 @@ mod replicas;
 mod uploads;
 
 use crate::api::http::{BASIC_CHALLENGE, caller_role, mount};
+use crate::api::public::images::ImageScope;
 use crate::api::{Api, Fault};
 use crate::model::ClusterState;
 use crate::model::cluster::features::LEVEL_2;
-use crate::model::cluster::members::TokenKind;
 use crate::model::cluster::settings::SettingWrite;
-use crate::model::ids::TenantName;
 use crate::pki::Role;
 use crate::registry::catalog::Repository;
 use crate::registry::retention;
@@ -56,6 +56,7 @@ struct Call<'a> {
     registry: &'a Registry,
     request: &'a Parts,
     state: ClusterState,
+    scope: ImageScope,
     repository: Repository,
     /// The repository's name as the client wrote it.
     name: &'a str,
@@ -82,28 +83,28 @@ pub(in crate::api) fn with_registry(routes: Routes, api: Api) -> Routes {
 impl Registry {
     async fn handle(&self, request: &Parts, body: &mut Body) -> Reply {
         let path = percent_encoding::percent_decode_str(request.uri.path()).decode_utf8_lossy();
-        let is_server = caller_role(request) == Some(Role::Server);
-        let by = if is_server {
-            Some("server".to_owned())
-        } else {
-            self.api.authenticate(request, TokenKind::Push).await.map(|call| call.name)
-        };
-        let Some(by) = by else {
-            let message = "log in with any username and a token from `nodectl token create --kind push`";
-            return Err(Code::Unauthorized.error(message));
-        };
-        let tenant = TenantName::default_tenant();
+        let caller = self.authenticate(request).await?;
         match (Route::parse(&path)?, request.method.as_str()) {
             (Route::Ping, "GET" | "HEAD") => Ok(json_response("application/json", &serde_json::json!({}))),
-            (Route::Catalog, "GET") => listings::catalog(request, &self.state_for(request).await?, &tenant),
-            (Route::Replica(digest), "PUT") if is_server => {
+            (Route::Catalog, "GET") => {
+                let scope = self.authorize(&caller, None)?;
+                listings::catalog(request, &self.state_for(request).await?, &scope)
+            }
+            (Route::Replica(digest), "PUT") if caller_role(request) == Some(Role::Server) => {
                 self.replicas.accept_copy(&digest).await?;
                 Ok(response(StatusCode::CREATED, []))
             }
             (Route::Repository(name, resource), _) => {
-                let repository = Repository::parse(tenant, name)?;
-                let state = self.state_for(request).await?;
-                Call { registry: self, request, state, repository, name, by }.handle(resource, body).await
+                let repository = Repository::parse(caller.tenant.clone(), name)?;
+                let scope = self.authorize(&caller, Some(&repository))?;
+                let change = access::audited_change(&request.method, &repository, &resource);
+                let (state, by) = (self.state_for(request).await?, caller.name.clone());
+                let call = Call { registry: self, request, state, scope, repository, name, by };
+                let reply = call.handle(resource, body).await?;
+                if let Some(target) = change {
+                    self.api.audit.record(&caller, &target).await;
+                }
+                Ok(reply)
             }
             _ => Err(unsupported()),
         }

@@ -10,11 +10,12 @@ use crate::api::public::registry::blocking;
 use crate::clock;
 use crate::images::{BlobWriter, Limits};
 use crate::model::ids::NodeId;
+use crate::proto::raw::TENANT_KEY;
 use crate::registry::catalog::{Kind, Record, Repository};
 use crate::registry::route::chunk_range;
 use crate::registry::{Code, Error, OciDigest};
 use bytes::Bytes;
-use http::{Method, Request, Response, StatusCode, header};
+use http::{HeaderValue, Method, Request, Response, StatusCode, header};
 use http_body_util::BodyExt;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -86,7 +87,8 @@ impl Call<'_> {
     async fn mount_source(&self) -> Result<Option<Content>, Error> {
         let digest = query(self.request, "mount").and_then(|text| OciDigest::parse(&text).ok());
         let from = query(self.request, "from")
-            .and_then(|name| Repository::parse(self.repository.tenant.clone(), &name).ok());
+            .and_then(|name| Repository::parse(self.repository.tenant.clone(), &name).ok())
+            .filter(|from| self.scope.owns(&from.name));
         let Some((digest, from)) = digest.zip(from) else { return Ok(None) };
         self.find(&from, Kind::Blob, &digest).await
     }
@@ -152,6 +154,8 @@ impl Call<'_> {
         for name in [header::CONTENT_LENGTH, header::CONTENT_RANGE] {
             request.headers_mut().extend(self.request.headers.get(&name).map(|value| (name, value.clone())));
         }
+        let tenant = HeaderValue::from_str(self.scope.tenant.as_str()).expect("a name is valid in a header");
+        request.headers_mut().insert(TENANT_KEY, tenant);
         Ok(self.registry.replicas.send(owner, request).await?)
     }
 

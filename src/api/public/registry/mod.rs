@@ -7,7 +7,7 @@ mod upstreams;
 pub(in crate::api) use pull::{PullLocks, PullPolicy};
 
 use crate::api::stream::Reply;
-use crate::api::{Api, Fault, HostError};
+use crate::api::{Api, Fault, HostError, tenant};
 use crate::images;
 use crate::proto::v1;
 use tonic::{Request, Response, Status};
@@ -50,7 +50,8 @@ impl v1::registry_server::Registry for Api {
         &self,
         _: Request<v1::ListRegistriesRequest>,
     ) -> Result<Response<v1::ListRegistriesReply>, Status> {
-        let registries = upstreams::list(&self.view(false).await?.state);
+        let tenant = tenant("")?;
+        let registries = upstreams::list(&self.view(false).await?.state, &tenant);
         Ok(Response::new(v1::ListRegistriesReply { registries }))
     }
 }

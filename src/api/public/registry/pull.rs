@@ -2,11 +2,11 @@
 //! gets its name. All other nodes fetch it from their peers.
 
 use super::blocking;
-use crate::api::public::images::{PROGRESS_EVERY, loaded_image};
+use crate::api::public::images::{ImageScope, PROGRESS_EVERY, loaded_image};
 use crate::api::stream::Reply;
-use crate::api::{Api, Fault, Loaded, Progress, auth, tenant};
+use crate::api::{Api, Fault, Loaded, Progress, auth};
 use crate::images::name::ImageName;
-use crate::images::{self, Fetched, Imported};
+use crate::images::{self, Fetched, Imported, Reuse};
 use crate::model::command::ImageRecord;
 use crate::model::ids::{Digest, TenantName};
 use crate::model::{ClusterState, manifest};
@@ -25,14 +25,17 @@ pub(crate) enum PullPolicy {
 }
 
 /// One lock for each name being pulled, so that concurrent deploys download an image once.
+/// Tenants share no lock: each pulls with its own login, and none may stall another.
 #[derive(Clone, Default)]
-pub(crate) struct PullLocks(Arc<Mutex<BTreeMap<ImageName, Arc<tokio::sync::Mutex<()>>>>>);
+pub(crate) struct PullLocks(Arc<Mutex<BTreeMap<(TenantName, ImageName), PullLock>>>);
+
+type PullLock = Arc<tokio::sync::Mutex<()>>;
 
 impl PullLocks {
-    fn of(&self, name: &ImageName) -> Arc<tokio::sync::Mutex<()>> {
+    fn of(&self, tenant: &TenantName, name: &ImageName) -> PullLock {
         let mut locks = self.0.lock().expect("no panic while it is locked");
         locks.retain(|_, lock| Arc::strong_count(lock) > 1);
-        locks.entry(name.clone()).or_default().clone()
+        locks.entry((tenant.clone(), name.clone())).or_default().clone()
     }
 }
 
@@ -50,20 +53,30 @@ impl Api {
         policy: PullPolicy,
         progress: &Progress,
     ) -> Result<(String, Arc<ImageRecord>), Fault> {
-        self.pull_by_policy(tenant, reference, policy, progress).await?;
+        self.ensure_in_scope(&ImageScope::of_caller(tenant.clone()), reference, policy, progress).await
+    }
+
+    async fn ensure_in_scope(
+        &self,
+        scope: &ImageScope,
+        reference: &str,
+        policy: PullPolicy,
+        progress: &Progress,
+    ) -> Result<(String, Arc<ImageRecord>), Fault> {
+        self.pull_by_policy(scope, reference, policy, progress).await?;
         let state = self.store.view().state;
-        self.find_image(&state, tenant, in_own_registry(&state, reference).unwrap_or(reference))
+        self.find_image(&state, scope, in_own_registry(&state, reference).unwrap_or(reference))
     }
 
     /// As [`Api::ensure_image`], and the image is in this node's store.
     pub(in crate::api) async fn local_image(
         &self,
-        tenant: &TenantName,
+        scope: &ImageScope,
         reference: &str,
         policy: PullPolicy,
         progress: &Progress,
     ) -> Result<Fetched, Fault> {
-        let (_, record) = self.ensure_image(tenant, reference, policy, progress).await?;
+        let (_, record) = self.ensure_in_scope(scope, reference, policy, progress).await?;
         Ok(self.host.fetch_image(&record.digest).await?)
     }
 
@@ -95,7 +108,7 @@ impl Api {
         progress: &Progress,
     ) -> Result<v1::PullProgress, Fault> {
         progress.set("resolving", 0);
-        let tenant = tenant(&request.tenant)?;
+        let scope = ImageScope::of_request(&request.tenant)?;
         let policy = if request.if_missing { PullPolicy::IfMissing } else { PullPolicy::Always };
         let reference = match request.source {
             Some(Source::Image(image)) => Some(image),
@@ -106,7 +119,7 @@ impl Api {
         };
         let mut done = v1::PullProgress { stage: "done".into(), ..Default::default() };
         if let Some(reference) = reference
-            && let Some(pulled) = self.pull_by_policy(&tenant, &reference, policy, progress).await?
+            && let Some(pulled) = self.pull_by_policy(&scope, &reference, policy, progress).await?
         {
             done.image = Some(loaded_image(&self.store.view().state, pulled.image));
             done.notes = pulled.notes;
@@ -117,39 +130,40 @@ impl Api {
     /// `None` if there was nothing to pull.
     async fn pull_by_policy(
         &self,
-        tenant: &TenantName,
+        scope: &ImageScope,
         reference: &str,
         policy: PullPolicy,
         progress: &Progress,
     ) -> Result<Option<Pulled>, Fault> {
-        let state = self.view(false).await?.state;
+        let (tenant, state) = (&scope.tenant, self.view(false).await?.state);
         if let Some(own) = in_own_registry(&state, reference) {
-            return self.find_image(&state, tenant, own).map(|_| None);
+            return self.find_image(&state, scope, own).map(|_| None);
         }
         // A bare digest names no repository.
         let can_pull = Digest::new(reference).is_err() && self.host.image_store().is_some();
-        let missing = match (self.find_image(&state, tenant, reference), policy) {
+        let missing = match (self.find_image(&state, scope, reference), policy) {
             (found, _) if !can_pull => return found.map(|_| None),
             (Ok(_), PullPolicy::IfMissing) => return Ok(None),
             (Err(Fault::NotFound(missing)), PullPolicy::IfMissing) => Some(missing),
             _ => None,
         };
         let name = ImageName::parse(reference).map_err(|error| Fault::Invalid(error.to_string()))?;
+        scope.check_may_pull(&state, &name.to_string())?;
         // A pushed image is never silently replaced by a public one of the same name.
         if let (PullPolicy::IfMissing, Some(reason)) = (policy, unrunnable_reason(&state, tenant, &name)) {
             return Err(Fault::Conflict(format!("{name} was pushed but cannot run: {reason}")));
         }
         let is_satisfied = || {
             policy == PullPolicy::IfMissing
-                && self.find_image(&self.store.view().state, tenant, reference).is_ok()
+                && self.find_image(&self.store.view().state, scope, reference).is_ok()
         };
-        let _one_at_a_time = self.pull_locks.of(&name).lock_owned().await;
+        let _one_at_a_time = self.pull_locks.of(tenant, &name).lock_owned().await;
         if is_satisfied() {
             return Ok(None);
         }
         let mut notes = Vec::new();
         // Its pin keeps the image from being collected until it has a name.
-        let imported = match self.download(&state, &name, progress, &mut notes).await {
+        let imported = match self.download(&state, scope, &name, progress, &mut notes).await {
             Ok(imported) => imported,
             Err(fault) => return Err(explain(fault, &name, notes, missing)),
         };
@@ -175,25 +189,28 @@ impl Api {
     async fn download(
         &self,
         state: &ClusterState,
+        scope: &ImageScope,
         name: &ImageName,
         progress: &Progress,
         notes: &mut Vec<String>,
     ) -> Result<Imported, Fault> {
-        for mirror in self.mirror_endpoints(state, name.registry())? {
+        for mirror in self.mirror_endpoints(state, &scope.tenant, name.registry())? {
             let host = mirror.host.clone();
-            match self.download_from(mirror, name, progress).await {
+            match self.download_from(mirror, name, scope.reuse(state), progress).await {
                 Ok(imported) => return Ok(imported),
                 Err(disk_full @ Fault::TooLarge(_)) => return Err(disk_full),
                 Err(fault) => notes.push(format!("mirror {host} failed: {fault}")),
             }
         }
-        self.download_from(self.registry_endpoint(state, name.registry())?, name, progress).await
+        let registry = self.registry_endpoint(state, &scope.tenant, name.registry())?;
+        self.download_from(registry, name, scope.reuse(state), progress).await
     }
 
     async fn download_from(
         &self,
         endpoint: images::pull::Endpoint,
         name: &ImageName,
+        reuse: Reuse,
         progress: &Progress,
     ) -> Result<Imported, Fault> {
         let (store, name, progress) = (self.image_store()?, name.clone(), progress.clone());
@@ -201,7 +218,7 @@ impl Api {
         let _cancel_on_drop = cancel.clone().drop_guard();
         let mut report =
             move |step: images::Progress| progress.set_fraction("pulling", step.bytes_done, step.bytes);
-        blocking(move || store.pull(&name, endpoint, &cancel, &mut report)).await
+        blocking(move || store.pull(&name, endpoint, &reuse, &cancel, &mut report)).await
     }
 }
 

@@ -1,8 +1,9 @@
 //! Streams images to a client as an archive.
 
 use super::blocking;
+use crate::api::public::images::ImageScope;
 use crate::api::stream::Reply;
-use crate::api::{Api, Fault, tenant};
+use crate::api::{Api, Fault};
 use crate::images::name::ImageName;
 use crate::proto::v1;
 use std::io::{self, Write};
@@ -14,11 +15,11 @@ const CHUNKS_AHEAD: usize = 4;
 
 impl Api {
     pub(super) async fn save_images(&self, request: v1::SaveRequest) -> Result<Reply<v1::SaveChunk>, Fault> {
-        let (tenant, store) = (tenant(&request.tenant)?, self.image_store()?);
+        let (scope, store) = (ImageScope::of_request(&request.tenant)?, self.image_store()?);
         let state = self.view(false).await?.state;
         let (mut images, mut pins) = (Vec::new(), Vec::new());
         for reference in &request.images {
-            let (name, record) = self.find_image(&state, &tenant, reference)?;
+            let (name, record) = self.find_own_image(&state, &scope, reference)?;
             let name = ImageName::parse(&name).map_err(|error| Fault::Internal(error.to_string()))?;
             pins.push(self.host.fetch_image(&record.digest).await?.pin);
             images.push((name, record.digest.clone()));

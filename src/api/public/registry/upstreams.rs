@@ -1,20 +1,20 @@
 //! Logins, mirrors and TLS settings of other registries, kept in the cluster's settings.
+//! Logins belong to a tenant; the rest applies to the whole cluster.
 
 use super::blocking;
-use crate::api::{Api, Fault};
+use crate::api::{Api, Fault, tenant};
 use crate::images::name::{DOCKER_HUB, ImageName, normalise_registry};
 use crate::images::pull::{self, Endpoint, Login};
 use crate::model::ClusterState;
 use crate::model::app::secret::SecretValue;
 use crate::model::cluster::settings::SettingWrite;
+use crate::model::ids::TenantName;
 use crate::proto::v1;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::fmt;
 use tokio_util::sync::CancellationToken;
 
-/// Followed by the host. The value is the username, the secret the password.
-const LOGINS: &str = "registry/login/";
 /// Followed by the host. The value is a [`Settings`].
 const SETTINGS: &str = "registry/upstream/";
 /// Set on a node, this keeps a mistyped local name from becoming a request to Docker Hub.
@@ -67,18 +67,26 @@ impl fmt::Display for Mirror {
     }
 }
 
-/// Every registry that has a login or settings.
-pub(super) fn list(state: &ClusterState) -> Vec<v1::RegistryView> {
-    let hosts: BTreeSet<&str> =
-        state.settings_under(LOGINS).chain(state.settings_under(SETTINGS)).map(|(host, _)| host).collect();
-    hosts.into_iter().map(|host| view(state, host)).collect()
+/// Followed by the host. The value is the username, the secret the password.
+fn logins(tenant: &TenantName) -> String {
+    if tenant.is_default() { "registry/login/".into() } else { format!("registry/tenant-login/{tenant}/") }
 }
 
-fn view(state: &ClusterState, host: &str) -> v1::RegistryView {
+/// Every registry that has settings, or a login of `tenant`.
+pub(super) fn list(state: &ClusterState, tenant: &TenantName) -> Vec<v1::RegistryView> {
+    let hosts: BTreeSet<&str> = state
+        .settings_under(&logins(tenant))
+        .chain(state.settings_under(SETTINGS))
+        .map(|(host, _)| host)
+        .collect();
+    hosts.into_iter().map(|host| view(state, tenant, host)).collect()
+}
+
+fn view(state: &ClusterState, tenant: &TenantName, host: &str) -> v1::RegistryView {
     let settings = Settings::of(state, host);
     v1::RegistryView {
         host: host.to_owned(),
-        username: state.setting(&format!("{LOGINS}{host}")).map(|login| login.value.clone()),
+        username: state.setting(&(logins(tenant) + host)).map(|login| login.value.clone()),
         mirrors: settings.mirrors.iter().map(Mirror::to_string).collect(),
         has_ca: !settings.ca_pem.is_empty(),
         plain_http: settings.plain_http,
@@ -96,9 +104,14 @@ fn anonymous_endpoint(state: &ClusterState, host: &str) -> Result<Endpoint, Faul
 }
 
 impl Api {
-    pub(super) fn registry_endpoint(&self, state: &ClusterState, host: &str) -> Result<Endpoint, Fault> {
+    pub(super) fn registry_endpoint(
+        &self,
+        state: &ClusterState,
+        tenant: &TenantName,
+        host: &str,
+    ) -> Result<Endpoint, Fault> {
         let mut endpoint = anonymous_endpoint(state, host)?;
-        let key = format!("{LOGINS}{host}");
+        let key = logins(tenant) + host;
         if let Some(login) = state.setting(&key) {
             let password = self.vault()?.open_setting(state, &key);
             let password =
@@ -109,9 +122,14 @@ impl Api {
     }
 
     /// A mirror uses its own login and CA, never those of the registry that it mirrors.
-    pub(super) fn mirror_endpoints(&self, state: &ClusterState, host: &str) -> Result<Vec<Endpoint>, Fault> {
+    pub(super) fn mirror_endpoints(
+        &self,
+        state: &ClusterState,
+        tenant: &TenantName,
+        host: &str,
+    ) -> Result<Vec<Endpoint>, Fault> {
         let endpoint = |mirror: Mirror| {
-            let own = self.registry_endpoint(state, &mirror.host)?;
+            let own = self.registry_endpoint(state, tenant, &mirror.host)?;
             Ok(Endpoint {
                 path_prefix: mirror.path_prefix,
                 plain_http: own.plain_http || mirror.plain_http,
@@ -125,6 +143,7 @@ impl Api {
         &self,
         request: v1::RegistryLoginRequest,
     ) -> Result<v1::RegistryView, Fault> {
+        let tenant = tenant("")?;
         let login = Login { username: request.username, password: SecretValue::new(request.password) };
         let host = normalise_registry(&request.host).map_err(Fault::Invalid)?;
         if login.username.is_empty() || login.username.contains(|c: char| c == ':' || c.is_control()) {
@@ -137,25 +156,28 @@ impl Api {
         let cancel = CancellationToken::new();
         let _cancel_on_drop = cancel.clone().drop_guard();
         blocking(move || pull::verify_login(endpoint, cancel)).await?;
-        let write = SettingWrite::set(format!("{LOGINS}{host}"), login.username).with_secret(login.password);
+        let write =
+            SettingWrite::set(logins(&tenant) + host.as_str(), login.username).with_secret(login.password);
         self.write_settings(vec![write]).await?;
-        Ok(view(&self.store.view().state, &host))
+        Ok(view(&self.store.view().state, &tenant, &host))
     }
 
     pub(super) async fn registry_logout(&self, host: &str) -> Result<v1::RegistryView, Fault> {
         let host = normalise_registry(host).map_err(Fault::Invalid)?;
-        let key = format!("{LOGINS}{host}");
+        let tenant = tenant("")?;
+        let key = logins(&tenant) + host.as_str();
         if self.view(false).await?.state.setting(&key).is_none() {
             return Err(Fault::NotFound(format!("there is no login for {host}: see `nodectl registry ls`")));
         }
         self.write_settings(vec![SettingWrite::remove(key)]).await?;
-        Ok(view(&self.store.view().state, &host))
+        Ok(view(&self.store.view().state, &tenant, &host))
     }
 
     pub(super) async fn configure_registry(
         &self,
         request: v1::ConfigureRegistryRequest,
     ) -> Result<v1::RegistryView, Fault> {
+        let tenant = tenant("")?;
         let host = normalise_registry(&request.host).map_err(Fault::Invalid)?;
         let state = self.view(false).await?.state;
         let mut settings = if request.reset { Settings::default() } else { Settings::of(&state, &host) };
@@ -181,7 +203,7 @@ impl Api {
             SettingWrite::json(key, &settings)
         };
         self.write_settings(vec![write.if_version(version)]).await?;
-        Ok(view(&self.store.view().state, &host))
+        Ok(view(&self.store.view().state, &tenant, &host))
     }
 }
 

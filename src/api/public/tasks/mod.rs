@@ -3,6 +3,9 @@
 //! `prepare.rs` validates a request, and `start.rs` places, runs and records the task. Workers and
 //! jobs use an executor instead: `delegate.rs` calls it, `machine.rs` serves it, and `sweep.rs`
 //! cleans up after it.
+//!
+//! The server that receives a call authorizes it. A forwarded call names its tenant and, if it is
+//! not about an existing task, carries the caller's grant.
 
 mod delegate;
 pub(in crate::api) mod machine;
@@ -10,6 +13,7 @@ mod prepare;
 mod start;
 mod sweep;
 
+use crate::api::public::images::ImageScope;
 use crate::api::stream::Reply;
 use crate::api::{Api, CALLER, Fault, tenant};
 use crate::mesh::Caller;
@@ -17,6 +21,7 @@ use crate::model::ClusterState;
 use crate::model::ids::NodeId;
 use crate::model::task::job::RunTask;
 use crate::model::task::{Kind, State, Task};
+use crate::model::tenant::rights::{Grant, Rights};
 use crate::pki::Role;
 use crate::proto::v1::tasks_client::TasksClient;
 use crate::proto::v1::{self, task_event::Event};
@@ -47,10 +52,10 @@ impl v1::tasks_server::Tasks for Api {
         request: Request<v1::ListTasksRequest>,
     ) -> Result<Response<v1::ListTasksReply>, Status> {
         let filter = request.into_inner();
-        let tenant = tenant(&filter.tenant)?;
+        let scope = ImageScope::of_request(&filter.tenant)?;
         let state = self.view(false).await?.state;
         let matches = |task: &&Task| {
-            task.tenant == tenant.as_str()
+            is_within(task, &scope)
                 && ["", task.kind.name()].contains(&filter.kind.as_str())
                 && ["", &task.owner].contains(&filter.owner.as_str())
         };
@@ -59,8 +64,9 @@ impl v1::tasks_server::Tasks for Api {
     }
 
     async fn logs(&self, request: Request<v1::TaskRequest>) -> Result<Response<Self::LogsStream>, Status> {
-        let request = request.into_inner();
+        let mut request = request.into_inner();
         let task = self.find_task(&request).await?;
+        request.tenant.clone_from(&task.tenant);
         if task.is_delegated {
             return self.delegated_log(task.node(), request).await.map(Response::new);
         }
@@ -79,8 +85,9 @@ impl v1::tasks_server::Tasks for Api {
         &self,
         request: Request<v1::TaskRequest>,
     ) -> Result<Response<v1::CancelTaskReply>, Status> {
-        let request = request.into_inner();
+        let mut request = request.into_inner();
         let task = self.find_task(&request).await?;
+        request.tenant.clone_from(&task.tenant);
         if task.state != State::Running {
             return Err(Fault::Conflict(format!(
                 "task {} has already ended ({})",
@@ -109,17 +116,20 @@ impl v1::tasks_server::Tasks for Api {
 
     async fn prune_cache(
         &self,
-        _: Request<v1::PruneCacheRequest>,
+        request: Request<v1::PruneCacheRequest>,
     ) -> Result<Response<v1::PruneCacheReply>, Status> {
-        let freed_bytes =
-            self.task_runner()?.prune_cache().await.map_err(|error| Fault::Internal(error.0))?;
-        let mut reply = v1::PruneCacheReply { freed_bytes, missed: Vec::new() };
+        let mut request = request.into_inner();
+        let scope = authorize_and_annotate(&mut request.tenant, &mut request.forwarded_grant)?;
         let state = self.store.view().state;
+        let namespace = scope.prunable_namespace(&state);
+        let freed_bytes =
+            self.task_runner()?.prune_cache(namespace).await.map_err(|error| Fault::Internal(error.0))?;
+        let mut reply = v1::PruneCacheReply { freed_bytes, missed: Vec::new() };
         let servers: Vec<_> =
             state.nodes.values().filter(|node| node.raft_id.is_some()).map(|node| node.id).collect();
         for node in servers {
             let Some(mut peer) = self.task_peer(node) else { continue };
-            match peer.prune_cache(v1::PruneCacheRequest {}).await {
+            match peer.prune_cache(request.clone()).await {
                 Ok(pruned) => reply.freed_bytes += pruned.get_ref().freed_bytes,
                 Err(status) => reply.missed.push(self.peer_error(node, &status).message().to_owned()),
             }
@@ -134,14 +144,24 @@ impl Api {
     }
 
     async fn find_task(&self, request: &v1::TaskRequest) -> Result<Task, Fault> {
-        let tenant = tenant(&request.tenant)?;
+        let scope = ImageScope::of_request(&request.tenant)?;
         let state = self.view_of_here().await?.state;
         let of_job = || {
             let (job, task) = state.job_task(&request.id)?;
             let (tenant, RunTask { id, node, state, .. }) = (job.app.tenant.to_string(), task);
-            Some(Task { id, tenant, kind: Kind::Job, node, is_delegated: true, state, ..Task::default() })
+            let owner = job.app.app.to_string();
+            Some(Task {
+                id,
+                tenant,
+                owner,
+                kind: Kind::Job,
+                node,
+                is_delegated: true,
+                state,
+                ..Task::default()
+            })
         };
-        let task = state.task(&request.id).or_else(of_job).filter(|task| task.tenant == tenant.as_str());
+        let task = state.task(&request.id).or_else(of_job).filter(|task| is_within(task, &scope));
         task.ok_or_else(|| Fault::NotFound(format!("task {:?} not found; see `nodectl task ls`", request.id)))
     }
 
@@ -158,6 +178,24 @@ impl Api {
             None => Status::new(status.code(), format!("node {name}: {}", status.message())),
         }
     }
+}
+
+fn is_within(task: &Task, scope: &ImageScope) -> bool {
+    task.tenant == scope.tenant.as_str() && scope.owns(&task.owner)
+}
+
+/// Returns the scope of the original caller, and sets the two fields of its request for forwarding.
+fn authorize_and_annotate(name: &mut String, grant: &mut Option<v1::Grant>) -> Result<ImageScope, Fault> {
+    let scope = if is_forwarded() {
+        let grant = grant.take().map(Grant::try_from).transpose();
+        let grant = grant.map_err(|error| Fault::Invalid(error.to_string()))?;
+        ImageScope::new(tenant(name)?, &Rights::of_grant(grant.as_ref()))
+    } else {
+        ImageScope::of_request(name)?
+    };
+    *name = scope.tenant.to_string();
+    *grant = scope.to_grant().as_ref().map(v1::Grant::from);
+    Ok(scope)
 }
 
 fn is_forwarded() -> bool {

@@ -1,8 +1,9 @@
 //! Validates a request for a task, and derives its record, its requirements and its work.
 
+use crate::api::public::images::ImageScope;
 use crate::api::public::registry::PullPolicy;
 use crate::api::public::workloads::target;
-use crate::api::{Api, Fault, Progress, tenant};
+use crate::api::{Api, Fault, Progress, auth};
 use crate::build::executor::Failure;
 use crate::build::{buildpack, dockerfile};
 use crate::images::Pin;
@@ -43,12 +44,12 @@ impl Api {
     pub(super) async fn prepare_task(
         &self,
         state: &ClusterState,
+        scope: ImageScope,
         start: v1::TaskStart,
     ) -> Result<Prepared, Fault> {
-        let tenant = tenant(&start.tenant)?;
         let mut prepared = match start.work {
-            Some(task_start::Work::Run(spec)) => self.prepare_run(state, tenant, spec).await?,
-            Some(task_start::Work::Build(spec)) => self.prepare_build(state, tenant, spec)?,
+            Some(task_start::Work::Run(spec)) => self.prepare_run(state, scope.tenant, spec).await?,
+            Some(task_start::Work::Build(spec)) => self.prepare_build(state, scope, spec)?,
             None => return Err(Fault::Invalid("a task needs a command or a build".into())),
         };
         prepared.task.limits = override_limits(prepared.task.limits, &start.limits.unwrap_or_default())?;
@@ -115,15 +116,17 @@ impl Api {
     fn prepare_build(
         &self,
         state: &ClusterState,
-        tenant: TenantName,
+        scope: ImageScope,
         spec: v1::BuildSpec,
     ) -> Result<Prepared, Fault> {
+        let tenant = scope.tenant.clone();
         let tags = spec
             .tags
             .iter()
             .map(|tag| self.host.image_name(tag))
             .collect::<Result<Vec<_>, _>>()
             .map_err(Fault::Invalid)?;
+        tags.iter().try_for_each(|tag| scope.check_owns(tag))?;
         let owner = match tags.first().and_then(|tag| tag.rsplit_once(':')) {
             Some((repository, _)) if !tags.iter().any(|tag| tag.contains('@')) => repository.to_owned(),
             _ => {
@@ -136,11 +139,15 @@ impl Api {
             return Err(Fault::Invalid("a revision has at most 128 ASCII characters and no spaces".into()));
         }
         let mut options = dockerfile::Options {
-            secrets: self.build_secrets(state, &tenant, &spec)?,
+            secrets: self.build_secrets(state, &scope, &spec)?,
             args: spec.args,
             no_cache: spec.no_cache,
-            cache_scope: format!("{tenant}/{owner}"),
-            ..Default::default()
+            cache_namespace: scope.cache_namespace(state),
+            cache_scope: owner.clone(),
+            tenant: tenant.clone(),
+            target: String::new(),
+            disk_bytes: 0,
+            is_generated: false,
         };
         let method = match spec.method {
             Some(build_spec::Method::Dockerfile(v1::DockerfileBuild { file_name, text, target })) => {
@@ -149,7 +156,7 @@ impl Api {
                 Method::Dockerfile { file_name, text }
             }
             Some(build_spec::Method::Buildpack(wanted)) => Method::Buildpack(buildpack::Plan {
-                env: app_config(state, &tenant, &owner, wanted.manifest)?,
+                env: app_config(state, &scope, &owner, wanted.manifest)?,
                 buildpacks: wanted.buildpacks,
                 stack: wanted.stack,
                 builder: wanted.builder,
@@ -157,7 +164,9 @@ impl Api {
             }),
             None => return Err(Fault::Invalid("a build needs a Dockerfile or a buildpack".into())),
         };
-        let previous = state.tasks().into_iter().find(|task| task.kind == Kind::Build && task.owner == owner);
+        let is_same_build =
+            |task: &Task| task.kind == Kind::Build && task.tenant == tenant.as_str() && task.owner == owner;
+        let previous = state.tasks().into_iter().find(is_same_build);
         let requirements =
             Requirements { preferred: previous.iter().map(Task::node).collect(), ..Requirements::default() };
         let capacity =
@@ -170,33 +179,30 @@ impl Api {
         };
         let task =
             Task { kind: Kind::Build, owner, revision: spec.revision.clone(), limits, ..Task::default() };
-        let (api, of) = (self.clone(), tenant.clone());
-        let fetch_image = Box::new(move |name| api.clone().base_image(of.clone(), name, spec.pull).boxed());
+        let api = self.clone();
+        let fetch_image =
+            Box::new(move |name| api.clone().base_image(scope.clone(), name, spec.pull).boxed());
         let build = Build { method, options, revision: spec.revision, fetch_image };
         Ok(Prepared { tenant, task, requirements, work: Work::Build { build, tags }, is_detached: false })
     }
 
-    async fn base_image(
-        self,
-        tenant: TenantName,
-        name: String,
-        pull: bool,
-    ) -> Result<(Digest, Pin), Failure> {
+    async fn base_image(self, scope: ImageScope, name: String, pull: bool) -> Result<(Digest, Pin), Failure> {
         let policy = if pull { PullPolicy::Always } else { PullPolicy::IfMissing };
-        let fetched = self.local_image(&tenant, &name, policy, &Progress::new().0).await;
+        let fetched = self.local_image(&scope, &name, policy, &Progress::new().0).await;
         fetched.map(|fetched| (fetched.image.manifest, fetched.pin)).map_err(|fault| Failure::of(&fault))
     }
 
     fn build_secrets(
         &self,
         state: &ClusterState,
-        tenant: &TenantName,
+        scope: &ImageScope,
         spec: &v1::BuildSpec,
     ) -> Result<BTreeMap<String, SecretValue>, Fault> {
         let mut secrets = BTreeMap::new();
         for (id, name) in spec.stored_secrets.iter().filter(|(id, _)| !spec.secrets.contains_key(*id)) {
             let name = SecretName::new(name).map_err(|error| Fault::Invalid(error.to_string()))?;
-            let key = SecretId { tenant: tenant.clone(), name };
+            check_secret_access(state, scope, &name)?;
+            let key = SecretId { tenant: scope.tenant.clone(), name };
             let Some((secret, vault)) = state.secret(&key).zip(self.vault.as_ref()) else {
                 return Err(Fault::NotFound(format!(
                     "secret {0} not found; create it with `nodectl secret set {0}`",
@@ -215,10 +221,23 @@ impl Api {
     }
 }
 
+/// A caller that is limited to an app may use only the secrets that the app has already.
+fn check_secret_access(state: &ClusterState, scope: &ImageScope, name: &SecretName) -> Result<(), Fault> {
+    let Some(app) = scope.app() else { return Ok(()) };
+    let key = AppKey { tenant: scope.tenant.clone(), app: app.clone() };
+    let mut secrets = state.releases_of(&key).flat_map(|release| release.spec.all_secrets());
+    if secrets.any(|secret| secret.name == *name) {
+        return Ok(());
+    }
+    Err(Fault::Denied(format!(
+        "your access is limited to app {app}, which does not use the secret {name}: pass the value with --secret"
+    )))
+}
+
 /// The plain variables that the app would be deployed with.
 fn app_config(
     state: &ClusterState,
-    tenant: &TenantName,
+    scope: &ImageScope,
     owner: &str,
     source: Option<v1::ManifestSource>,
 ) -> Result<BTreeMap<String, String>, Fault> {
@@ -231,7 +250,9 @@ fn app_config(
         (None, Ok(app)) => (app, AppSpec::default()),
         (None, Err(_)) => return Ok(BTreeMap::new()),
     };
-    let configured = state.configure(&AppKey { tenant: tenant.clone(), app }, &spec);
+    let app = AppKey { tenant: scope.tenant.clone(), app };
+    auth::check_app(&app)?;
+    let configured = state.configure(&app, &spec);
     Ok(configured.map_err(|missing| Fault::NotFound(format!("the {missing} does not exist")))?.spec.env)
 }
 

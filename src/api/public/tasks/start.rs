@@ -1,9 +1,9 @@
 //! The life of a task: placement, the initial record, execution, and the final record.
 
 use super::prepare::{Prepared, Work};
-use super::{is_forwarded, view};
+use super::{authorize_and_annotate, is_forwarded, view};
 use crate::api::stream::Reply;
-use crate::api::{Api, Fault, Loaded, Progress, StoreError};
+use crate::api::{Api, Fault, Loaded, Progress, StoreError, auth};
 use crate::build::executor::Failure;
 use crate::images::Imported;
 use crate::model::cluster::features::LEVEL_2;
@@ -41,8 +41,9 @@ impl Api {
             start.forwarded_for = self.by();
         }
         let state = self.view(false).await?.state;
+        let scope = authorize_and_annotate(&mut start.tenant, &mut start.forwarded_grant)?;
         state.require_level(LEVEL_2, "running tasks and builds").map_err(Fault::from)?;
-        let mut prepared = self.prepare_task(&state, start.clone()).await?;
+        let mut prepared = self.prepare_task(&state, scope, start.clone()).await?;
         let mut worker = None;
         while !is_forwarded() {
             let node = scheduler::task::place(&state, &prepared.requirements).map_err(Fault::Conflict)?;
@@ -77,7 +78,7 @@ impl Api {
         // Spawned, so that a client that leaves now cannot strand a record in the running state.
         let started = match worker {
             Some(worker) => tokio::spawn(self.clone().start_on_worker(worker, prepared, input.boxed())).await,
-            None => tokio::spawn(self.clone().start_here(prepared, input.boxed())).await,
+            None => tokio::spawn(auth::inherit(self.clone().start_here(prepared, input.boxed()))).await,
         };
         Ok(started.map_err(|error| Fault::Internal(error.to_string()))??)
     }
@@ -119,7 +120,7 @@ impl Api {
             tokio::spawn(self.clone().supervise(runner, prepared, session, stream::empty().boxed(), client));
             return Ok(self.until_stopped(started));
         }
-        tokio::spawn(self.clone().supervise(runner, prepared, session, input, client));
+        tokio::spawn(auth::inherit(self.clone().supervise(runner, prepared, session, input, client)));
         let cancel_on_disconnect = cancel.drop_guard();
         Ok(self.until_stopped(started.chain(ReceiverStream::new(events).map(move |event| {
             let _owned_by_the_stream = &cancel_on_disconnect;

@@ -8,10 +8,9 @@ use crate::model::ClusterState;
 use crate::model::Missing;
 use crate::model::app::AppSpec;
 use crate::model::cluster::node::NodeStatus;
-use crate::model::command::{Action, ImageRecord, Rejection, Reply};
-use crate::model::ids::{AppKey, AppName, Digest, TenantName};
+use crate::model::command::{Action, Rejection, Reply};
+use crate::model::ids::{AppKey, AppName, Digest};
 use crate::model::manifest::{self, ImageFacts, Manifest, Overrides, Resolved};
-use crate::model::syntax::suggest::nearest;
 use crate::proto::v1;
 use crate::proto::v1::deploy_request::Source;
 use prost::Message;
@@ -144,36 +143,6 @@ impl Api {
             manifest::volume_warnings(&spec, &facts.volumes).iter().map(|text| format!("warning: {text}")),
         );
         Ok(Prepared { app, action, spec, hash, image: record.digest.clone(), notes, urls, state })
-    }
-
-    /// The image of that name or digest, under the name by which it is known.
-    pub(in crate::api) fn find_image(
-        &self,
-        state: &ClusterState,
-        tenant: &TenantName,
-        written: &str,
-    ) -> Result<(String, Arc<ImageRecord>), Fault> {
-        let own = || state.images.iter().filter(|((of, _), _)| of == tenant);
-        // By digest, as `image ls` prints it; a name's own `@sha256:…` must agree with it.
-        if let Ok(digest) = Digest::new(written) {
-            let found = own().find(|(_, record)| record.digest == digest);
-            let ((_, name), record) = found.ok_or_else(|| {
-                Fault::NotFound(format!(
-                    "there is no image {written}: see `nodectl image ls`; if it was just built, \
-                     a concurrent build has taken its name, so deploy again"
-                ))
-            })?;
-            return Ok((name.clone(), record.clone()));
-        }
-        let name = self.host.image_name(written).map_err(Fault::Invalid)?;
-        let by_digest = || {
-            let (_, digest) = name.split_once('@')?;
-            own().map(|(_, record)| record).find(|record| record.digest.as_str() == digest)
-        };
-        match state.images.get(&(tenant.clone(), name.clone())).or_else(by_digest) {
-            Some(record) => Ok((name, record.clone())),
-            None => Err(no_image(&name, own().map(|((_, name), _)| name.as_str()))),
-        }
     }
 }
 
@@ -325,21 +294,6 @@ fn app_of_image(image: &str) -> Result<AppName, Fault> {
     AppName::new(&label).map_err(|_| {
         Fault::Invalid(format!("cannot derive an app name from image {image:?}: set one with --name"))
     })
-}
-
-fn no_image<'a>(name: &str, known: impl Iterator<Item = &'a str> + Clone) -> Fault {
-    let repository = |name: &'a str| name.rsplit_once(':').map_or(name, |(repository, _)| repository);
-    let asked = name.rsplit_once(':').map_or(name, |(repository, _)| repository);
-    let mut near: BTreeSet<&str> = known.clone().filter(|other| repository(other) == asked).collect();
-    // By the repository alone: `nope:latest` and `site:latest` have more than half in common.
-    near.extend(known.filter(|other| nearest(asked, [repository(other)]).is_some()).take(3));
-    let hint = if near.is_empty() {
-        "list images with `nodectl image ls`, or import one with `nodectl image load FILE`".to_owned()
-    } else {
-        let near: Vec<&str> = near.into_iter().take(5).collect();
-        format!("did you mean {}? `nodectl image ls` lists all", near.join(" or "))
-    };
-    Fault::NotFound(format!("there is no image {name}: {hint}"))
 }
 
 /// A node that can run the image must exist; which one is the scheduler's to choose.

@@ -16,7 +16,7 @@ const INPUT_BYTES_MAX: u64 = 64 << 10;
 
 #[derive(Subcommand, Debug)]
 pub enum RegistryVerb {
-    /// Store credentials for a registry, encrypted, for the whole cluster
+    /// Store credentials for a registry, encrypted
     #[command(after_help = "Examples:\n  nodectl registry login ghcr.io\n  \
         echo \"$TOKEN\" | nodectl registry login ghcr.io -u ann --password-stdin")]
     Login(LoginArguments),

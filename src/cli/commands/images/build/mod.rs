@@ -186,7 +186,7 @@ async fn submit(
 async fn prune(out: &Out, client: &Client) -> anyhow::Result<()> {
     let reply = task::connect(client)
         .await?
-        .prune_cache(v1::PruneCacheRequest {})
+        .prune_cache(v1::PruneCacheRequest::default())
         .await
         .map_err(from_status)?
         .into_inner();

@@ -1,192 +1,37 @@
-//! The Images service: upload, list, inspect, remove and garbage collection.
+//! Receives an upload, imports it, and names its images, with a stream of progress.
 
-use super::upload::Upload;
+use super::{ImageScope, holders};
 use crate::api::host::{Loaded, Progress, Secured, Step};
+use crate::api::public::registry::blocking;
+use crate::api::public::upload::Upload;
 use crate::api::stream::Reply;
-use crate::api::{Api, Fault, tenant};
+use crate::api::{Api, Fault, auth};
 use crate::clock;
+use crate::images::{self, Imported, Limits, Pin, Reuse};
 use crate::model::ClusterState;
 use crate::model::command::{Action, HolderChange, ImageRecord};
 use crate::model::ids::{Digest, TenantName};
 use crate::proto::v1;
 use futures_util::{Stream, StreamExt};
-use std::collections::{BTreeMap, BTreeSet};
-use std::pin::Pin;
+use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
-use tonic::{Request, Response, Status, Streaming};
-
-#[tonic::async_trait]
-impl v1::images_server::Images for Api {
-    type LoadStream = Reply<v1::LoadProgress>;
-    type BuildStaticStream = Reply<v1::LoadProgress>;
-
-    async fn load(
-        &self,
-        request: Request<Streaming<v1::LoadChunk>>,
-    ) -> Result<Response<Self::LoadStream>, Status> {
-        let chunks = request.into_inner().map(|chunk| {
-            chunk.map(|chunk| Chunk { tenant: chunk.tenant, name: chunk.default_name, data: chunk.data })
-        });
-        Ok(Response::new(self.import(Kind::Archive, Box::pin(chunks))))
-    }
-
-    async fn build_static(
-        &self,
-        request: Request<Streaming<v1::BuildChunk>>,
-    ) -> Result<Response<Self::BuildStaticStream>, Status> {
-        let chunks = request.into_inner().map(|chunk| {
-            chunk.map(|chunk| Chunk { tenant: chunk.tenant, name: chunk.name, data: chunk.data })
-        });
-        Ok(Response::new(self.import(Kind::StaticFolder, Box::pin(chunks))))
-    }
-
-    async fn list(
-        &self,
-        request: Request<v1::ListImagesRequest>,
-    ) -> Result<Response<v1::ListImagesReply>, Status> {
-        let tenant = tenant(&request.get_ref().tenant)?;
-        let view = self.view(false).await?;
-        let users = users(&view.state, &tenant);
-        let own = view.state.images.iter().filter(|((of, _), _)| *of == tenant);
-        let listed = |name: &str, image: v1::ImageRecord, digest: &Digest| v1::NamedImage {
-            name: name.to_owned(),
-            image: Some(image),
-            used_by: users.get(digest).cloned().unwrap_or_default(),
-            holders: holders(&view.state, digest),
-            former_name: String::new(),
-        };
-        let named = own.map(|((_, name), record)| listed(name, (&**record).into(), &record.digest));
-        let nameless = nameless(&view.state, &tenant).into_iter().map(|(digest, former_name)| {
-            let image = v1::ImageRecord { digest: digest.to_string(), ..Default::default() };
-            v1::NamedImage { former_name, ..listed("", image, &digest) }
-        });
-        Ok(Response::new(v1::ListImagesReply { images: named.chain(nameless).collect() }))
-    }
-
-    async fn inspect(
-        &self,
-        request: Request<v1::ImageRequest>,
-    ) -> Result<Response<v1::InspectReply>, Status> {
-        let request = request.into_inner();
-        let tenant = tenant(&request.tenant)?;
-        let view = self.view(false).await?;
-        let (name, record) = self.find_image(&view.state, &tenant, &request.image)?;
-        let image = self.host.image(&record.digest).await.map_err(Fault::from)?;
-        let layer = |layer: crate::api::host::Layer| v1::LayerInfo {
-            digest: layer.digest.to_string(),
-            diff_id: layer.diff_id,
-            size_bytes: layer.size_bytes,
-            media_type: layer.media_type,
-        };
-        Ok(Response::new(v1::InspectReply {
-            name,
-            image: Some(v1::ImageRecord::from(&*record)),
-            layers: image.layers.into_iter().map(layer).collect(),
-            entrypoint: image.entrypoint,
-            command: image.command,
-            user: image.user,
-            working_dir: image.working_dir,
-            env: image.env,
-            exposed_ports: image.exposed_ports,
-            labels: image.labels,
-            config_json: image.config_json.into(),
-            holders: holders(&view.state, &record.digest),
-        }))
-    }
-
-    async fn remove(
-        &self,
-        request: Request<v1::ImageRequest>,
-    ) -> Result<Response<v1::RemoveImageReply>, Status> {
-        let request = request.into_inner();
-        let tenant = tenant(&request.tenant)?;
-        let view = self.view(false).await?;
-        let (name, record) = self.find_image(&view.state, &tenant, &request.image)?;
-        if Digest::new(&request.image).is_ok() {
-            let names: Vec<&str> = view
-                .state
-                .images
-                .iter()
-                .filter(|((of, _), other)| *of == tenant && other.digest == record.digest)
-                .map(|((_, name), _)| name.as_str())
-                .collect();
-            if names.len() > 1 {
-                let text =
-                    format!("{} has several names: remove them by name, {}", record.digest, names.join(", "));
-                return Err(Fault::Conflict(text).into());
-            }
-        }
-        self.store.propose(&self.by(), Action::RemoveImage { tenant, name }).await.map_err(Fault::from)?;
-        Ok(Response::new(v1::RemoveImageReply {}))
-    }
-
-    async fn gc(&self, request: Request<v1::GcRequest>) -> Result<Response<v1::GcReply>, Status> {
-        // Held until the end: no image can be named while what is unnamed is being freed.
-        let Ok(_alone) = self.naming.try_write() else {
-            let text = "an image is being loaded or deployed: try again when that is done";
-            return Err(Fault::Conflict(text.into()).into());
-        };
-        if !request.get_ref().dry_run {
-            self.expire_registry_records().await?;
-        }
-        let view = self.view(false).await?;
-        let keep = view.state.needed_images();
-        let freed = self.host.collect_garbage(keep, request.get_ref().dry_run).await.map_err(Fault::from)?;
-        Ok(Response::new(v1::GcReply {
-            blobs: freed.blobs,
-            layers: freed.layers,
-            bytes: freed.bytes,
-            missed: freed.missed,
-        }))
-    }
-}
-
-/// The names of the nodes that hold an image.
-fn holders(state: &ClusterState, image: &Digest) -> Vec<String> {
-    let mut names: Vec<String> = state.holders_of(image).map(|node| node.name.to_string()).collect();
-    names.sort();
-    names
-}
-
-/// What apps run under a name that was given to another image since, with that name.
-fn nameless(state: &ClusterState, tenant: &TenantName) -> BTreeMap<Digest, String> {
-    let own = state.images.iter().filter(|((of, _), _)| of == tenant);
-    let named: BTreeSet<&Digest> = own.map(|(_, record)| &record.digest).collect();
-    let running = state.instances().map(|instance| (&instance.app, instance.release));
-    let wanted = state.apps.values().flat_map(|app| app.serving.into_iter().map(|number| (&app.key, number)));
-    let releases = running.chain(wanted).filter(|(app, _)| app.tenant == *tenant);
-    let releases = releases.filter_map(|(app, number)| state.release(app, number));
-    let nameless = releases.filter(|release| !named.contains(&release.image));
-    nameless.map(|release| (release.image.clone(), release.image_name.clone())).collect()
-}
-
-/// The newest release of each app that uses an image: `shop v3`.
-fn users(state: &ClusterState, tenant: &TenantName) -> BTreeMap<Digest, Vec<String>> {
-    let mut newest = BTreeMap::new();
-    for release in state.releases.values().filter(|release| release.app.tenant == *tenant) {
-        newest.insert((release.image.clone(), release.app.app.clone()), release.number);
-    }
-    let mut users: BTreeMap<Digest, Vec<String>> = BTreeMap::new();
-    for ((image, app), number) in newest {
-        users.entry(image).or_default().push(format!("{app} v{number}"));
-    }
-    users
-}
+use tonic::Status;
 
 /// A piece of an upload, of either kind.
-struct Chunk {
-    tenant: String,
-    name: String,
-    data: bytes::Bytes,
+pub(super) struct Chunk {
+    pub tenant: String,
+    pub name: String,
+    pub data: bytes::Bytes,
 }
 
-type Chunks = Pin<Box<dyn Stream<Item = Result<Chunk, Status>> + Send>>;
+type Chunks = std::pin::Pin<Box<dyn Stream<Item = Result<Chunk, Status>> + Send>>;
 
 #[derive(Clone, Copy, PartialEq)]
-enum Kind {
+pub(super) enum Kind {
     /// docker-save or OCI layout: it may name its images.
     Archive,
     /// A tar of a folder: the caller names the image.
@@ -196,9 +41,9 @@ enum Kind {
 impl Api {
     /// Receives, imports and names; a stream of how far it is. When the caller goes away, the
     /// stream is dropped, and with it the task and its file.
-    fn import(&self, kind: Kind, chunks: Chunks) -> Reply<v1::LoadProgress> {
+    pub(super) fn import(&self, kind: Kind, chunks: Chunks) -> Reply<v1::LoadProgress> {
         let (progress, steps) = Progress::new();
-        let task = tokio::spawn(self.clone().import_task(kind, chunks, progress));
+        let task = tokio::spawn(auth::inherit(self.clone().import_task(kind, chunks, progress)));
         let import = Import { task: AbortOnDropHandle::new(task), steps };
         self.until_stopped(futures_util::stream::unfold(Some(import), Import::step))
     }
@@ -212,13 +57,14 @@ impl Api {
         let Some(first) = next(&mut chunks).await? else {
             return Err(Fault::Invalid("nothing was uploaded".into()));
         };
-        let tenant = tenant(&first.tenant)?;
+        let scope = ImageScope::of_request(&first.tenant)?;
         // Checked before the upload, which may take minutes.
         let name = match (first.name.as_str(), kind) {
             ("", Kind::Archive) => None,
             ("", Kind::StaticFolder) => return Err(Fault::Invalid("the image to build has no name".into())),
             (written, _) => Some(self.host.image_name(written).map_err(Fault::Invalid)?),
         };
+        name.iter().try_for_each(|name| scope.check_owns(name))?;
         let upload = self.receive(first, chunks, &progress).await?;
         if upload.bytes == 0 {
             return Err(Fault::Invalid("nothing was uploaded: the archive is empty".into()));
@@ -228,20 +74,43 @@ impl Api {
         let _naming = self.naming.read().await;
         progress.set("verifying", upload.bytes);
         let archive = upload.path().to_owned();
-        let mut loaded = match kind {
-            Kind::Archive => self.host.load_image(archive, progress.clone()).await?,
-            Kind::StaticFolder => vec![self.host.build_static(archive, progress.clone()).await?],
+        let (mut loaded, _pins) = match kind {
+            Kind::Archive => self.load_archive(&scope, archive, progress.clone()).await?,
+            Kind::StaticFolder => {
+                (vec![self.host.build_static(archive, progress.clone()).await?], Vec::new())
+            }
         };
         drop(upload);
         give_names(&mut loaded, name, kind)?;
+        loaded.iter().flat_map(|image| &image.names).try_for_each(|name| scope.check_owns(name))?;
         // Before anything means it: what is acknowledged survives the loss of this node.
         let secured = self.secure(&loaded, &progress).await;
-        self.set_names(&tenant, &loaded).await?;
+        self.set_names(&scope.tenant, &loaded).await?;
         self.record_holders(&secured).await?;
         let state = self.store.view().state;
         let notes = secured.into_iter().filter_map(|(_, secured)| secured.note).collect();
         let images = loaded.into_iter().map(|image| loaded_image(&state, image)).collect();
         Ok(ImportResult { images, notes })
+    }
+
+    /// The pins keep the images until they have names.
+    async fn load_archive(
+        &self,
+        scope: &ImageScope,
+        archive: PathBuf,
+        progress: Progress,
+    ) -> Result<(Vec<Loaded>, Vec<Pin>), Fault> {
+        let reuse = scope.reuse(&self.store.view().state);
+        let Some(store) = self.host.image_store().filter(|_| reuse != Reuse::Any) else {
+            return Ok((self.host.load_image(archive, progress).await?, Vec::new()));
+        };
+        let mut report = move |step: images::Progress| progress.set("unpacking", step.bytes_done);
+        let import =
+            move || store.import_reusing("the archive", &archive, &Limits::default(), &reuse, &mut report);
+        let split = |Imported { names, manifest, platform, size_bytes, pin, .. }: Imported| {
+            (Loaded { names, digest: manifest, size_bytes, platform: platform.to_string() }, pin)
+        };
+        Ok(blocking(import).await?.into_iter().map(split).unzip())
     }
 
     async fn receive(&self, first: Chunk, mut chunks: Chunks, progress: &Progress) -> Result<Upload, Fault> {

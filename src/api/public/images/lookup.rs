@@ -1,0 +1,72 @@
+//! Finds an image by name or digest, among those that the caller may know of.
+
+use super::ImageScope;
+use crate::api::{Api, Fault};
+use crate::model::ClusterState;
+use crate::model::command::ImageRecord;
+use crate::model::ids::Digest;
+use crate::model::syntax::suggest::nearest;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+/// An image's record, with the name by which it is known.
+type Found = Result<(String, Arc<ImageRecord>), Fault>;
+
+impl Api {
+    /// An image to deploy or to build on.
+    pub(in crate::api) fn find_image(
+        &self,
+        state: &ClusterState,
+        scope: &ImageScope,
+        written: &str,
+    ) -> Found {
+        self.find_among(scope.usable_images(state).collect(), written)
+    }
+
+    /// An image to inspect, save or remove.
+    pub(in crate::api) fn find_own_image(
+        &self,
+        state: &ClusterState,
+        scope: &ImageScope,
+        written: &str,
+    ) -> Found {
+        self.find_among(scope.own_images(state).collect(), written)
+    }
+
+    fn find_among(&self, images: BTreeMap<&str, &Arc<ImageRecord>>, written: &str) -> Found {
+        let by_digest = |digest: &str| {
+            let found = images.iter().find(|(_, record)| record.digest.as_str() == digest);
+            found.map(|(name, record)| (*name, *record))
+        };
+        if Digest::new(written).is_ok() {
+            let (name, record) = by_digest(written).ok_or_else(|| {
+                Fault::NotFound(format!(
+                    "there is no image {written}: see `nodectl image ls`; if it was just built, \
+                     a concurrent build has taken its name, so deploy again"
+                ))
+            })?;
+            return Ok((name.to_owned(), record.clone()));
+        }
+        let name = self.host.image_name(written).map_err(Fault::Invalid)?;
+        let named = images.get(name.as_str()).copied();
+        match named.or_else(|| Some(by_digest(name.split_once('@')?.1)?.1)) {
+            Some(record) => Ok((name, record.clone())),
+            None => Err(no_image(&name, images.keys().copied())),
+        }
+    }
+}
+
+fn no_image<'a>(name: &str, known: impl Iterator<Item = &'a str> + Clone) -> Fault {
+    let repository = |name: &'a str| name.rsplit_once(':').map_or(name, |(repository, _)| repository);
+    let asked = name.rsplit_once(':').map_or(name, |(repository, _)| repository);
+    let mut near: BTreeSet<&str> = known.clone().filter(|other| repository(other) == asked).collect();
+    // By the repository alone: `nope:latest` and `site:latest` have more than half in common.
+    near.extend(known.filter(|other| nearest(asked, [repository(other)]).is_some()).take(3));
+    let hint = if near.is_empty() {
+        "list images with `nodectl image ls`, or import one with `nodectl image load FILE`".to_owned()
+    } else {
+        let near: Vec<&str> = near.into_iter().take(5).collect();
+        format!("did you mean {}? `nodectl image ls` lists all", near.join(" or "))
+    };
+    Fault::NotFound(format!("there is no image {name}: {hint}"))
+}

@@ -1,0 +1,189 @@
+//! The images, tasks and build cache entries that a caller may use.
+//!
+//! Each belongs to one tenant. Within it, an image belongs to the app that the last part of its
+//! repository names: `shop:1.4` and `ghcr.io/acme/shop:1.4` belong to `shop`. An image that is named
+//! after no app, such as a base image, can be deployed and built on by every app of the tenant.
+
+use crate::api::{Fault, auth};
+use crate::images::Reuse;
+use crate::model::ClusterState;
+use crate::model::command::ImageRecord;
+use crate::model::ids::{AppKey, AppName, TenantName};
+use crate::model::tenant::rights::{Grant, Rights, Role};
+use std::sync::Arc;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(in crate::api) struct ImageScope {
+    pub tenant: TenantName,
+    reach: Reach,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Reach {
+    /// An administrator in the default tenant, who also looks after the nodes' stores and caches.
+    Cluster,
+    Tenant,
+    App(AppName),
+}
+
+impl ImageScope {
+    /// The caller has checked that `rights` include a role in `tenant`.
+    pub fn new(tenant: TenantName, rights: &Rights) -> Self {
+        let reach = match rights {
+            Rights::Administrator if tenant.is_default() => Reach::Cluster,
+            Rights::Administrator => Reach::Tenant,
+            Rights::Member(grants) => {
+                let grant = grants.iter().find(|grant| grant.tenant == tenant);
+                grant.and_then(|grant| grant.app.clone()).map_or(Reach::Tenant, Reach::App)
+            }
+        };
+        Self { tenant, reach }
+    }
+
+    /// The scope of the current call in a tenant that it is authorized for.
+    pub fn of_caller(tenant: TenantName) -> Self {
+        match auth::current() {
+            Some(call) => Self::new(tenant, &call.rights),
+            None => Self { tenant, reach: Reach::Tenant },
+        }
+    }
+
+    /// Resolves and authorizes the `tenant` field of a request.
+    pub fn of_request(tenant: &str) -> Result<Self, Fault> {
+        crate::api::tenant(tenant).map(Self::of_caller)
+    }
+
+    /// A grant from which another server derives the same scope; `None` for the whole cluster.
+    pub fn to_grant(&self) -> Option<Grant> {
+        let grant = Grant { tenant: self.tenant.clone(), role: Role::Deployer, app: self.app().cloned() };
+        (self.reach != Reach::Cluster).then_some(grant)
+    }
+
+    /// The app that the caller is limited to.
+    pub fn app(&self) -> Option<&AppName> {
+        match &self.reach {
+            Reach::App(app) => Some(app),
+            Reach::Cluster | Reach::Tenant => None,
+        }
+    }
+
+    /// Whether the caller may manage the image, repository or app of this name.
+    pub fn owns(&self, name: &str) -> bool {
+        self.app().is_none_or(|app| app.as_str() == last_part(name))
+    }
+
+    pub fn check_owns(&self, name: &str) -> Result<(), Fault> {
+        match self.app().filter(|_| !self.owns(name)) {
+            Some(app) => Err(Fault::Denied(format!(
+                "your access is limited to app {app}, so it covers images such as {app}:TAG but not {name}"
+            ))),
+            None => Ok(()),
+        }
+    }
+
+    /// Whether the caller may deploy the image of this name, or build on it.
+    pub fn may_use(&self, state: &ClusterState, name: &str) -> bool {
+        let is_app = |app| state.app(&AppKey { tenant: self.tenant.clone(), app }).is_some();
+        self.owns(name) || !AppName::new(last_part(name)).is_ok_and(is_app)
+    }
+
+    /// A pull may add an image that the tenant's apps share, but only its owner may replace one.
+    pub fn check_may_pull(&self, state: &ClusterState, name: &str) -> Result<(), Fault> {
+        let is_new = !state.images.contains_key(&(self.tenant.clone(), name.to_owned()));
+        if is_new && self.may_use(state, name) { Ok(()) } else { self.check_owns(name) }
+    }
+
+    pub fn own_images<'a>(
+        &'a self,
+        state: &'a ClusterState,
+    ) -> impl Iterator<Item = (&'a str, &'a Arc<ImageRecord>)> {
+        self.tenant_images(state).filter(move |(name, _)| self.owns(name))
+    }
+
+    pub fn usable_images<'a>(
+        &'a self,
+        state: &'a ClusterState,
+    ) -> impl Iterator<Item = (&'a str, &'a Arc<ImageRecord>)> {
+        self.tenant_images(state).filter(move |(name, _)| self.may_use(state, name))
+    }
+
+    fn tenant_images<'a>(
+        &'a self,
+        state: &'a ClusterState,
+    ) -> impl Iterator<Item = (&'a str, &'a Arc<ImageRecord>)> {
+        let from_first = state.images.range((self.tenant.clone(), String::new())..);
+        from_first.map_while(move |((tenant, name), record)| {
+            (*tenant == self.tenant).then_some((name.as_str(), record))
+        })
+    }
+
+    /// The stored layers that the caller's loads, pulls and pushes may use without supplying them.
+    pub fn reuse(&self, state: &ClusterState) -> Reuse {
+        if self.reach == Reach::Cluster {
+            return Reuse::Any;
+        }
+        Reuse::LayersOf(self.usable_images(state).map(|(_, record)| record.digest.clone()).collect())
+    }
+
+    /// Starts the keys of the caller's build cache entries. With the time in it, a later tenant of
+    /// the same name inherits none. An app's namespace lies within that of its tenant.
+    pub fn cache_namespace(&self, state: &ClusterState) -> String {
+        let created_at_ms = state.tenant_created_at(&self.tenant).map_or(0, |time| time.unix_ms);
+        let app = self.app().map(|app| format!("{app}/")).unwrap_or_default();
+        format!("{}.{created_at_ms}/{app}", self.tenant)
+    }
+
+    /// Starts the keys of the build cache entries that the caller may delete.
+    pub fn prunable_namespace(&self, state: &ClusterState) -> String {
+        if self.reach == Reach::Cluster { String::new() } else { self.cache_namespace(state) }
+    }
+}
+
+/// `shop` for `ghcr.io/acme/shop:1.4`.
+fn last_part(name: &str) -> &str {
+    let last = name.rsplit('/').next().unwrap_or_default();
+    last.split([':', '@']).next().unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn member(tenant: &str, app: Option<&str>) -> ImageScope {
+        let (tenant, app) = (TenantName::new(tenant).unwrap(), app.map(|app| AppName::new(app).unwrap()));
+        ImageScope::new(tenant.clone(), &Rights::Member(vec![Grant { tenant, role: Role::Owner, app }]))
+    }
+
+    #[test]
+    fn an_app_owns_the_repositories_that_end_in_its_name() {
+        let shop = member("billing", Some("shop"));
+        for name in ["shop", "shop:1", "shop@sha256:12", "localhost:5000/acme/shop:1"] {
+            assert!(shop.owns(name), "{name}");
+        }
+        for name in ["shop2:1", "blog:shop", "shop/blog:1", "shop:5000/blog"] {
+            assert!(!shop.owns(name), "{name}");
+        }
+    }
+
+    #[test]
+    fn a_scope_survives_forwarding() {
+        let administrator =
+            |tenant| ImageScope::new(TenantName::new(tenant).unwrap(), &Rights::Administrator);
+        for scope in [
+            administrator("default"),
+            administrator("billing"),
+            member("default", None),
+            member("billing", Some("shop")),
+        ] {
+            let rights = Rights::of_grant(scope.to_grant().as_ref());
+            assert_eq!(ImageScope::new(scope.tenant.clone(), &rights), scope);
+        }
+    }
+
+    #[test]
+    fn members_of_the_default_tenant_neither_reuse_nor_prune_everything() {
+        let (state, scope) = (ClusterState::default(), member("default", None));
+        assert_eq!(scope.reuse(&state), Reuse::LayersOf([].into()));
+        assert_eq!(scope.prunable_namespace(&state), "default.0/");
+    }
+}
