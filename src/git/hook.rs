@@ -11,7 +11,8 @@ use std::process::{Command, ExitCode, Stdio};
 
 pub(super) const NAME: &str = "pre-receive";
 pub(super) const APP_VARIABLE: &str = "NODECTL_GIT_APP";
-/// An empty directory, which the node deletes afterwards.
+pub(super) const TENANT_VARIABLE: &str = "NODECTL_TENANT";
+/// A private directory, which the node deletes afterwards.
 pub(super) const SCRATCH_VARIABLE: &str = "NODECTL_GIT_SCRATCH";
 pub(super) const BRANCHES: [&str; 2] = ["refs/heads/main", "refs/heads/master"];
 
@@ -46,6 +47,7 @@ fn run() -> Result<bool, Error> {
     let mut deploy = Command::new("/proc/self/exe");
     deploy.args(["deploy", ".", "--yes", "--revision", &commit]).current_dir(&root).stdin(Stdio::null());
     deploy.env_clear().env("NODECTL_ADDR", variable("NODECTL_ADDR")?);
+    deploy.env(TENANT_VARIABLE, variable(TENANT_VARIABLE)?);
     if root.join(MANIFEST).exists() {
         adapt_manifest(&root, &app)?;
     } else {

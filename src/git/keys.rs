@@ -1,9 +1,7 @@
-//! The SSH public keys that may push. Each is a setting whose key is the fingerprint and whose value is a name.
+//! Parses SSH public keys.
 
 use super::Error;
 use russh::keys::{Algorithm, HashAlg, PublicKey};
-
-pub(crate) use crate::model::ingress::SSH_KEYS;
 
 /// `SHA256:…`, as `ssh-keygen -l` prints it.
 pub fn fingerprint(key: &PublicKey) -> String {

@@ -3,16 +3,19 @@
 //! The repository is only a cache that keeps the next push small. It never advertises `main`, so any
 //! commit can be pushed at any time: again, an older one, or one from an unrelated history.
 
-use super::{Error, hook};
+use super::{Error, Gate, Push, directory_name, hook};
 use crate::model::ClusterState;
-use crate::model::ids::AppName;
+use crate::model::ids::AppKey;
 use std::collections::BTreeSet;
 use std::io;
-use std::path::PathBuf;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::UnixListener;
 use tokio::process::{Child, Command};
 
 const CONFIG: [&str; 13] = [
@@ -34,6 +37,7 @@ const CONFIG: [&str; 13] = [
 /// The last accepted commit. Clients omit the objects that it reaches.
 const CACHED_REF: &str = "refs/nodectl/last";
 const SCRATCH_DIR: &str = "checkout";
+const SOCKET_FILE: &str = "api.sock";
 /// Longer than any build and rollout; it frees an app from a client that has stalled.
 const PUSH_TIMEOUT: Duration = Duration::from_secs(2 * 3600);
 
@@ -49,28 +53,43 @@ pub(crate) enum Mode {
 }
 
 /// One server's repositories.
-#[derive(Debug)]
 pub struct Receiver {
     dir: PathBuf,
-    api_socket: PathBuf,
-    busy: Mutex<BTreeSet<AppName>>,
+    /// Present while this node serves the API.
+    gate: Mutex<Option<Arc<dyn Gate>>>,
+    /// Directory names.
+    busy: Mutex<BTreeSet<String>>,
+}
+
+impl std::fmt::Debug for Receiver {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Receiver").field("dir", &self.dir).finish_non_exhaustive()
+    }
 }
 
 /// Exclusive use of one app's repository.
 pub(crate) struct Repository {
     receiver: Arc<Receiver>,
-    app: AppName,
+    directory: String,
     path: PathBuf,
 }
 
 impl Receiver {
-    pub(crate) fn new(dir: PathBuf, api_socket: PathBuf) -> Arc<Self> {
-        Arc::new(Self { dir, api_socket, busy: Mutex::default() })
+    pub(crate) fn new(dir: PathBuf) -> Arc<Self> {
+        Arc::new(Self { dir, gate: Mutex::default(), busy: Mutex::default() })
     }
 
-    /// Locks the repository of `app` and prepares it for a push.
-    pub(crate) async fn open(self: &Arc<Self>, app: AppName) -> Result<Repository, Error> {
-        let repository = self.lock(app)?;
+    pub(crate) fn set_gate(&self, gate: Option<Arc<dyn Gate>>) {
+        *self.gate.lock().expect("no panic while it is locked") = gate;
+    }
+
+    pub(super) fn gate(&self) -> Option<Arc<dyn Gate>> {
+        self.gate.lock().expect("no panic while it is locked").clone()
+    }
+
+    /// Locks an app's repository and prepares it for a push.
+    pub(crate) async fn open(self: &Arc<Self>, app: &AppKey, directory: &str) -> Result<Repository, Error> {
+        let repository = self.lock(directory).ok_or_else(|| Error::Busy(app.app.clone()))?;
         if repository.retire_branches().await.is_err() {
             // Absent, or damaged by a crash.
             repository.create().await?;
@@ -86,24 +105,24 @@ impl Receiver {
     /// Deletes the repositories of apps that do not exist.
     pub(crate) async fn prune(self: &Arc<Self>, state: &ClusterState) -> io::Result<()> {
         let Ok(mut entries) = tokio::fs::read_dir(&self.dir).await else { return Ok(()) };
+        let used: BTreeSet<String> = state.apps.keys().map(|key| directory_name(state, key)).collect();
         while let Some(entry) = entries.next_entry().await? {
-            let app = AppName::new(&entry.file_name().to_string_lossy()).ok();
-            let unused = app.filter(|app| !state.apps.keys().any(|key| key.app == *app));
-            if let Some(repository) = unused.and_then(|app| self.lock(app).ok()) {
+            let unused = entry.file_name().into_string().ok().filter(|name| !used.contains(name));
+            if let Some(repository) = unused.and_then(|name| self.lock(&name)) {
                 tokio::fs::remove_dir_all(&repository.path).await?;
             }
         }
         Ok(())
     }
 
-    fn lock(self: &Arc<Self>, app: AppName) -> Result<Repository, Error> {
-        if !self.busy().insert(app.clone()) {
-            return Err(Error::Busy(app));
-        }
-        Ok(Repository { receiver: Arc::clone(self), path: self.dir.join(app.as_str()), app })
+    /// `None` if the repository is in use.
+    fn lock(self: &Arc<Self>, directory: &str) -> Option<Repository> {
+        let (path, directory) = (self.dir.join(directory), directory.to_owned());
+        let is_free = self.busy().insert(directory.clone());
+        is_free.then(|| Repository { receiver: Arc::clone(self), directory, path })
     }
 
-    fn busy(&self) -> MutexGuard<'_, BTreeSet<AppName>> {
+    fn busy(&self) -> MutexGuard<'_, BTreeSet<String>> {
         self.busy.lock().expect("no panic while it is locked")
     }
 }
@@ -113,6 +132,7 @@ impl Repository {
     /// client, cancels a running build.
     pub async fn receive(
         self,
+        push: Push,
         mode: Mode,
         input: &mut (impl AsyncRead + Unpin),
         output: &mut (impl AsyncWrite + Unpin),
@@ -125,14 +145,16 @@ impl Repository {
         // One fixed name, so that the next push deletes the checkout that a crash left.
         let _ = tokio::fs::remove_dir_all(self.path.join(SCRATCH_DIR)).await;
         let scratch = tempfile::Builder::new().prefix(SCRATCH_DIR).rand_bytes(0).tempdir_in(&self.path)?;
+        let revoked = (push.serve)(bind_socket(scratch.path())?);
         let mut command = self.git();
         command
             .args(CONFIG.map(|setting| ["-c", setting]).concat())
             .arg("receive-pack")
             .args(flags)
             .arg(&self.path);
-        command.env(hook::APP_VARIABLE, self.app.as_str()).env(hook::SCRATCH_VARIABLE, scratch.path());
-        command.env("NODECTL_ADDR", format!("unix://{}", self.receiver.api_socket.display()));
+        command.env(hook::APP_VARIABLE, push.app.app.as_str()).env(hook::SCRATCH_VARIABLE, scratch.path());
+        command.env("NODECTL_ADDR", format!("unix://{}", scratch.path().join(SOCKET_FILE).display()));
+        command.env(hook::TENANT_VARIABLE, push.app.tenant.as_str());
         let mut group =
             ProcessGroup(command.stdin(Stdio::piped()).stdout(Stdio::piped()).process_group(0).spawn()?);
         let (mut stdin, mut stdout) =
@@ -147,6 +169,7 @@ impl Repository {
         };
         tokio::select! {
             copied = tokio::io::copy(&mut stdout, output) => copied?,
+            () = revoked => return Err(Error::Denied("your access was revoked during the push".into())),
             _ = tokio::time::timeout(PUSH_TIMEOUT, feed) => return Err(Error::Refused("the push took more than 2 hours".into())),
         };
         let status = group.0.wait().await?;
@@ -196,8 +219,15 @@ impl Repository {
 
 impl Drop for Repository {
     fn drop(&mut self) {
-        self.receiver.busy().remove(&self.app);
+        self.receiver.busy().remove(&self.directory);
     }
+}
+
+/// Binds through `/proc`, because the path of `directory` may be too long for a socket address.
+fn bind_socket(directory: &Path) -> io::Result<UnixListener> {
+    std::fs::set_permissions(directory, std::fs::Permissions::from_mode(0o700))?;
+    let handle = std::fs::File::open(directory)?;
+    UnixListener::bind(format!("/proc/self/fd/{}/{SOCKET_FILE}", handle.as_raw_fd()))
 }
 
 /// Terminates git and its hook on drop. SIGTERM lets git delete a partly received pack.

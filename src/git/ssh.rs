@@ -1,25 +1,28 @@
 //! An SSH server that accepts registered public keys and runs nothing but `git-receive-pack`.
 
-use super::keys::{SSH_KEYS, fingerprint};
+use super::keys::fingerprint;
 use super::{Error, Mode, Receiver, app_of};
-use crate::model::ids::AppName;
-use crate::raft::Handle;
+use crate::model::ids::{AppKey, TenantName};
 use crate::vault::Vault;
+use russh::keys::PrivateKey;
 use russh::keys::ssh_key::private::Ed25519Keypair;
-use russh::keys::{PrivateKey, PublicKey};
 use russh::server::{
     Auth, ChannelOpenHandle, Config, Handler, Msg, PublicKeyOffer, Session, VerifiedPublicKey,
 };
 use russh::{Channel, ChannelId, MethodKind};
+use std::net::IpAddr;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpStream;
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 /// Includes the time to confirm the host key and type a passphrase.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(120);
+/// The time by which a connection can outlive its key.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The extended-data type of standard error (RFC 4254 §5.2).
 const STDERR: u32 = 1;
 
@@ -31,12 +34,11 @@ pub fn host_key(vault: &Vault) -> PrivateKey {
 #[derive(Clone)]
 pub struct Server {
     config: Arc<Config>,
-    raft: Handle,
     receiver: Arc<Receiver>,
 }
 
 impl Server {
-    pub fn new(raft: Handle, vault: &Vault, receiver: Arc<Receiver>) -> Self {
+    pub fn new(vault: &Vault, receiver: Arc<Receiver>) -> Self {
         let config = Config {
             methods: [MethodKind::PublicKey].as_slice().into(),
             keys: vec![host_key(vault)],
@@ -46,7 +48,7 @@ impl Server {
             keepalive_interval: Some(Duration::from_secs(20)),
             ..Config::default()
         };
-        Self { config: Arc::new(config), raft, receiver }
+        Self { config: Arc::new(config), receiver }
     }
 
     /// Serves one connection. Until the client has logged in, completing `evicted` closes it.
@@ -59,29 +61,42 @@ impl Server {
         // The library's session task outlives its handle, and ends only with the socket.
         let socket = socket2::SockRef::from(&stream).try_clone()?;
         let (config, logged_in) = (Arc::clone(&self.config), CancellationToken::new());
-        let connection =
-            Connection { server: self, logged_in: logged_in.clone(), key: None, channel: None, push: None };
+        let (key, accepted_key) = watch::channel(None);
+        let connection = Connection {
+            server: self.clone(),
+            source: stream.peer_addr().ok().map(|address| address.ip()),
+            logged_in: logged_in.clone(),
+            key,
+            channel: None,
+            push: None,
+        };
         let result = tokio::select! {
             ended = async { russh::server::run_stream(config, stream, connection).await?.await } => ended,
             Some(_) = logged_in.run_until_cancelled(tokio::time::timeout(LOGIN_TIMEOUT, evicted)) => Ok(()),
+            () = self.until_revoked(accepted_key) => Ok(()),
         };
         let _ = socket.shutdown(std::net::Shutdown::Both);
         result
     }
 
-    fn key_name(&self, key: &PublicKey) -> Option<String> {
-        Some(self.raft.view().state.setting(&format!("{SSH_KEYS}{}", fingerprint(key)))?.value.clone())
+    fn accepts(&self, fingerprint: &str) -> bool {
+        self.receiver.gate().is_some_and(|gate| gate.accepts(fingerprint))
     }
 
-    fn verdict(&self, key: &PublicKey) -> Auth {
-        if self.key_name(key).is_some() { Auth::Accept } else { Auth::reject() }
+    async fn until_revoked(&self, key: watch::Receiver<Option<String>>) {
+        let is_revoked = || key.borrow().as_deref().is_some_and(|key| !self.accepts(key));
+        while !is_revoked() {
+            tokio::time::sleep(RECHECK_INTERVAL).await;
+        }
     }
 }
 
 struct Connection {
     server: Server,
+    source: Option<IpAddr>,
     logged_in: CancellationToken,
-    key: Option<PublicKey>,
+    /// The fingerprint of the key that logged in.
+    key: watch::Sender<Option<String>>,
     /// Opened, and waiting for its command.
     channel: Option<Channel<Msg>>,
     push: Option<(ChannelId, AbortOnDropHandle<()>)>,
@@ -95,12 +110,16 @@ impl Handler for Connection {
         _: &str,
         offer: PublicKeyOffer<'_>,
     ) -> Result<Auth, Self::Error> {
-        Ok(self.server.verdict(offer.public_key))
+        Ok(if self.server.accepts(&fingerprint(offer.public_key)) { Auth::Accept } else { Auth::reject() })
     }
 
     async fn auth_publickey(&mut self, _: &str, key: VerifiedPublicKey<'_>) -> Result<Auth, Self::Error> {
-        self.key = Some(key.public_key.clone());
-        Ok(self.server.verdict(key.public_key))
+        let key = fingerprint(key.public_key);
+        if !self.server.accepts(&key) {
+            return Ok(Auth::reject());
+        }
+        self.key.send_replace(Some(key));
+        Ok(Auth::Accept)
     }
 
     /// One channel at a time; a multiplexing client opens another connection when it is refused.
@@ -143,31 +162,45 @@ impl Handler for Connection {
         command: &[u8],
         session: &mut Session,
     ) -> Result<(), Self::Error> {
-        // Checked again, because a connection can outlive its key.
-        let name = self.key.as_ref().and_then(|key| self.server.key_name(key));
-        let Some((channel, name)) = self.channel.take_if(|channel| channel.id() == id).zip(name) else {
+        let key = self.key.borrow().clone();
+        let Some((channel, key)) = self.channel.take_if(|channel| channel.id() == id).zip(key) else {
             return session.channel_failure(id);
         };
-        let app = parse_command(command).inspect(|app| tracing::info!(%app, key = name, "git push over SSH"));
-        let task = tokio::spawn(push(Arc::clone(&self.server.receiver), app, channel));
+        let receiver = Arc::clone(&self.server.receiver);
+        let task = tokio::spawn(push(receiver, key, self.source, parse_command(command), channel));
         self.push = Some((id, AbortOnDropHandle::new(task)));
         session.channel_success(id)
     }
 }
 
-fn parse_command(command: &[u8]) -> Result<AppName, Error> {
+/// The key never selects the tenant: anyone can register a public key, and would then receive the
+/// source code that its holder pushes.
+fn parse_command(command: &[u8]) -> Result<AppKey, Error> {
     let words = shlex::split(&String::from_utf8_lossy(command)).unwrap_or_default();
     match words.iter().map(String::as_str).collect::<Vec<_>>()[..] {
-        ["git-receive-pack", path] | ["git", "receive-pack", path] => app_of(path),
+        ["git-receive-pack", path] | ["git", "receive-pack", path] => {
+            app_of(path, &TenantName::default_tenant())
+        }
         _ => Err(Error::Refused("your key is accepted, but this server supports only `git push`".into())),
     }
 }
 
-async fn push(receiver: Arc<Receiver>, app: Result<AppName, Error>, channel: Channel<Msg>) {
+async fn push(
+    receiver: Arc<Receiver>,
+    key: String,
+    source: Option<IpAddr>,
+    app: Result<AppKey, Error>,
+    channel: Channel<Msg>,
+) {
     let (mut reader, writer) = channel.split();
     let (mut input, mut output) = (pin!(reader.make_reader()), pin!(writer.make_writer()));
-    let result =
-        async { receiver.open(app?).await?.receive(Mode::Session, &mut input, &mut output).await }.await;
+    let receive = async {
+        let gate = receiver.gate().ok_or_else(|| Error::Refused("the server is stopping".into()))?;
+        let push = gate.admit(&key, app?, source).await?;
+        let repository = receiver.open(&push.app, &push.directory).await?;
+        repository.receive(push, Mode::Session, &mut input, &mut output).await
+    };
+    let result = receive.await;
     // These fail only if the client has gone.
     if let Err(error) = &result {
         let _ = writer.extended_data_bytes(STDERR, format!("error: {error}\n")).await;

@@ -443,7 +443,7 @@ impl Node {
             http_port: people_port,
             usage: Default::default(),
             ingress: ingress_status,
-            git: crate::git::Receiver::new(data.join("git"), socket.clone()),
+            git: crate::git::Receiver::new(data.join("git")),
             program: program.path().to_path_buf(),
         };
         let (cluster, listener) = mesh.unzip();

@@ -36,7 +36,7 @@ pub(crate) fn spawn(tasks: &mut Tasks, host: &LocalHost, vault: Option<&Vault>, 
                 Policy::Finite,
                 until(stop.clone(), prune(host.git.clone(), raft.clone())),
             );
-            Backend::Local(ssh::Server::new(raft.clone(), vault, host.git.clone()))
+            Backend::Local(ssh::Server::new(vault, host.git.clone()))
         }
         (None, Some(cluster)) => Backend::Relay(Arc::new(move || ssh_addresses(&cluster))),
         (None, None) => return,

@@ -14,8 +14,10 @@ use std::path::{Path, PathBuf};
 
 #[derive(Subcommand, Debug)]
 pub enum KeyVerb {
-    /// Allow SSH public keys to deploy any app
-    #[command(after_help = "Example:\n  nodectl key add ~/.ssh/id_ed25519.pub")]
+    /// Allow SSH public keys to deploy with git push
+    #[command(
+        after_help = "Examples:\n  nodectl key add ~/.ssh/id_ed25519.pub\n  nodectl key add ci.pub --app shop"
+    )]
     Add {
         /// Public keys, one per line; - reads standard input
         #[arg(value_hint = ValueHint::FilePath)]
@@ -23,6 +25,9 @@ pub enum KeyVerb {
         /// The name to list them under [default: each key's comment]
         #[arg(long)]
         name: Option<String>,
+        /// Allow only this app [default: any app]
+        #[arg(short, long, value_parser = parse_app)]
+        app: Option<String>,
         #[command(flatten)]
         output: OutputArguments,
     },
@@ -66,10 +71,11 @@ pub struct RemoteArguments {
 pub async fn key(verb: KeyVerb, client: Client) -> anyhow::Result<()> {
     let mut keys = client.ssh_keys().await?;
     let (output, outcome, reply) = match verb {
-        KeyVerb::Add { file, name, output } => {
+        KeyVerb::Add { file, name, app, output } => {
             let message = v1::AddSshKeysRequest {
                 public_keys: read_public_keys(&file)?,
                 name: name.unwrap_or_default(),
+                app: app.unwrap_or_default(),
             };
             (output, Some("added"), keys.add(request(message)).await)
         }
@@ -80,8 +86,7 @@ pub async fn key(verb: KeyVerb, client: Client) -> anyhow::Result<()> {
     };
     let (out, list) = (Out::new(output), reply.map_err(from_status)?.into_inner());
     if out.is_json() {
-        let keys: Vec<_> =
-            list.keys.iter().map(|key| json!({ "name": key.name, "fingerprint": key.fingerprint })).collect();
+        let keys: Vec<_> = list.keys.iter().map(to_json).collect();
         return out.json(&json!({ "keys": keys, "host_key": list.host_key }));
     }
     if let Some(outcome) = outcome {
@@ -93,9 +98,26 @@ pub async fn key(verb: KeyVerb, client: Client) -> anyhow::Result<()> {
     if list.keys.is_empty() {
         return out.line("no keys yet: add one with `nodectl key add ~/.ssh/id_ed25519.pub`");
     }
-    let mut table = Table::new(&["NAME", "FINGERPRINT"]);
-    list.keys.into_iter().for_each(|key| table.row(vec![key.name.into(), key.fingerprint.into()]));
+    let columns = if list.keys.iter().any(|key| key.grant.is_some()) { 3 } else { 2 };
+    let mut table = Table::new(&["NAME", "FINGERPRINT", "ACCESS"][..columns]);
+    for key in list.keys {
+        let access = match key.grant {
+            Some(v1::Grant { app: Some(app), .. }) => format!("app {app}"),
+            Some(grant) => format!("tenant {}", grant.tenant),
+            None => "cluster".to_owned(),
+        };
+        table.row([key.name, key.fingerprint, access].into_iter().take(columns).map(Into::into).collect());
+    }
     out.table(&table)
+}
+
+fn to_json(key: &v1::SshKey) -> serde_json::Value {
+    let mut value = json!({ "name": key.name, "fingerprint": key.fingerprint });
+    if let Some(grant) = &key.grant {
+        value["tenant"] = json!(grant.tenant);
+        value["app"] = json!(grant.app);
+    }
+    value
 }
 
 fn read_public_keys(file: &Path) -> anyhow::Result<String> {
@@ -125,11 +147,19 @@ pub async fn run(GitVerb::Remote(args): GitVerb, client: Client) -> anyhow::Resu
         Address::Mesh { addresses, .. } => addresses.into_iter().next().unwrap_or_default(),
         Address::Socket { .. } => cluster.api_address,
     };
+    let path = match cluster.tenant.as_str() {
+        "" | "default" => app,
+        tenant => format!("{tenant}/{app}"),
+    };
     let url = match (args.https, address.rsplit_once(':')) {
         (true, None) => return Err(Failure::usage("a single `dev` node accepts pushes only over SSH").into()),
-        (true, Some(_)) => format!("https://git@{address}/git/{app}.git"),
+        (true, Some(_)) => format!("https://git@{address}/git/{path}.git"),
         (false, host) => {
-            format!("ssh://git@{}:{}/{app}.git", host.map_or("127.0.0.1", |(host, _)| host), cluster.ssh_port)
+            format!(
+                "ssh://git@{}:{}/{path}.git",
+                host.map_or("127.0.0.1", |(host, _)| host),
+                cluster.ssh_port
+            )
         }
     };
     let exists = git(&["remote"])?.lines().any(|name| name == args.remote);

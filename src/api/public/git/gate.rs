@@ -1,0 +1,126 @@
+//! Authorizes and records pushes, and serves the API to a push's deploy with the pusher's rights.
+
+use super::keys;
+use crate::api::auth::authorizer::Principal;
+use crate::api::auth::{Call, Requirement, Rule};
+use crate::api::listen::{self, Origin};
+use crate::api::middleware::access::AccessLayer;
+use crate::api::middleware::panics::CatchLayer;
+use crate::api::{Api, Store};
+use crate::git::{self, Error, Gate, Mode, Push};
+use crate::mesh::Caller;
+use crate::model::ids::AppKey;
+use crate::model::tenant::rights::{Rights, Role};
+use futures_util::FutureExt;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::net::UnixListener;
+use tonic::service::Routes;
+use tonic::transport::Server;
+
+const METHOD: &str = "Git/Push";
+/// The time by which a push can outlive its credentials.
+const RECHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+pub(super) struct PushGate {
+    pub api: Api,
+    pub services: Routes,
+}
+
+#[tonic::async_trait]
+impl Gate for PushGate {
+    fn accepts(&self, fingerprint: &str) -> bool {
+        !keys::with_fingerprint(&*self.api.store, fingerprint).is_empty()
+    }
+
+    async fn admit(&self, fingerprint: &str, app: AppKey, source: Option<IpAddr>) -> Result<Push, Error> {
+        let known = keys::with_fingerprint(&*self.api.store, fingerprint);
+        let key = known.iter().find(|key| may_push(&key.rights(), &app)).or(known.first()).cloned();
+        let key = key.ok_or_else(|| Error::Denied("your key was revoked".into()))?;
+        let anonymous = Call::anonymous(Origin { caller: Caller::Stranger, source }, METHOD);
+        let call = Call { name: format!("key {}", key.name), rights: key.rights(), ..anonymous };
+        let is_valid =
+            move |store: &dyn Store| keys::with_fingerprint(store, &key.fingerprint).contains(&key);
+        self.authorize(call, app, Mode::Session, is_valid).await
+    }
+}
+
+impl PushGate {
+    /// Authorizes one HTTP request of a push.
+    pub async fn admit_call(&self, call: Call, app: AppKey, mode: Mode) -> Result<Push, Error> {
+        let (credential, pushed) = (call.credential.clone(), app.clone());
+        let is_valid = move |store: &dyn Store| {
+            credential
+                .rights(&store.view().state, store.now())
+                .is_some_and(|rights| may_push(&rights, &pushed))
+        };
+        self.authorize(call, app, mode, is_valid).await
+    }
+
+    async fn authorize(
+        &self,
+        call: Call,
+        app: AppKey,
+        mode: Mode,
+        is_valid: impl Fn(&dyn Store) -> bool + Send + 'static,
+    ) -> Result<Push, Error> {
+        let rule = Rule::write(Requirement::App(Role::Deployer));
+        let call = Call { tenant: app.tenant.clone(), method: METHOD.into(), rule, ..call };
+        if !may_push(&call.rights, &app) {
+            let reason = refusal_reason(&call, &app);
+            self.api.audit.record_refusal(&call, app.app.as_str(), &reason);
+            return Err(Error::Denied(reason));
+        }
+        let state = self.api.store.view().state;
+        if !state.has_tenant(&app.tenant) {
+            return Err(Error::Refused(format!(
+                "there is no tenant {}: see `nodectl tenant ls`",
+                app.tenant
+            )));
+        }
+        if mode != Mode::Advertise {
+            tracing::info!(app = app.qualified(), by = call.name, "git push");
+            self.api.audit.record(&call, app.app.as_str()).await;
+        }
+        let (api, services) = (self.api.clone(), self.services.clone());
+        let serve = move |listener: UnixListener| serve_hook(api, services, call, listener, is_valid).boxed();
+        Ok(Push { directory: git::directory_name(&state, &app), app, serve: Box::new(serve) })
+    }
+}
+
+fn may_push(rights: &Rights, key: &AppKey) -> bool {
+    rights.allows(&key.tenant, Some(&key.app), Role::Deployer)
+}
+
+fn refusal_reason(call: &Call, key: &AppKey) -> String {
+    let own = AppKey { tenant: call.rights.default_tenant(), app: key.app.clone() };
+    let hint = if may_push(&call.rights, &own) {
+        format!("; for tenant {0}, end the remote's URL in /{0}/{1}.git", own.tenant, own.app)
+    } else {
+        String::new()
+    };
+    format!("{} needs the role deployer for app {} of tenant {}{hint}", call.name, key.app, key.tenant)
+}
+
+/// Returns when the pusher's credentials are no longer valid.
+async fn serve_hook(
+    api: Api,
+    services: Routes,
+    call: Call,
+    listener: UnixListener,
+    is_valid: impl Fn(&dyn Store) -> bool + Send + 'static,
+) {
+    let source = call.source;
+    let access = AccessLayer::acting_as(api.authorizer(), Principal::Delegate(Arc::new(call)), source);
+    let server = Server::builder().layer(CatchLayer).layer(access).add_routes(services);
+    let revoked = async move {
+        while is_valid(&*api.store) {
+            tokio::time::sleep(RECHECK_INTERVAL).await;
+        }
+    };
+    tokio::select! {
+        _ = server.serve_with_incoming(listen::connections(listener)) => {}
+        () = revoked => {}
+    }
+}
