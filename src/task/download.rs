@@ -1,14 +1,17 @@
 //! Downloads for `ADD URL`. The node makes the request, so it refuses the addresses that its
-//! firewall hides from containers: its own, and those of cloud metadata services.
+//! firewall hides from containers: its own, those of other containers, and those of cloud metadata
+//! services.
 
 use crate::build::executor::{Failure, Result, fail};
+use crate::model::routes::internal;
 use reqwest::{Response, Url};
 use std::io::Write;
-use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::path::Path;
 use std::time::Duration;
 
 const REDIRECTS_MAX: usize = 10;
+const BRIDGE_PREFIX: &str = "ndctl-";
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Writes to `file` with blocking calls, so it must run on the build's own thread.
@@ -55,6 +58,12 @@ async fn get(url: &Url) -> Result<Response> {
     if addresses.iter().any(|address| is_reserved(address.ip()) || UdpSocket::bind(address).is_ok()) {
         fail!("{host} is the build server itself or a link-local address, which builds may not access");
     }
+    let bridges = bridge_networks()?;
+    if addresses.iter().any(|address| is_container(address.ip(), &bridges)) {
+        fail!(
+            "{host} is the address of a container, which ADD may not access; use RUN with its internal name"
+        );
+    }
     // An error means that a provider is installed already.
     let _ = rustls::crypto::ring::default_provider().install_default();
     let client = reqwest::Client::builder()
@@ -91,6 +100,34 @@ fn is_reserved(ip: IpAddr) -> bool {
     }
 }
 
+/// The address and mask of each container bridge on this machine.
+fn bridge_networks() -> Result<Vec<(Ipv4Addr, Ipv4Addr)>> {
+    let interfaces = nix::ifaddrs::getifaddrs().map_err(failure)?;
+    let bridges = interfaces.filter(|interface| interface.interface_name.starts_with(BRIDGE_PREFIX));
+    let networks = bridges.filter_map(|bridge| {
+        Some((bridge.address?.as_sockaddr_in()?.ip(), bridge.netmask?.as_sockaddr_in()?.ip()))
+    });
+    Ok(networks.collect())
+}
+
+fn is_container(ip: IpAddr, bridges: &[(Ipv4Addr, Ipv4Addr)]) -> bool {
+    let IpAddr::V4(ip) = ip else { return false };
+    internal::number_of(ip).is_some()
+        || bridges.iter().any(|&(address, mask)| (ip & mask) == (address & mask))
+}
+
 fn failure(error: impl std::error::Error) -> Failure {
     Failure::of(&error)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn addresses_on_a_bridge_and_internal_addresses_belong_to_containers() {
+        let bridges = [(Ipv4Addr::new(10, 88, 0, 1), Ipv4Addr::new(255, 255, 0, 0))];
+        let addresses = ["10.88.3.4", "240.209.0.7", "10.89.0.1"];
+        assert_eq!(addresses.map(|text| is_container(text.parse().unwrap(), &bridges)), [true, true, false]);
+    }
 }
