@@ -278,6 +278,9 @@ impl images_server::Images for Service {
     async fn inspect(&self, request: Request<ImageRequest>) -> Reply<InspectReply> {
         self.0.inspect.unary(request.into_inner())
     }
+    async fn tag(&self, _: Request<TagImageRequest>) -> Reply<TagImageReply> {
+        Err(Status::unimplemented("not scripted"))
+    }
     async fn remove(&self, request: Request<ImageRequest>) -> Reply<RemoveImageReply> {
         self.0.remove_image.unary(request.into_inner())
     }

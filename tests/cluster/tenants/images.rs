@@ -136,6 +136,8 @@ fn check_registry(at: &Workstation) {
         (format!("pusher POST 'shop/blobs/uploads/?mount={blob}&from=blog'"), 202),
         (format!("other GET blog/blobs/{blob}"), 404),
         (format!("other POST 'x/blobs/uploads/?mount={blob}&from=blog'"), 202),
+        (format!("other POST 'x/blobs/uploads/?mount={blob}'"), 202),
+        (format!("root POST 'x/blobs/uploads/?mount={blob}' -H nodectl-tenant:a"), 201),
         ("other GET blog/manifests/1 -H nodectl-tenant:a".into(), 403),
         ("root GET blog/manifests/1".into(), 404),
         ("root GET blog/manifests/1 -H nodectl-tenant:a".into(), 200),

@@ -17,7 +17,7 @@ use crate::registry::{Code, Error, OciDigest};
 use bytes::Bytes;
 use http::{HeaderValue, Method, Request, Response, StatusCode, header};
 use http_body_util::BodyExt;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 use tokio::sync::{OwnedMutexGuard, mpsc};
@@ -83,14 +83,22 @@ impl Call<'_> {
         Ok(self.upload_status(StatusCode::ACCEPTED, &id, 0))
     }
 
-    /// A mount that cannot be honoured becomes an ordinary upload.
+    /// A mount that cannot be honoured becomes an ordinary upload. Without `from`, the source is
+    /// any repository that the caller may read.
     async fn mount_source(&self) -> Result<Option<Content>, Error> {
         let digest = query(self.request, "mount").and_then(|text| OciDigest::parse(&text).ok());
-        let from = query(self.request, "from")
-            .and_then(|name| Repository::parse(self.repository.tenant.clone(), &name).ok())
-            .filter(|from| self.scope.owns(&from.name));
-        let Some((digest, from)) = digest.zip(from) else { return Ok(None) };
-        self.find(&from, Kind::Blob, &digest).await
+        let Some(digest) = digest else { return Ok(None) };
+        let mut sources: BTreeSet<Repository> = match query(self.request, "from") {
+            Some(name) => Repository::parse(self.scope.tenant.clone(), &name).into_iter().collect(),
+            None => Repository::all(&self.state),
+        };
+        sources.retain(|source| source.tenant == self.scope.tenant && self.scope.owns(&source.name));
+        for source in sources {
+            if let Some(content) = self.find(&source, Kind::Blob, &digest).await? {
+                return Ok(Some(content));
+            }
+        }
+        Ok(None)
     }
 
     pub(super) async fn continue_upload(&self, id: &str, body: &mut Body) -> Reply {

@@ -85,7 +85,10 @@ impl Api {
         loaded.iter().flat_map(|image| &image.names).try_for_each(|name| scope.check_owns(name))?;
         // Before anything means it: what is acknowledged survives the loss of this node.
         let secured = self.secure(&loaded, &progress).await;
-        self.set_names(&scope.tenant, &loaded).await?;
+        // Deploying an unchanged site again leaves no event.
+        if kind == Kind::Archive || !has_names(&self.view(false).await?.state, &scope.tenant, &loaded) {
+            self.set_names(&scope.tenant, &loaded).await?;
+        }
         self.record_holders(&secured).await?;
         let state = self.store.view().state;
         let notes = secured.into_iter().filter_map(|(_, secured)| secured.note).collect();
@@ -169,6 +172,12 @@ impl Api {
         }
         Ok(())
     }
+}
+
+fn has_names(state: &ClusterState, tenant: &TenantName, loaded: &[Loaded]) -> bool {
+    let digest_of =
+        |name: &String| state.images.get(&(tenant.clone(), name.clone())).map(|image| &image.digest);
+    loaded.iter().all(|image| image.names.iter().all(|name| digest_of(name) == Some(&image.digest)))
 }
 
 /// `docker save | nodectl image load -` may think for a while before it writes; a client that

@@ -1,4 +1,4 @@
-//! The Images service: upload, list, inspect, remove and garbage collection.
+//! The Images service: upload, list, inspect, tag, remove and garbage collection.
 
 mod import;
 mod lookup;
@@ -11,7 +11,7 @@ use crate::api::stream::Reply;
 use crate::api::{Api, Fault};
 use crate::model::ClusterState;
 use crate::model::app::App;
-use crate::model::command::Action;
+use crate::model::command::{Action, ImageRecord};
 use crate::model::ids::Digest;
 use crate::proto::v1;
 use futures_util::StreamExt;
@@ -97,6 +97,27 @@ impl v1::images_server::Images for Api {
             config_json: image.config_json.into(),
             holders: holders(&view.state, &record.digest),
         }))
+    }
+
+    async fn tag(
+        &self,
+        request: Request<v1::TagImageRequest>,
+    ) -> Result<Response<v1::TagImageReply>, Status> {
+        let request = request.into_inner();
+        let scope = ImageScope::of_request(&request.tenant)?;
+        let name = self.host.image_name(&request.name).map_err(Fault::Invalid)?;
+        if name.contains('@') {
+            return Err(Fault::Invalid("the new name must have no digest, such as shop:1.4".into()).into());
+        }
+        scope.check_owns(&name)?;
+        // The image may lose its other names meanwhile.
+        let _naming = self.naming.read().await;
+        let view = self.view(false).await?;
+        let (_, record) = self.find_image(&view.state, &scope, &request.image)?;
+        let image = ImageRecord { loaded_at: self.store.now(), ..ImageRecord::clone(&record) };
+        let action = Action::SetImage { tenant: scope.tenant, name, image };
+        self.store.propose(&self.by(), action).await.map_err(Fault::from)?;
+        Ok(Response::new(v1::TagImageReply {}))
     }
 
     async fn remove(

@@ -64,7 +64,7 @@ impl Project {
         }
     }
 
-    pub(super) fn request(
+    pub(in crate::cli) fn request(
         &self,
         options: &BuildOptions,
         tags: &[String],
