@@ -1,6 +1,7 @@
 //! Cluster events, kept in a bounded ring buffer next to the state so that watchers can resume.
 
-use super::ids::{AppKey, InstanceId, NodeId};
+use super::command::Action;
+use super::ids::{AppKey, InstanceId, NodeId, TenantName};
 use super::time::Timestamp;
 use std::sync::Arc;
 
@@ -17,6 +18,33 @@ pub struct Event {
     pub target: String,
     pub node: Option<NodeId>,
     pub message: String,
+    /// The tenant of an image, secret or config set, unless it is the default one.
+    pub tenant: Option<TenantName>,
+}
+
+impl Event {
+    /// `None` for an event of the whole cluster.
+    pub(crate) fn owning_tenant(&self) -> Option<TenantName> {
+        let is_of_tenant = matches!(
+            self.kind,
+            EventKind::ImageChanged | EventKind::SecretChanged | EventKind::ConfigChanged
+        );
+        let named = self.app.as_ref().map(|app| &app.tenant).or(self.tenant.as_ref());
+        named.cloned().or_else(|| is_of_tenant.then(TenantName::default_tenant))
+    }
+}
+
+/// The value of [`Event::tenant`] for the events of `action`.
+pub(super) fn shared_tenant(action: &Action) -> Option<TenantName> {
+    let tenant = match action {
+        Action::SetImage { tenant, .. }
+        | Action::RemoveImage { tenant, .. }
+        | Action::RemoveConfigSet { tenant, .. } => tenant,
+        Action::SetConfig { key, .. } => &key.tenant,
+        Action::SetSecret { id, .. } | Action::RemoveSecret { id } => &id.tenant,
+        _ => return None,
+    };
+    (!tenant.is_default()).then(|| tenant.clone())
 }
 
 /// An event that a command asks for; `apply` gives it a position and a time.

@@ -114,6 +114,7 @@ fn batch() -> EventBatch {
         target: target.into(),
         node_id: Some(NODE_ID.into()),
         message: message.into(),
+        tenant: None,
     };
     EventBatch {
         events: vec![

@@ -56,6 +56,7 @@ impl Effects<'_> {
             target,
             node: None,
             message,
+            tenant: super::event::shared_tenant(&self.command.action).filter(|_| app.is_none()),
         });
         self.events.last_mut().expect("just pushed")
     }

@@ -1,8 +1,8 @@
 //! Protobuf conversions for events.
 
-use super::{Error, Within, ms, node_id, timestamp};
+use super::{Error, Within, ms, name, node_id, timestamp};
 use crate::model::event::{Event, EventKind, Notice};
-use crate::model::ids::{AppKey, InstanceId};
+use crate::model::ids::{AppKey, InstanceId, TenantName};
 use crate::proto::v1;
 
 impl From<&Event> for v1::Event {
@@ -17,6 +17,7 @@ impl From<&Event> for v1::Event {
             target: event.target.clone(),
             node_id: event.node.map(|id| id.to_string()),
             message: event.message.clone(),
+            tenant: event.tenant.as_ref().map(ToString::to_string),
         }
     }
 }
@@ -34,6 +35,7 @@ impl TryFrom<v1::Event> for Event {
             target: event.target,
             node: event.node_id.map(|id| node_id(&id, "node_id")).transpose()?,
             message: event.message,
+            tenant: event.tenant.map(|tenant| name(TenantName::new(&tenant), "tenant")).transpose()?,
         })
     }
 }

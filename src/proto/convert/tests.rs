@@ -739,6 +739,7 @@ fn event() -> impl Strategy<Value = Event> {
             target,
             node,
             message,
+            tenant: (sub % 2 == 0).then(|| TenantName::new("billing").unwrap()),
         })
 }
 

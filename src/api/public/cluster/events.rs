@@ -2,10 +2,11 @@
 
 use crate::api::public::workloads::target;
 use crate::api::stream::{Reply, stopped};
-use crate::api::{Api, Fault, View, Watch, tenant};
+use crate::api::{Api, Fault, View, Watch, auth, tenant};
 use crate::model::event::{Event, EventRing};
-use crate::model::ids::TenantName;
+use crate::model::ids::{AppKey, TenantName};
 use crate::model::syntax::target::Target;
+use crate::model::tenant::rights::Role;
 use crate::proto::v1;
 use prost::Message;
 use std::sync::Arc;
@@ -29,6 +30,9 @@ impl v1::events_server::Events for Api {
             "" => None,
             text => Some(target::parse(text)?),
         };
+        if let Some(only) = &only {
+            auth::check_app(&AppKey { tenant: tenant.clone(), app: only.app.clone() })?;
+        }
         let place = EventCursor { index: request.after_index, sub: request.after_sub };
         let mut reader = Reader { tenant, only, place, is_first: true };
         if !request.follow {
@@ -114,7 +118,12 @@ impl Reader {
     }
 
     fn wants(&self, event: &Arc<Event>) -> bool {
-        if event.app.as_ref().is_some_and(|app| app.tenant != self.tenant) {
+        let is_visible = match (&event.app, event.owning_tenant()) {
+            (Some(app), _) => app.tenant == self.tenant && auth::sees_app(app),
+            (None, Some(tenant)) => tenant == self.tenant && auth::has_role(&tenant, None, Role::Viewer),
+            (None, None) => auth::is_administrator(),
+        };
+        if !is_visible {
             return false;
         }
         let Some(only) = &self.only else { return true };
