@@ -204,6 +204,16 @@ pub(in crate::api) fn check_app(key: &AppKey) -> Result<(), Fault> {
     Err(Fault::Denied(format!("{} needs the role {role} for app {}", call.name, key.qualified())))
 }
 
+/// Refuses a caller that is limited to one app, for something that the tenant's apps share.
+pub(in crate::api) fn check_whole_tenant(tenant: &TenantName) -> Result<(), Fault> {
+    let Some(call) = current() else { return Ok(()) };
+    let role = call.required_role();
+    if call.rights.allows(tenant, None, role) {
+        return Ok(());
+    }
+    Err(Fault::Denied(format!("{} needs the role {role} for all of tenant {tenant}", call.name)))
+}
+
 /// Whether the caller has `role` for `app`, or for the whole tenant if `app` is `None`.
 pub(in crate::api) fn has_role(tenant: &TenantName, app: Option<&AppName>, role: Role) -> bool {
     current().is_some_and(|call| call.rights.allows(tenant, app, role))

@@ -59,7 +59,7 @@ const PUBLIC: &[(&str, Rules)] = &[
     ]),
     ("Images", &[
         ("Load", OPERATE_APP), ("BuildStatic", OPERATE_APP), ("List", VIEW_APP), ("Inspect", VIEW_APP),
-        ("Remove", OPERATE_APP), ("Gc", ADMINISTER),
+        ("Tag", OPERATE_APP), ("Remove", OPERATE_APP), ("Gc", ADMINISTER),
     ]),
     ("Registry", &[
         ("Pull", OPERATE_APP), ("Save", VIEW_APP), ("Login", MANAGE_TENANT),

@@ -3,11 +3,11 @@
 use super::revocation::{Lease, revoked};
 use crate::api::auth::authorizer::{Authorizer, Principal};
 use crate::api::auth::table::{self, CallerKind, allowed};
-use crate::api::auth::{self, Call, Rule};
+use crate::api::auth::{self, Call, Requirement, Rule};
 use crate::api::listen::Origin;
 use crate::api::{CALLER, Store};
 use crate::mesh::Caller;
-use crate::proto::raw::STALE_KEY;
+use crate::proto::raw::{STALE_KEY, TENANT_KEY};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use http::{Request, Response};
@@ -164,9 +164,16 @@ impl Gate {
         let principal = self.principal.clone().unwrap_or(Principal::Connection(self.origin.caller));
         let call = authorizer.call(&principal, self.origin, &parts.headers, method, rule).await?;
         let call = call.ok_or_else(|| self.record(method, revoked()))?;
-        if let Err(fault) = call.check_rule() {
-            authorizer.audit.record_refusal(&call, "", &fault.to_string());
-            return Err(fault.into());
+        let names_tenant =
+            parts.headers.contains_key(TENANT_KEY) && rule.requires != Requirement::Authenticated;
+        if let Err(fault) = if names_tenant { call.check_tenant(&call.tenant) } else { call.check_rule() } {
+            // The audit log reads the target from the request.
+            let refuse =
+                move |_: Request<Body>| async move { Status::from(fault).into_http::<Body>() }.boxed();
+            return Ok(authorizer
+                .audit
+                .observe(&call, Request::from_parts(parts, body), Box::new(refuse))
+                .await);
         }
         if call.caller == Caller::Local {
             return Ok(audited(&authorizer, self.routes, call, Request::from_parts(parts, body)).await);

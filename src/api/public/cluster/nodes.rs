@@ -97,11 +97,19 @@ impl v1::nodes_server::Nodes for Api {
 
 #[tonic::async_trait]
 impl v1::cluster_server::Cluster for Api {
-    /// From this node's own state, so that it is answered without a leader too.
+    /// From this node's own state, so that it is answered without a leader too. Members of tenants
+    /// get only the cluster's id and version.
     async fn status(
         &self,
         _: Request<v1::ClusterStatusRequest>,
     ) -> Result<Response<v1::ClusterStatusReply>, Status> {
+        if !crate::api::auth::is_administrator() {
+            return Ok(Response::new(v1::ClusterStatusReply {
+                cluster_id: format!("{:032x}", self.store.view().state.cluster_id),
+                version: env!("CARGO_PKG_VERSION").into(),
+                ..v1::ClusterStatusReply::default()
+            }));
+        }
         let unconfirmed = self.store.read().await.err().map(|error| error.to_string());
         let View { mut state, .. } = self.store.view();
         let lost_quorum = if unconfirmed.is_some() { self.check_quorum(&mut state).await } else { None };

@@ -33,7 +33,7 @@ impl v1::jobs_server::Jobs for Api {
         let state = self.view(false).await?.state;
         let tenant = tenant(&request.tenant)?;
         let apps = match request.app.as_str() {
-            "" => state.apps.keys().filter(|app| app.tenant == tenant).cloned().collect(),
+            "" => target::visible_apps(&state, &tenant).map(|app| app.key.clone()).collect(),
             name => vec![find_app(&state, &request.tenant, name)?],
         };
         let mut jobs: Vec<_> = apps.iter().flat_map(|app| state.jobs_of(app)).collect();

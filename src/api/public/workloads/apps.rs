@@ -1,18 +1,13 @@
 //! The Apps service: deploy, scale, restart, stop, start, remove and status watches.
 
-use super::{capacity, show, target, why};
-use crate::api::host::Host;
-use crate::api::stream::{Reply, stopped};
-use crate::api::{Api, Fault, View, Watch, tenant};
-use crate::model::ClusterState;
+use super::watch::{Progress, Query, StatusWatch};
+use super::{capacity, privileges, show, target};
+use crate::api::stream::Reply;
+use crate::api::{Api, Fault, View, auth, tenant};
 use crate::model::command::{self, Action};
 use crate::model::ids::{AppKey, DeploymentId, ReleaseNumber};
-use crate::model::manifest::{COUNT_MAX, volume_warnings};
-use crate::model::syntax::target::Target;
+use crate::model::manifest::COUNT_MAX;
 use crate::proto::v1;
-use std::collections::BTreeSet;
-use std::sync::Arc;
-use std::time::Duration;
 use tonic::{Request, Response, Status};
 
 #[tonic::async_trait]
@@ -72,6 +67,15 @@ impl v1::apps_server::Apps for Api {
         request: Request<v1::TrafficRequest>,
     ) -> Result<Response<v1::ChangeReply>, Status> {
         let v1::TrafficRequest { tenant, app, weights } = request.into_inner();
+        if !auth::is_administrator() {
+            // Traffic for an earlier release starts its instances again.
+            let state = self.view(false).await?.state;
+            let key = &target::app(&state, &self::tenant(&tenant)?, &target::app_name(&app)?)?.key;
+            let shares = weights.iter().filter(|(_, weight)| **weight > 0);
+            for release in shares.filter_map(|(number, _)| state.release(key, ReleaseNumber(*number))) {
+                privileges::check_confinement(&state, key, &release.spec)?;
+            }
+        }
         let weights = weights.into_iter().map(|(release, weight)| (ReleaseNumber(release), weight)).collect();
         let request = Request::new(v1::AppRequest { tenant, app, volumes: false });
         self.change_app(request, |app| Action::SetTraffic { app, weights }).await
@@ -133,6 +137,7 @@ impl v1::apps_server::Apps for Api {
         let request = request.into_inner();
         let tenant = tenant(&request.tenant)?;
         if !request.autoscale.is_empty() {
+            auth::check_app(&AppKey { tenant, app: target::app_name(&request.app)? })?;
             return self.resume_autoscaling(request).await;
         }
         if request.counts.is_empty() {
@@ -253,145 +258,5 @@ impl Api {
             index,
             notes: Vec::new(),
         }))
-    }
-}
-
-/// The nodes that the instances are on.
-fn nodes_of(state: &ClusterState, instances: &[v1::Instance]) -> Vec<v1::Node> {
-    let on: BTreeSet<&str> = instances.iter().map(|instance| instance.node_id.as_str()).collect();
-    let nodes = state.nodes.values().map(|node| v1::Node::from(&**node));
-    nodes.filter(|node| on.contains(node.id.as_str())).collect()
-}
-
-/// What a status call asks.
-struct Query {
-    tenant: crate::model::ids::TenantName,
-    only: Option<Target>,
-    api: Api,
-}
-
-impl Query {
-    /// Warns of image volumes without a mount. Only for a single app, since it reads the image.
-    async fn add_warnings(&self, host: &dyn Host, view: &View, reply: &mut v1::StatusReply) {
-        /// The image may be on an unreachable node, and status has to answer in an outage.
-        const TIMEOUT: Duration = Duration::from_millis(500);
-        let app = self.only.as_ref().and_then(|only| target::app(&view.state, &self.tenant, &only.app).ok());
-        if let Some(release) = app.and_then(|app| target::release_of(&view.state, app))
-            && let Some(status) = reply.apps.first_mut()
-            && let Ok(Ok(image)) = tokio::time::timeout(TIMEOUT, host.image(&release.image)).await
-        {
-            status.warnings = volume_warnings(&release.spec, &image.facts().volumes);
-        }
-    }
-
-    fn answer(&self, view: &View) -> Result<v1::StatusReply, Fault> {
-        let state = &view.state;
-        let ingress = self.api.ingress_report(state);
-        let mut reply = v1::StatusReply { index: state.index, ..v1::StatusReply::default() };
-        match &self.only {
-            None => {
-                let own = state.apps.values().filter(|app| app.key.tenant == self.tenant);
-                reply.apps = show::listing(own.map(|app| show::app_status(state, app, &ingress, |_| true)));
-                reply.nodes = state.nodes.values().map(|node| v1::Node::from(&**node)).collect();
-            }
-            Some(only) => {
-                let app = target::app(state, &self.tenant, &only.app)?;
-                // An error for a process or a slot that is not there.
-                target::instances(state, &self.tenant, only)?;
-                let wanted = |instance: &crate::model::instance::Instance| target::matches(only, instance);
-                let mut status = show::app_status(state, app, &ingress, wanted);
-                if let Some(process) = &only.process {
-                    status.processes.retain(|p| p.process == process.as_str());
-                }
-                reply.nodes = nodes_of(state, &status.instances);
-                reply.apps.push(status);
-            }
-        }
-        show::fit(reply, |reply| reply.apps.iter_mut().flat_map(|app| &mut app.instances).collect())
-    }
-}
-
-/// `status --follow`: a message for each view that shows something else.
-struct StatusWatch {
-    query: Query,
-    host: Arc<dyn Host>,
-    watch: Box<dyn Watch>,
-    last: Option<v1::StatusReply>,
-}
-
-impl StatusWatch {
-    async fn step(this: Option<Self>) -> Option<(Result<v1::StatusReply, Fault>, Option<Self>)> {
-        let mut this = this?;
-        loop {
-            let Some(view) = this.watch.changed().await else { return Some((Err(stopped()), None)) };
-            let mut reply = match this.query.answer(&view) {
-                Ok(reply) => reply,
-                // What was watched is gone (or its process, or its slot): the watch says so and ends.
-                Err(fault) => return Some((Err(fault), None)),
-            };
-            this.query.add_warnings(&*this.host, &view, &mut reply).await;
-            let same = |last: &v1::StatusReply| last.apps == reply.apps && last.nodes == reply.nodes;
-            if !this.last.as_ref().is_some_and(same) {
-                this.last = Some(reply.clone());
-                return Some((Ok(reply), Some(this)));
-            }
-        }
-    }
-}
-
-/// One deployment, until it is over.
-struct Progress {
-    key: AppKey,
-    id: DeploymentId,
-    watch: Box<dyn Watch>,
-    last: Option<v1::DeploymentProgress>,
-}
-
-impl Progress {
-    async fn step(this: Option<Self>) -> Option<(Result<v1::DeploymentProgress, Fault>, Option<Self>)> {
-        let mut this = this?;
-        loop {
-            let Some(view) = this.watch.changed().await else { return Some((Err(stopped()), None)) };
-            let progress = this
-                .read(&view)
-                .map(|progress| show::fit(progress, |progress| progress.instances.iter_mut().collect()));
-            let progress = match progress.transpose() {
-                Ok(progress) => progress,
-                Err(fault) => return Some((Err(fault), None)),
-            };
-            let Some(progress) = progress else {
-                // A view of this node can be older than the one that showed the deployment.
-                if this.last.is_none() && view.state.app(&this.key).is_none_or(|app| !app.removing) {
-                    continue;
-                }
-                let gone = format!("app {} was removed while it was being deployed", this.key);
-                return Some((Err(Fault::NotFound(gone)), None));
-            };
-            let is_same = this.last.as_ref().is_some_and(|last| {
-                (&last.deployment, &last.instances, &last.waiting_for)
-                    == (&progress.deployment, &progress.instances, &progress.waiting_for)
-            });
-            if is_same {
-                continue;
-            }
-            this.last = Some(progress.clone());
-            let next = (!progress.over).then_some(this);
-            return Some((Ok(progress), next));
-        }
-    }
-
-    fn read(&self, view: &View) -> Option<v1::DeploymentProgress> {
-        let state = &view.state;
-        let deployment = state.deployments.get(&(self.key.clone(), self.id))?;
-        let over = deployment.status.is_over();
-        let instances: Vec<_> = state.instances_of(&self.key).map(|i| v1::Instance::from(&**i)).collect();
-        Some(v1::DeploymentProgress {
-            deployment: Some(v1::Deployment::from(&**deployment)),
-            nodes: nodes_of(state, &instances),
-            instances,
-            waiting_for: if over { String::new() } else { why::waiting_for(state, deployment) },
-            over,
-            index: state.index,
-        })
     }
 }

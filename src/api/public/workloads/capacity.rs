@@ -2,7 +2,7 @@
 //! scheduler decides whether they fit under the current load.
 
 use super::plan;
-use crate::api::Fault;
+use crate::api::{Fault, auth};
 use crate::model::ClusterState;
 use crate::model::app::{App, AppSpec, ProcessSpec};
 use crate::model::command::Action;
@@ -65,7 +65,12 @@ pub(in crate::api) async fn check_room(
     hint: &str,
 ) -> Result<(), Fault> {
     let Ok(foreseen) = plan::foresee(&all_back(state), app, action.clone()).await else { return Ok(()) };
-    let unplaced: Vec<String> = foreseen.simulation.unplaced.iter().map(ToString::to_string).collect();
+    let described = foreseen.simulation.unplaced.iter().map(|unplaced| match auth::sees_app(&unplaced.app) {
+        true => unplaced.to_string(),
+        false => "an instance of another app would not fit".to_owned(),
+    });
+    let mut unplaced: Vec<String> = described.collect();
+    unplaced.dedup();
     match unplaced.is_empty() {
         true => Ok(()),
         false => Err(Fault::Conflict(format!("{}; nothing was changed: {hint}", unplaced.join("; ")))),

@@ -1,8 +1,8 @@
 //! The Config service: app variables and shared config sets.
 
 use super::redeploy::Roll;
-use super::target;
-use crate::api::{Api, Fault, tenant};
+use super::{redact, target};
+use crate::api::{Api, Fault, auth, tenant};
 use crate::model::ClusterState;
 use crate::model::app::AppSpec;
 use crate::model::app::config::{ConfigKey, Owner};
@@ -29,10 +29,15 @@ impl v1::config_server::Config for Api {
     ) -> Result<Response<v1::ShowConfigReply>, Status> {
         let key = key_of(request.into_inner().key)?;
         let state = self.view(false).await?.state;
-        Ok(Response::new(match &key.owner {
+        let mut reply = match &key.owner {
             Owner::App(_) => show_app(&state, &key)?,
             Owner::Set(set) => show_set(&state, &key, set)?,
-        }))
+        };
+        if !sees_values(&key) {
+            let plain = reply.values.iter_mut().filter(|variable| !variable.is_secret);
+            plain.for_each(|variable| variable.value = redact::HIDDEN.to_owned());
+        }
+        Ok(Response::new(reply))
     }
 
     async fn history(
@@ -43,7 +48,13 @@ impl v1::config_server::Config for Api {
         let state = self.view(false).await?.state;
         check_there(&state, &key)?;
         let history = state.config(&key).map(|record| record.history.iter().rev().map(Into::into).collect());
-        Ok(Response::new(v1::ConfigHistoryReply { changes: history.unwrap_or_default() }))
+        let mut changes: Vec<v1::ConfigChange> = history.unwrap_or_default();
+        if !sees_values(&key) {
+            let variables = changes.iter_mut().flat_map(|change| change.changes.values_mut());
+            let values = variables.flat_map(|variable| [&mut variable.before, &mut variable.after]).flatten();
+            values.for_each(|value| *value = redact::HIDDEN.to_owned());
+        }
+        Ok(Response::new(v1::ConfigHistoryReply { changes }))
     }
 
     async fn list_sets(
@@ -167,7 +178,7 @@ fn wanted(
 /// An app may have a config before its first deploy; a name close to another's is told.
 fn mistyped(state: &ClusterState, key: &ConfigKey) -> Option<String> {
     let wanted = key.app().filter(|app| state.app(app).is_none())?;
-    let names = state.apps.keys().filter(|known| known.tenant == key.tenant).map(|known| known.app.as_str());
+    let names = target::visible_apps(state, &key.tenant).map(|known| known.key.app.as_str());
     let near = nearest(wanted.app.as_str(), names)?;
     Some(format!("there is no app {wanted}: did you mean {near}?"))
 }
@@ -195,7 +206,16 @@ fn key_of(key: Option<v1::ConfigKey>) -> Result<ConfigKey, Fault> {
         Some(v1::config_key::Owner::Set(set)) => Owner::Set(set_name(&set)?),
         None => return Err(Fault::Invalid("specify an app or a config set".into())),
     };
-    Ok(ConfigKey { tenant, owner })
+    let key = ConfigKey { tenant, owner };
+    match key.app() {
+        Some(app) => auth::check_app(&app)?,
+        None => auth::check_whole_tenant(&key.tenant)?,
+    }
+    Ok(key)
+}
+
+fn sees_values(key: &ConfigKey) -> bool {
+    redact::sees_values(&key.tenant, key.app().as_ref().map(|app| &app.app))
 }
 
 fn set_name(name: &str) -> Result<ConfigSetName, Fault> {

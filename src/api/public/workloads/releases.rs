@@ -1,7 +1,7 @@
 //! Lists, compares and rolls back releases.
 
 use super::plan::{image_difference, told};
-use super::{show, target};
+use super::{privileges, redact, show, target};
 use crate::api::{Api, Fault, tenant};
 use crate::model::ClusterState;
 use crate::model::app::describe::differences;
@@ -42,6 +42,7 @@ impl Api {
             }
         };
         let release = release(&state, app, number)?;
+        privileges::check_confinement(&state, &app.key, &release.spec)?;
         // What serves beside a failed release that is held is a way back: the app works towards the other.
         let is_settled = app.serving == Some(number) && app.target == Some(number);
         if is_settled && app.deployment.is_none() && !app.stopped {
@@ -100,7 +101,7 @@ impl Api {
             app: app.key.to_string(),
             from: from.number.0,
             to: to.number.0,
-            differences: told(changed, request.values),
+            differences: told(changed, request.values && redact::sees_values(&tenant, Some(&app.key.app))),
         })
     }
 }

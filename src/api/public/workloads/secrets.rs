@@ -1,7 +1,7 @@
 //! The Secrets service. Values are encrypted before they are proposed and are never returned.
 
 use super::redeploy::Roll;
-use crate::api::{Api, Fault, StoreError, tenant};
+use crate::api::{Api, Fault, StoreError, auth, tenant};
 use crate::model::ClusterState;
 use crate::model::app::AppSpec;
 use crate::model::app::config::check_value;
@@ -9,6 +9,7 @@ use crate::model::app::secret::{SecretId, SecretValue, VALUE_BYTES_MAX};
 use crate::model::command::{Action, Command, Rejection};
 use crate::model::ids::{AppKey, SecretName, TenantName};
 use crate::model::syntax::suggest::nearest;
+use crate::model::tenant::rights::Role;
 use crate::proto::v1;
 use crate::vault::{Error, Vault};
 use tonic::{Request, Response, Status};
@@ -36,15 +37,18 @@ impl v1::secrets_server::Secrets for Api {
         let view = |secret: &std::sync::Arc<crate::model::app::secret::Secret>| {
             let newest = secret.versions.last_key_value();
             let user = |(app, version): (AppKey, u64)| v1::SecretUser { app: app.to_string(), version };
+            let users = state.apps_with_secret(&secret.id).into_iter().filter(|(app, _)| auth::sees_app(app));
             v1::SecretView {
                 name: secret.id.to_string(),
                 version: secret.newest(),
                 set_at_ms: newest.map_or(0, |(_, version)| version.at.unix_ms),
                 set_by: newest.map(|(_, version)| version.by.clone()).unwrap_or_default(),
-                used_by: state.apps_with_secret(&secret.id).into_iter().map(user).collect(),
+                used_by: users.map(user).collect(),
             }
         };
-        Ok(Response::new(v1::ListSecretsReply { secrets: state.secrets_of(&tenant).map(view).collect() }))
+        let sees_all = auth::has_role(&tenant, None, Role::Viewer);
+        let secrets = state.secrets_of(&tenant).map(view).filter(|view| sees_all || !view.used_by.is_empty());
+        Ok(Response::new(v1::ListSecretsReply { secrets: secrets.collect() }))
     }
 
     async fn remove(

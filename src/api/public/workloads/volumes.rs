@@ -2,7 +2,7 @@
 
 use super::target;
 use crate::api::host::HostError;
-use crate::api::{Api, Fault, tenant};
+use crate::api::{Api, Fault, auth, tenant};
 use crate::model::ClusterState;
 use crate::model::app::volume::{Source, VolumeRecord};
 use crate::model::cluster::node::NodeStatus;
@@ -25,10 +25,13 @@ impl v1::volumes_server::Volumes for Api {
             "" => None,
             name => Some(target::app_name(name)?),
         };
+        if let Some(app) = &only {
+            auth::check_app(&AppKey { tenant: tenant.clone(), app: app.clone() })?;
+        }
         let view = self.view(request.stale).await?;
         let own = view.state.volumes.values().filter(|record| {
             let app = &record.key.app;
-            app.tenant == tenant && only.as_ref().is_none_or(|only| *only == app.app)
+            app.tenant == tenant && only.as_ref().is_none_or(|only| *only == app.app) && auth::sees_app(app)
         });
         let volumes = own.map(|record| shown(&view.state, record)).collect();
         Ok(Response::new(v1::ListVolumesReply { volumes, index: view.state.index }))
@@ -108,6 +111,7 @@ pub(in crate::api) fn find(
     wanted: &VolumeSelector,
 ) -> Result<Vec<Arc<VolumeRecord>>, Fault> {
     let app = AppKey { tenant: tenant.clone(), app: wanted.app.clone() };
+    auth::check_app(&app)?;
     let of_app: Vec<_> = state.volumes_of(&app).cloned().collect();
     let is_wanted = |record: &&Arc<VolumeRecord>| {
         record.key.name == wanted.name && wanted.slot.is_none_or(|slot| slot == record.key.slot)

@@ -1,0 +1,131 @@
+//! Stops a caller from giving an app more than the caller may grant.
+//!
+//! A grant is not stored separately: the app's current release holds it, so it ends with the first
+//! release that omits it.
+
+use super::target;
+use crate::api::{Fault, auth};
+use crate::model::app::volume::Source;
+use crate::model::app::{AppSpec, ProcessSpec, UserNamespace};
+use crate::model::ids::AppKey;
+use crate::model::tenant::rights::Role;
+use crate::model::{ClusterState, Missing};
+
+/// Checks the spec of a deploy.
+pub(in crate::api) fn check(state: &ClusterState, key: &AppKey, spec: &AppSpec) -> Result<(), Fault> {
+    check_confinement(state, key, spec)?;
+    if auth::has_role(&key.tenant, None, Role::Deployer) {
+        return Ok(());
+    }
+    // Secrets and config sets belong to the tenant, and naming one in a manifest reveals its value.
+    let used = current_spec(state, key).map(AppSpec::config_sets).unwrap_or_default();
+    let set = spec.config_sets().iter().find(|set| !used.contains(set)).cloned().map(Missing::Set);
+    match set.or_else(|| state.newly_named_secret(key, spec).map(Missing::Secret)) {
+        Some(added) => Err(Fault::Denied(format!(
+            "a token that is limited to app {key} cannot add the {added} to it: deploy this \
+             manifest once as a deployer of the tenant"
+        ))),
+        None => Ok(()),
+    }
+}
+
+/// Refuses a member's new or earlier release that has more access to the host than the current one.
+pub(in crate::api) fn check_confinement(
+    state: &ClusterState,
+    key: &AppKey,
+    spec: &AppSpec,
+) -> Result<(), Fault> {
+    if auth::is_administrator() {
+        return Ok(());
+    }
+    match added_privilege(current_spec(state, key), spec) {
+        Some(privilege) => Err(Fault::Denied(format!(
+            "only a cluster administrator can grant {privilege}: ask one to deploy app {key} with it; \
+             later deploys may keep it"
+        ))),
+        None => Ok(()),
+    }
+}
+
+fn current_spec<'a>(state: &'a ClusterState, key: &AppKey) -> Option<&'a AppSpec> {
+    Some(&target::base_of(state, state.app(key)?)?.spec)
+}
+
+/// Describes the first privilege in `wanted` that the same process or job lacks in `current`.
+fn added_privilege(current: Option<&AppSpec>, wanted: &AppSpec) -> Option<String> {
+    let of_processes = wanted.processes.iter().find_map(|(name, process)| {
+        let before = current.and_then(|spec| spec.processes.get(name));
+        Some(format!("{} to process {name}", added_to(before, process)?))
+    });
+    of_processes.or_else(|| {
+        wanted.jobs.iter().find_map(|job| {
+            let before = current.and_then(|spec| spec.jobs.iter().find(|known| known.name == job.name));
+            Some(format!("{} to job {}", added_to(before.map(|job| &job.process), &job.process)?, job.name))
+        })
+    })
+}
+
+fn added_to(current: Option<&ProcessSpec>, wanted: &ProcessSpec) -> Option<String> {
+    let shares_users = |process: &ProcessSpec| process.user_namespace == UserNamespace::Host;
+    if shares_users(wanted) && !current.is_some_and(shares_users) {
+        return Some("userns = \"host\"".to_owned());
+    }
+    wanted.mounts.iter().find_map(|mount| {
+        // A path below a granted one is new too, since it could be a symbolic link.
+        let Source::Host { path } = &mount.source else { return None };
+        let mut granted = current.into_iter().flat_map(|process| &process.mounts);
+        let is_granted =
+            granted.any(|known| known.source == mount.source && (mount.read_only || !known.read_only));
+        let access = if mount.read_only { "read" } else { "write" };
+        (!is_granted).then(|| format!("{access} access to the host path {path}"))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::app::volume::Mount;
+    use crate::model::ids::ProcessName;
+
+    fn app(name: &str, process: ProcessSpec) -> AppSpec {
+        AppSpec { processes: [(ProcessName::new(name).unwrap(), process)].into(), ..AppSpec::default() }
+    }
+
+    fn mounting(path: &str, read_only: bool) -> ProcessSpec {
+        let mount = Mount { path: "/mnt".into(), read_only, source: Source::Host { path: path.into() } };
+        ProcessSpec { mounts: vec![mount], ..ProcessSpec::default() }
+    }
+
+    #[test]
+    fn a_privilege_may_be_kept_or_narrowed_but_not_added_or_widened() {
+        let plain = || app("web", ProcessSpec::default());
+        let root =
+            || app("web", ProcessSpec { user_namespace: UserNamespace::Host, ..ProcessSpec::default() });
+        let web = |path: &str, read_only| app("web", mounting(path, read_only));
+        for (current, wanted, added) in [
+            (None, plain(), None),
+            (Some(root()), root(), None),
+            (Some(root()), plain(), None),
+            (Some(web("/srv", false)), web("/srv", true), None),
+            (None, root(), Some("userns = \"host\" to process web")),
+            (Some(plain()), web("/srv", true), Some("read access to the host path /srv to process web")),
+            (
+                Some(web("/srv", true)),
+                web("/srv", false),
+                Some("write access to the host path /srv to process web"),
+            ),
+            (
+                Some(web("/srv", true)),
+                web("/srv/a", true),
+                Some("read access to the host path /srv/a to process web"),
+            ),
+            (
+                Some(web("/srv", true)),
+                app("worker", mounting("/srv", true)),
+                Some("read access to the host path /srv to process worker"),
+            ),
+        ] {
+            assert_eq!(added_privilege(current.as_ref(), &wanted).as_deref(), added);
+        }
+    }
+}

@@ -1,0 +1,35 @@
+//! Removes from replies what a member of a tenant may not see: the details of nodes and, for
+//! viewers, the values of variables, which often hold credentials.
+
+use crate::api::auth;
+use crate::model::cluster::node::Node;
+use crate::model::ids::{AppName, TenantName};
+use crate::model::tenant::rights::Role;
+use crate::proto::v1;
+
+pub(super) const HIDDEN: &str = "(hidden)";
+
+/// Whether the caller may read the variables of `app`, or of config sets if it is `None`.
+pub(super) fn sees_values(tenant: &TenantName, app: Option<&AppName>) -> bool {
+    auth::has_role(tenant, app, Role::Deployer)
+}
+
+pub(super) fn hide_values(spec: &mut v1::AppSpec) {
+    let jobs = spec.jobs.iter_mut().filter_map(|job| job.process.as_mut());
+    let own = spec.processes.values_mut().chain(jobs).map(|process| &mut process.env);
+    let manifest = spec.config.as_mut().map(|config| &mut config.manifest);
+    let published = spec.network.as_mut().map(|network| &mut network.published);
+    for variables in own.chain([&mut spec.env]).chain(manifest).chain(published) {
+        variables.values_mut().for_each(|value| *value = HIDDEN.to_owned());
+    }
+}
+
+/// A node as the caller may see it.
+pub(super) fn node(node: &Node) -> v1::Node {
+    let whole = v1::Node::from(node);
+    if auth::is_administrator() {
+        return whole;
+    }
+    let v1::Node { id, name, zone, pool, platform, status, down_since_ms, .. } = whole;
+    v1::Node { id, name, zone, pool, platform, status, down_since_ms, ..v1::Node::default() }
+}

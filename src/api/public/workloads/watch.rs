@@ -1,0 +1,174 @@
+//! The replies and streams of `Apps/List`, `Apps/Status` and `Apps/WatchDeployment`.
+
+use super::{redact, show, target, why};
+use crate::api::host::Host;
+use crate::api::stream::stopped;
+use crate::api::{Api, Fault, View, Watch, auth};
+use crate::model::ClusterState;
+use crate::model::ids::{AppKey, DeploymentId, NodeId};
+use crate::model::manifest::volume_warnings;
+use crate::model::syntax::target::Target;
+use crate::proto::v1;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The nodes that the instances are on.
+fn nodes_of<'a>(
+    state: &ClusterState,
+    instances: impl IntoIterator<Item = &'a v1::Instance>,
+) -> Vec<v1::Node> {
+    let on: BTreeSet<NodeId> =
+        instances.into_iter().filter_map(|instance| instance.node_id.parse().ok()).collect();
+    on.iter().filter_map(|id| state.nodes.get(id)).map(|node| redact::node(node)).collect()
+}
+
+fn redacted(key: &AppKey, mut status: v1::AppStatus) -> v1::AppStatus {
+    if !redact::sees_values(&key.tenant, Some(&key.app))
+        && let Some(spec) = status.release.as_mut().and_then(|release| release.spec.as_mut())
+    {
+        redact::hide_values(spec);
+    }
+    status
+}
+
+/// What a status call asks.
+pub(super) struct Query {
+    pub tenant: crate::model::ids::TenantName,
+    pub only: Option<Target>,
+    pub api: Api,
+}
+
+impl Query {
+    /// Warns of image volumes without a mount. Only for a single app, since it reads the image.
+    pub(super) async fn add_warnings(&self, host: &dyn Host, view: &View, reply: &mut v1::StatusReply) {
+        /// The image may be on an unreachable node, and status has to answer in an outage.
+        const TIMEOUT: Duration = Duration::from_millis(500);
+        let app = self.only.as_ref().and_then(|only| target::app(&view.state, &self.tenant, &only.app).ok());
+        if let Some(release) = app.and_then(|app| target::release_of(&view.state, app))
+            && let Some(status) = reply.apps.first_mut()
+            && let Ok(Ok(image)) = tokio::time::timeout(TIMEOUT, host.image(&release.image)).await
+        {
+            status.warnings = volume_warnings(&release.spec, &image.facts().volumes);
+        }
+    }
+
+    pub(super) fn answer(&self, view: &View) -> Result<v1::StatusReply, Fault> {
+        let state = &view.state;
+        let ingress = self.api.ingress_report(state);
+        let mut reply = v1::StatusReply { index: state.index, ..v1::StatusReply::default() };
+        match &self.only {
+            None => {
+                let own = target::visible_apps(state, &self.tenant);
+                reply.apps = show::listing(
+                    own.map(|app| redacted(&app.key, show::app_status(state, app, &ingress, |_| true))),
+                );
+                reply.nodes = if auth::is_administrator() {
+                    state.nodes.values().map(|node| v1::Node::from(&**node)).collect()
+                } else {
+                    nodes_of(state, reply.apps.iter().flat_map(|app| &app.instances))
+                };
+            }
+            Some(only) => {
+                let app = target::app(state, &self.tenant, &only.app)?;
+                // An error for a process or a slot that is not there.
+                target::instances(state, &self.tenant, only)?;
+                let wanted = |instance: &crate::model::instance::Instance| target::matches(only, instance);
+                let mut status = show::app_status(state, app, &ingress, wanted);
+                if let Some(process) = &only.process {
+                    status.processes.retain(|p| p.process == process.as_str());
+                }
+                reply.nodes = nodes_of(state, &status.instances);
+                reply.apps.push(redacted(&app.key, status));
+            }
+        }
+        show::fit(reply, |reply| reply.apps.iter_mut().flat_map(|app| &mut app.instances).collect())
+    }
+}
+
+/// `status --follow`: a message for each view that shows something else.
+pub(super) struct StatusWatch {
+    pub query: Query,
+    pub host: Arc<dyn Host>,
+    pub watch: Box<dyn Watch>,
+    pub last: Option<v1::StatusReply>,
+}
+
+impl StatusWatch {
+    pub(super) async fn step(this: Option<Self>) -> Option<(Result<v1::StatusReply, Fault>, Option<Self>)> {
+        let mut this = this?;
+        loop {
+            let Some(view) = this.watch.changed().await else { return Some((Err(stopped()), None)) };
+            let mut reply = match this.query.answer(&view) {
+                Ok(reply) => reply,
+                // What was watched is gone (or its process, or its slot): the watch says so and ends.
+                Err(fault) => return Some((Err(fault), None)),
+            };
+            this.query.add_warnings(&*this.host, &view, &mut reply).await;
+            let same = |last: &v1::StatusReply| last.apps == reply.apps && last.nodes == reply.nodes;
+            if !this.last.as_ref().is_some_and(same) {
+                this.last = Some(reply.clone());
+                return Some((Ok(reply), Some(this)));
+            }
+        }
+    }
+}
+
+/// One deployment, until it is over.
+pub(super) struct Progress {
+    pub key: AppKey,
+    pub id: DeploymentId,
+    pub watch: Box<dyn Watch>,
+    pub last: Option<v1::DeploymentProgress>,
+}
+
+impl Progress {
+    pub(super) async fn step(
+        this: Option<Self>,
+    ) -> Option<(Result<v1::DeploymentProgress, Fault>, Option<Self>)> {
+        let mut this = this?;
+        loop {
+            let Some(view) = this.watch.changed().await else { return Some((Err(stopped()), None)) };
+            let progress = this
+                .read(&view)
+                .map(|progress| show::fit(progress, |progress| progress.instances.iter_mut().collect()));
+            let progress = match progress.transpose() {
+                Ok(progress) => progress,
+                Err(fault) => return Some((Err(fault), None)),
+            };
+            let Some(progress) = progress else {
+                // A view of this node can be older than the one that showed the deployment.
+                if this.last.is_none() && view.state.app(&this.key).is_none_or(|app| !app.removing) {
+                    continue;
+                }
+                let gone = format!("app {} was removed while it was being deployed", this.key);
+                return Some((Err(Fault::NotFound(gone)), None));
+            };
+            let is_same = this.last.as_ref().is_some_and(|last| {
+                (&last.deployment, &last.instances, &last.waiting_for)
+                    == (&progress.deployment, &progress.instances, &progress.waiting_for)
+            });
+            if is_same {
+                continue;
+            }
+            this.last = Some(progress.clone());
+            let next = (!progress.over).then_some(this);
+            return Some((Ok(progress), next));
+        }
+    }
+
+    fn read(&self, view: &View) -> Option<v1::DeploymentProgress> {
+        let state = &view.state;
+        let deployment = state.deployments.get(&(self.key.clone(), self.id))?;
+        let over = deployment.status.is_over();
+        let instances: Vec<_> = state.instances_of(&self.key).map(|i| v1::Instance::from(&**i)).collect();
+        Some(v1::DeploymentProgress {
+            deployment: Some(v1::Deployment::from(&**deployment)),
+            nodes: nodes_of(state, &instances),
+            instances,
+            waiting_for: if over { String::new() } else { why::waiting_for(state, deployment) },
+            over,
+            index: state.index,
+        })
+    }
+}
