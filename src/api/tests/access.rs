@@ -2,7 +2,9 @@
 //! written here agree, and what nobody thought of is denied.
 
 use super::*;
-use crate::api::{ApiListener, CallerKind, Gatekeeper, allowed, is_member, routes, serve};
+use crate::api::{
+    ApiListener, CallerKind, Gatekeeper, allowed, is_member, routes_and_authorizer, serve_with,
+};
 use crate::clock;
 use crate::mesh::{self, Caller, ConnectionRegistry, Dialer, Timing};
 use crate::model::cluster::members::{Operator, Token, TokenKind};
@@ -22,7 +24,8 @@ use tonic::transport::Channel;
 
 const CLUSTER: u128 = 7;
 
-/// Who may call each service, written down by hand: the second opinion on `access.rs`.
+/// Who may call each service, written down by hand: the second opinion on `auth/table.rs`.
+/// `roles.rs` covers the members of tenants.
 fn expected(service: &str, method: &str) -> BTreeSet<CallerKind> {
     let people = BTreeSet::from([CallerKind::Local, CallerKind::Operator]);
     match service.strip_prefix("nodectl.v1.").unwrap_or(service) {
@@ -32,6 +35,8 @@ fn expected(service: &str, method: &str) -> BTreeSet<CallerKind> {
             [CallerKind::Operator, CallerKind::Server, CallerKind::Worker, CallerKind::Expired].into()
         }
         "Access" => [CallerKind::Stranger].into(),
+        "Tenants" | "Audit" | "Network" => people,
+        "Tasks" if method == "List" => people,
         "Tasks" | "Upgrades" => [CallerKind::Local, CallerKind::Operator, CallerKind::Server].into(),
         "VolumeData" | "Rebalancer" | "Routing" | "Jobs" | "Uptests" | "Usage" | "Alerts" => people,
         "Raft" | "Machine" => [CallerKind::Server].into(),
@@ -55,7 +60,6 @@ fn every_call() -> Vec<(String, String)> {
     }
     calls.push(("grpc.health.v1.Health".into(), "Check".into()));
     calls.push(("grpc.reflection.v1.ServerReflection".into(), "ServerReflectionInfo".into()));
-    calls.push(("nodectl.v1.Apps".into(), "NoSuchMethod".into()));
     calls.push(("nodectl.v1.NoSuchService".into(), "List".into()));
     calls
 }
@@ -63,7 +67,8 @@ fn every_call() -> Vec<(String, String)> {
 #[test]
 fn the_table_says_what_was_meant_and_nothing_is_left_out() {
     for (service, method) in every_call() {
-        let table: BTreeSet<CallerKind> = allowed(&service, &method).iter().copied().collect();
+        let table: BTreeSet<CallerKind> =
+            allowed(&service, &method).iter().copied().filter(|kind| *kind != CallerKind::User).collect();
         assert_eq!(table, expected(&service, &method), "{service}/{method}");
         // Chaos is spoken with the parent of a stage of nodes, on its own socket: never with a node.
         if service != "nodectl.v1.NoSuchService" && service != "nodectl.v1.Chaos" {
@@ -72,15 +77,20 @@ fn the_table_says_what_was_meant_and_nothing_is_left_out() {
     }
 }
 
-struct World {
-    authority: Authority,
+pub(super) struct World {
+    pub authority: Authority,
     address: SocketAddr,
-    store: Arc<Memory>,
+    pub store: Arc<Memory>,
+    pub host: Arc<TestHost>,
     lifelines: ConnectionRegistry,
     _dir: tempfile::TempDir,
 }
 
-async fn world() -> World {
+pub(super) async fn world() -> World {
+    world_with(true).await
+}
+
+pub(super) async fn world_with(has_authorizer: bool) -> World {
     let authority = Authority::generate(CLUSTER, clock::now()).unwrap();
     let dir = tempfile::tempdir().unwrap();
     let store = Arc::new(Memory::default());
@@ -118,7 +128,7 @@ async fn world() -> World {
     let deps = Deps {
         store: store.clone(),
         host: host.clone(),
-        machine: host,
+        machine: host.clone(),
         vault: Some(crate::vault::Vault::new(gatekeeper.cluster_key.clone())),
         gatekeeper: Some(gatekeeper),
         heartbeats: Default::default(),
@@ -127,7 +137,7 @@ async fn world() -> World {
         upload_dir: dir.path().join("uploads"),
     };
     let stopping = CancellationToken::new();
-    let routes = routes(deps, stopping.clone()).unwrap();
+    let (routes, authorizer) = routes_and_authorizer(deps, stopping.clone()).unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let own = Identity { cluster: CLUSTER, role: Role::Server, id: 1 };
@@ -149,19 +159,25 @@ async fn world() -> World {
         None,
         stopping.clone(),
     ));
-    tokio::spawn(serve(routes, vec![place], stopping, std::future::pending()));
-    World { authority, address, store, lifelines, _dir: dir }
+    tokio::spawn(serve_with(
+        routes,
+        has_authorizer.then_some(authorizer),
+        vec![place],
+        stopping,
+        std::future::pending(),
+    ));
+    World { authority, address, store, host, lifelines, _dir: dir }
 }
 
 impl World {
-    fn credentials(&self, role: Role, id: u128, life: Duration) -> Credentials {
+    pub fn credentials(&self, role: Role, id: u128, life: Duration) -> Credentials {
         let identity = Identity { cluster: CLUSTER, role, id };
         let ago = crate::model::time::Timestamp::from_unix_ms(clock::now().unix_ms - 86_400_000);
         let now = if life < Duration::from_secs(86_400) { ago } else { clock::now() };
         self.authority.credentials(identity, now, life).unwrap()
     }
 
-    async fn channel(&self, credentials: Option<&Credentials>) -> Result<Channel, String> {
+    pub async fn channel(&self, credentials: Option<&Credentials>) -> Result<Channel, String> {
         let config = match credentials {
             Some(credentials) => {
                 // One whose certificate has expired still knows the cluster.
@@ -245,6 +261,15 @@ async fn every_call_by_every_caller_is_let_through_or_denied_as_the_table_says()
         }
     }
     assert!(tried > 200, "{tried}");
+}
+
+#[tokio::test]
+async fn a_new_method_inherits_no_rule_and_is_reported_as_missing() {
+    assert_eq!(allowed("nodectl.v1.Apps", "NoSuchMethod"), []);
+    let world = world().await;
+    let channel = world.channel(Some(&world.credentials(Role::Operator, 3, SHORT_LIVED))).await.unwrap();
+    assert_eq!(call(&channel, "nodectl.v1.Apps", "NoSuchMethod").await, Code::Unimplemented);
+    assert_eq!(call(&channel, "nodectl.v1.Raft", "NoSuchMethod").await, Code::PermissionDenied);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

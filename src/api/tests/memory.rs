@@ -13,6 +13,8 @@ use tokio::sync::watch;
 pub struct Memory {
     view: watch::Sender<View>,
     pub is_leaderless: AtomicBool,
+    /// The view of a server that has not applied the latest changes. A read ends the lag.
+    lagging: std::sync::Mutex<Option<View>>,
     fails: std::sync::Mutex<Option<String>>,
 }
 
@@ -37,6 +39,11 @@ impl Memory {
 
     pub fn fail_deploys_of(&self, app: &str) {
         *self.fails.lock().expect("sound") = Some(app.to_owned());
+    }
+
+    /// Hides later changes from `view` until the next `read`.
+    pub fn lag(&self) {
+        *self.lagging.lock().expect("sound") = Some(self.view.borrow().clone());
     }
 
     /// What no command does.
@@ -64,10 +71,11 @@ impl Store for Memory {
         Ok(self.apply(by, action)?)
     }
     fn view(&self) -> View {
-        self.view.borrow().clone()
+        self.lagging.lock().expect("sound").clone().unwrap_or_else(|| self.view.borrow().clone())
     }
     async fn read(&self) -> Result<View, StoreError> {
         self.check_leader()?;
+        *self.lagging.lock().expect("sound") = None;
         Ok(self.view())
     }
     fn watch(&self) -> Box<dyn Watch> {

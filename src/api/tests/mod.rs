@@ -11,6 +11,7 @@ mod images;
 mod instances;
 mod memory;
 mod releases;
+mod roles;
 mod secrets;
 mod server;
 

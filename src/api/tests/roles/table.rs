@@ -1,0 +1,152 @@
+//! Every role against every public RPC. `tests/cluster/tenants/access.rs` adds the dashboard, the
+//! registry and git, which need a real node.
+
+use super::*;
+use crate::api::PUBLIC_SERVICES;
+use prost_reflect::MessageDescriptor;
+
+/// The callers that may use each method in the tenant `billing`, besides administrators: its viewer,
+/// its deployer, a deployer of one of its apps, its owner, and the owner of another tenant.
+const ALLOWED: &[(&str, &str)] = &[
+    ("viewer deployer app owner other", "Cluster/Status Tenants/List Tenants/Join Tenants/WhoAmI"),
+    (
+        "viewer deployer app owner",
+        "Apps/WatchDeployment Apps/Releases Apps/Compare Apps/List Apps/Status Apps/Why Instances/Logs \
+         Config/Show Config/History Secrets/List Volumes/List Volumes/Inspect Jobs/List Jobs/History \
+         Uptests/Get Events/Watch Tasks/List Tasks/Logs Images/List Images/Inspect Registry/Save \
+         Routing/List Routing/Explain Routing/AccessLog Usage/Current Usage/History Alerts/List \
+         SshKeys/List Network/ExplainConnection",
+    ),
+    ("viewer deployer owner", "Config/ListSets Registry/List Ingress/ListCertificates Network/GetPolicy"),
+    (
+        "deployer app owner",
+        "Apps/Deploy Apps/Plan Apps/CancelDeployment Apps/Promote Apps/Pause Apps/Resume Apps/SetTraffic \
+         Apps/Rollback Apps/Scale Apps/Restart Apps/Stop Apps/Start Apps/Remove Instances/Exec \
+         Config/Change Volumes/Remove VolumeData/Export VolumeData/Import Jobs/Run Jobs/Stop Uptests/Run \
+         Tasks/Start Tasks/Cancel Tasks/PruneCache Images/Load Images/BuildStatic Images/Remove \
+         Images/Tag Registry/Pull Alerts/Silence Alerts/Unsilence SshKeys/Add SshKeys/Remove",
+    ),
+    ("deployer owner", "Config/RemoveSet Secrets/Set Secrets/Remove"),
+    (
+        "owner",
+        "Registry/Login Registry/Logout Ingress/AddCertificate Ingress/RemoveCertificate \
+         Ingress/RenewCertificate Tokens/Create Tokens/List Tokens/Revoke Tenants/ListUsers \
+         Tenants/RemoveUser Tenants/SetRole Audit/List Network/Allow Network/Revoke Network/SetOptions \
+         Network/SetGroup Network/RemoveGroup",
+    ),
+];
+
+fn is_allowed(caller: &str, method: &str) -> bool {
+    let has = |list: &str, word: &str| list.split(' ').any(|known| known == word);
+    caller == "administrator"
+        || ALLOWED.iter().any(|(callers, methods)| has(callers, caller) && has(methods, method))
+}
+
+fn public_methods() -> Vec<String> {
+    let services = PUBLIC_SERVICES.iter().filter(|name| name.starts_with("nodectl."));
+    let mut methods = Vec::new();
+    for service in services.map(|name| POOL.get_service_by_name(name).unwrap()) {
+        methods.extend(service.methods().map(|method| format!("{}/{}", service.name(), method.name())));
+    }
+    methods
+}
+
+/// Tells a refusal by the rule from one that a handler has for the content of a request.
+fn is_by_rule(method: &str, message: &str) -> bool {
+    message.contains(method) || message.contains("has no role in tenant billing")
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn each_role_may_call_exactly_its_methods_over_grpc_and_json() {
+    let world = two_tenants().await;
+    let anonymous = world.channel(None).await.unwrap();
+    let administrator = world.user(None).await;
+    let callers = [
+        ("viewer", world.user(grant("billing", Role::Viewer, None)).await),
+        ("deployer", world.user(grant("billing", Role::Deployer, None)).await),
+        ("app", world.user(grant("billing", Role::Deployer, Some("shop"))).await),
+        ("owner", world.user(grant("billing", Role::Owner, None)).await),
+        ("other", world.user(grant("search", Role::Owner, None)).await),
+        ("nobody", User { token: String::new(), channel: anonymous.clone(), ..administrator.clone() }),
+        ("administrator", administrator),
+    ];
+    let mut wrong = Vec::new();
+    for method in public_methods() {
+        for (name, user) in &callers {
+            let grpc = user.within("billing").call(&method, json!({})).await;
+            let passes_grpc = !grpc.is_err_and(|status| match status.code() {
+                Code::PermissionDenied => is_by_rule(&method, status.message()),
+                code => code == Code::Unauthenticated,
+            });
+            let response = post(&anonymous, &user.token, "billing", &method, json!({})).await;
+            let passes_json = match response.status().as_u16() {
+                403 => !is_by_rule(&method, &text_of(response).await),
+                status => status != 401,
+            };
+            if [passes_grpc, passes_json] != [is_allowed(name, &method); 2] {
+                wrong.push(format!("{name} {method}: passes gRPC {passes_grpc}, JSON {passes_json}"));
+            }
+        }
+    }
+    assert!(wrong.is_empty(), "{wrong:#?}");
+}
+
+/// A request about the app `shop` of the tenant `billing`, as far as `message` has fields for it.
+fn about_shop(message: &MessageDescriptor) -> Value {
+    let mut request = json!({});
+    for field in message.fields().filter(|field| !field.is_list() && !field.is_map()) {
+        let is_text = field.kind() == prost_reflect::Kind::String;
+        request[field.name()] = match (field.name(), field.kind().as_message()) {
+            ("key" | "start" | "target" | "image" | "run", Some(inner)) => about_shop(inner),
+            ("tenant", _) if is_text => json!("billing"),
+            ("app" | "target" | "image" | "name", _) if is_text => json!("shop"),
+            ("volume", _) if is_text => json!("shop/data"),
+            _ => continue,
+        };
+    }
+    request
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_request_field_reaches_another_tenant_or_app() {
+    let world = two_tenants().await;
+    let deployer = world.user(grant("billing", Role::Deployer, None)).await;
+    deployer.ok("Apps/Deploy", deploying("app = 'shop'")).await;
+    let other_tenant = world.user(grant("search", Role::Owner, None)).await;
+    let other_app = world.user(grant("billing", Role::Deployer, Some("blog"))).await;
+    let mut wrong = Vec::new();
+    for method in public_methods() {
+        let mut request = about_shop(&descriptor(&method).input());
+        match method.as_str() {
+            "Apps/Scale" => request["counts"] = json!({"web": 2}),
+            "Instances/Exec" => request["start"]["command"] = json!(["sh"]),
+            _ => {}
+        }
+        let text = request.to_string();
+        let names_app = ["\"app\"", "\"target\"", "\"volume\""].iter().any(|field| text.contains(field));
+        let cases = [("tenant", &other_tenant, text.contains("billing")), ("app", &other_app, names_app)];
+        for (kind, user, _) in cases.into_iter().filter(|case| case.2) {
+            let result = user.call(&method, request.clone()).await;
+            let is_safe = match &result {
+                Err(status) => status.code() == Code::PermissionDenied,
+                // A list may be filtered instead.
+                Ok(reply) => {
+                    kind == "app" && method.ends_with("/List") && !reply.to_string().contains("shop")
+                }
+            };
+            if !is_safe {
+                wrong.push(format!("another {kind}, {method} {text}: {result:?}"));
+            }
+        }
+    }
+    assert!(wrong.is_empty(), "{wrong:#?}");
+}
+
+#[tokio::test]
+async fn a_server_without_an_authorizer_denies_members() {
+    let world = crate::api::tests::access::world_with(false).await;
+    world.store.change(|state| state.feature_level = LEVEL_2);
+    world.user(None).await.ok("Apps/List", json!({})).await;
+    let member = world.user(grant("default", Role::Owner, None)).await;
+    member.is_denied("Apps/List", json!({}), "a user may not call").await;
+}
