@@ -1,0 +1,105 @@
+//! Finds or builds the pipeline's image in the first step's cluster.
+
+use super::{Pipeline, fingerprint};
+use crate::cli::commands::deployments::deploy::{build_site, site_folder};
+use crate::cli::commands::deployments::site::{Choice, Folder};
+use crate::cli::commands::images::build::{self, Project};
+use crate::cli::commands::images::image::short_digest;
+use crate::cli::commands::images::image_transfer::pull_for_deploy;
+use crate::cli::failure::Failure;
+use crate::cli::output::Out;
+use crate::cli::target::MANIFEST;
+use crate::proto::v1;
+use prost::Message;
+use std::path::PathBuf;
+
+pub const TAG_PREFIX: &str = "pipeline-";
+
+/// The image that every step deploys. Each cluster names it `APP:tag`.
+pub struct Image {
+    pub digest: String,
+    pub tag: String,
+}
+
+/// The origin of the image.
+pub enum Source {
+    Named(String),
+    Site { folder: PathBuf, tag: String },
+    Code { project: Box<Project>, tag: String },
+}
+
+impl Source {
+    /// Reads every file of a build, but contacts no cluster.
+    pub fn of(pipeline: &Pipeline) -> anyhow::Result<Self> {
+        if let Some(name) = &pipeline.image {
+            return Ok(Source::Named(name.clone()));
+        }
+        let first = pipeline.first();
+        let project = Project::new(&pipeline.folder).with_manifest(MANIFEST, &first.flat_manifest())?;
+        if project.needs_build() || pipeline.build.selects_method() {
+            let (spec, context) = project.request(&pipeline.build, &[])?;
+            // A resumed run must find the image even if its credentials or cache flags differ.
+            let (method, args) = (spec.method, spec.args);
+            let settings = v1::BuildSpec { method, args, ..v1::BuildSpec::default() }.encode_to_vec();
+            let hash = fingerprint::of_archive(&settings, |writer| Ok(context.write_tar(writer)?))?;
+            return Ok(Source::Code { project: Box::new(project), tag: format!("{TAG_PREFIX}{hash}") });
+        }
+        if let Some(site) = &first.manifest.build {
+            let folder = site_folder(MANIFEST, pipeline.folder.join(&site.folder))?;
+            let files = Folder::scan(&folder, Choice::Site)?;
+            let hash = fingerprint::of_archive(&[], |writer| files.write_tar(writer))?;
+            return Ok(Source::Site { folder, tag: format!("{TAG_PREFIX}{hash}") });
+        }
+        let name = first.manifest.image.clone().ok_or_else(|| {
+            Failure::usage("the manifest names no image, and its directory has nothing to build")
+                .hint("add image = \"NAME\" or [build] to the manifest, or use --image")
+        })?;
+        Ok(Source::Named(name))
+    }
+
+    /// The image, if the first cluster already has it.
+    pub async fn find(&self, pipeline: &Pipeline) -> anyhow::Result<Option<Image>> {
+        let first = pipeline.first();
+        let name = match self {
+            Source::Named(name) => name.clone(),
+            Source::Site { tag, .. } | Source::Code { tag, .. } => first.image_name(tag),
+        };
+        Ok(first.find_image(&name).await?.map(|digest| self.image(digest)))
+    }
+
+    /// Pulls or builds the image unless the first cluster has it, and tags it there.
+    pub async fn obtain(&self, pipeline: &Pipeline, rebuild: bool, out: &Out) -> anyhow::Result<Image> {
+        let first = pipeline.first();
+        let (client, mut notes) = (&first.client, Vec::new());
+        let image = match (self, self.find(pipeline).await?.filter(|_| !rebuild)) {
+            (Source::Named(name), _) => {
+                let deploy = v1::DeployRequest { image_override: Some(name.clone()), ..Default::default() };
+                notes = pull_for_deploy(&deploy, pipeline.build.pull, client, out).await?;
+                self.find(pipeline).await?.ok_or_else(|| Failure::new(format!("there is no image {name}")))?
+            }
+            (_, Some(image)) => {
+                out.note("these files were built before; to build them again, add --rebuild");
+                return Ok(image);
+            }
+            (Source::Site { folder, .. }, None) => {
+                self.image(build_site(client, out, folder, first.app(), &mut notes).await?)
+            }
+            (Source::Code { project, .. }, None) => {
+                self.image(build::for_deploy(client, project, &pipeline.build, first.app()).await?)
+            }
+        };
+        notes.iter().for_each(|note| out.note(note));
+        if first.find_image(&first.image_name(&image.tag)).await?.as_ref() != Some(&image.digest) {
+            first.tag(&image.digest, &image.tag).await?;
+        }
+        Ok(image)
+    }
+
+    fn image(&self, digest: String) -> Image {
+        let tag = match self {
+            Source::Named(_) => format!("{TAG_PREFIX}{}", short_digest(&digest)),
+            Source::Site { tag, .. } | Source::Code { tag, .. } => tag.clone(),
+        };
+        Image { digest, tag }
+    }
+}

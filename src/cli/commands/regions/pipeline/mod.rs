@@ -1,0 +1,162 @@
+//! `nodectl pipeline`: deploys one image through the steps of a manifest. Start at `run.rs`.
+//!
+//! The CLI keeps no state, so any machine can resume a run. The clusters hold the progress:
+//!
+//! ```text
+//! built     the first cluster has the image APP:pipeline-FINGERPRINT      image.rs
+//! deployed  the step's app serves the release that a deploy would create  target.rs
+//! approved  the cluster before the approval has a tag for it              approval.rs
+//! ```
+
+mod approval;
+mod copy;
+mod fingerprint;
+mod image;
+mod run;
+mod status;
+mod target;
+
+use crate::cli::client::Client;
+use crate::cli::commands::images::build::{BuildOptions, Checkout};
+use crate::cli::failure::Failure;
+use crate::cli::output::{OutputArguments, units};
+use crate::cli::target::MANIFEST;
+use crate::model::manifest;
+use clap::{Args, Subcommand, ValueHint};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::time::Duration;
+use target::Target;
+
+#[derive(Subcommand, Debug)]
+pub enum PipelineVerb {
+    /// Run the manifest's pipeline, or resume it
+    #[command(
+        long_about = "Build the image once and deploy it through the [[pipeline]] steps of the manifest. \
+         A failed step reverts and stops the pipeline. Run the command again to resume: finished steps are \
+         skipped. Without a terminal, an approval stops the pipeline with exit status 3.",
+        after_help = "Examples:\n  nodectl pipeline run\n  nodectl pipeline run --approve production"
+    )]
+    Run(Box<RunArguments>),
+    /// Show the release that each step runs, and the steps that remain
+    Status(Box<StatusArguments>),
+}
+
+#[derive(Args, Debug)]
+pub struct RunArguments {
+    /// Pass this approval step (repeatable)
+    #[arg(long, value_name = "STEP")]
+    approve: Vec<String>,
+    /// Build again even if these files were built before
+    #[arg(long, conflicts_with = "image")]
+    rebuild: bool,
+    /// Supersede another rollout in progress
+    #[arg(long)]
+    force: bool,
+    /// Deploy even if it removes a process or route, or instances cannot be placed yet
+    #[arg(short, long)]
+    yes: bool,
+    /// Stop if a cluster does not answer for this long
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = units::read_duration)]
+    cluster_timeout: Duration,
+    #[command(flatten)]
+    output: OutputArguments,
+    #[command(flatten)]
+    source: PipelineSource,
+}
+
+#[derive(Args, Debug)]
+pub struct StatusArguments {
+    #[command(flatten)]
+    output: OutputArguments,
+    #[command(flatten)]
+    source: PipelineSource,
+}
+
+#[derive(Args, Debug)]
+struct PipelineSource {
+    /// A directory with a nodectl.toml [default: .]
+    #[arg(value_hint = ValueHint::DirPath, conflicts_with = "file")]
+    dir: Option<PathBuf>,
+    /// Manifest file [default: ./nodectl.toml]
+    #[arg(short, long, value_name = "FILE", value_hint = ValueHint::FilePath)]
+    file: Option<PathBuf>,
+    /// Use this image of the first step's cluster instead of the manifest's image or build
+    #[arg(long, value_name = "REF")]
+    image: Option<String>,
+    #[command(flatten)]
+    build: BuildOptions,
+}
+
+pub async fn run(verb: PipelineVerb, client: Client) -> anyhow::Result<ExitCode> {
+    match verb {
+        PipelineVerb::Run(args) => run::run(&Pipeline::load(&args.source, &client)?, &args).await,
+        PipelineVerb::Status(args) => status::run(&Pipeline::load(&args.source, &client)?, &args).await,
+    }
+}
+
+/// A checked manifest and its steps.
+struct Pipeline {
+    /// The first and the last are deploys.
+    steps: Vec<Step>,
+    folder: PathBuf,
+    image: Option<String>,
+    build: BuildOptions,
+    _checkout: Option<Checkout>,
+}
+
+enum Step {
+    Deploy(Box<Target>),
+    Approval(String),
+}
+
+impl Step {
+    fn target(&self) -> Option<&Target> {
+        match self {
+            Step::Deploy(target) => Some(target),
+            Step::Approval(_) => None,
+        }
+    }
+
+    fn name(&self) -> &str {
+        match self {
+            Step::Deploy(target) => &target.name,
+            Step::Approval(name) => name,
+        }
+    }
+}
+
+impl Pipeline {
+    fn load(source: &PipelineSource, client: &Client) -> anyhow::Result<Self> {
+        let (mut build, mut dir) = (source.build.clone(), source.dir.clone());
+        let checkout = Checkout::apply(&mut build, &mut dir)?;
+        let file = match (&source.file, &checkout) {
+            (Some(file), Some(checkout)) => crate::build::source::confine(&checkout.root, file)?,
+            (Some(file), None) => file.clone(),
+            (None, _) => dir.unwrap_or_default().join(MANIFEST),
+        };
+        let file_name = file.display().to_string();
+        let text = std::fs::read_to_string(&file)
+            .map_err(|error| Failure::new(format!("could not read {file_name}: {error}")))?;
+        let mut steps = Vec::new();
+        for step in manifest::parse_pipeline(&file_name, &text).map_err(Failure::of_manifest)? {
+            steps.push(match step.destination {
+                Some(to) => Step::Deploy(Box::new(Target::new(step.name, to, &file_name, &text, client)?)),
+                None => Step::Approval(step.name),
+            });
+        }
+        if steps.is_empty() {
+            return Err(Failure::usage(format!("{file_name} has no pipeline"))
+                .hint("add a [[pipeline]] table for each step, with context = \"NAME\" or approval = true")
+                .into());
+        }
+        let folder =
+            file.parent().filter(|parent| *parent != Path::new("")).unwrap_or(Path::new(".")).to_owned();
+        Ok(Self { steps, folder, image: source.image.clone(), build, _checkout: checkout })
+    }
+
+    /// The step whose cluster builds the image.
+    fn first(&self) -> &Target {
+        self.steps.iter().find_map(Step::target).expect("a pipeline starts with a deploy")
+    }
+}

@@ -1,0 +1,219 @@
+//! `nodectl pipeline run`: performs the steps in order, and skips the ones that are done.
+
+use super::approval::Approval;
+use super::copy::{Transfer, copy};
+use super::image::{Image, Source, TAG_PREFIX};
+use super::target::{Progress, Target};
+use super::{Pipeline, RunArguments, Step};
+use crate::cli::client::request_within;
+use crate::cli::commands::deployments::deploy::{DEPLOY_WITHIN, follow_started};
+use crate::cli::commands::deployments::deploy_plan;
+use crate::cli::commands::deployments::deploy_watch::{self, Rollout};
+use crate::cli::commands::images::image::short_digest;
+use crate::cli::failure::{Failure, from_status};
+use crate::cli::output::{Out, Tone, units};
+use serde::Serialize;
+use std::io::{self, IsTerminal};
+use std::process::ExitCode;
+
+/// The exit status of a pipeline that waits for an approval.
+const NEEDS_APPROVAL: u8 = 3;
+/// Tags of earlier versions stay for runs that have not finished.
+const OLD_TAGS_KEPT: usize = 9;
+
+/// A line of `-o json`. The lines of `deploy -o json` appear between them.
+#[derive(Serialize)]
+#[serde(tag = "type", rename_all = "snake_case")]
+enum Line<'a> {
+    Image { digest: &'a str },
+    Copy { step: &'a str, transfer: Transfer },
+    Step { step: &'a str, status: &'a str },
+}
+
+pub async fn run(pipeline: &Pipeline, args: &RunArguments) -> anyhow::Result<ExitCode> {
+    check(pipeline, &args.approve)?;
+    let out = Out::new(args.output).surviving_reader();
+    let (first, source) = (pipeline.first(), Source::of(pipeline)?);
+    let image =
+        first.while_reachable(args.cluster_timeout, source.obtain(pipeline, args.rebuild, &out)).await;
+    let image = image.map_err(|error| in_step(first, &error))?;
+    let run = Run { pipeline, args, out, image };
+    run.report(&Line::Image { digest: &run.image.digest }, format!("image {}", run.image.digest))?;
+    for (position, step) in pipeline.steps.iter().enumerate() {
+        let result = match step {
+            Step::Deploy(target) => run.deploy(target).await.map_err(|error| in_step(target, &error)),
+            Step::Approval(name) => run.approve(position, name).await,
+        };
+        if let Err(error) = result {
+            let is_waiting =
+                error.downcast_ref::<Failure>().is_some_and(|failure| failure.code == NEEDS_APPROVAL);
+            run.report_step(step.name(), if is_waiting { "needs_approval" } else { "failed" }, "")?;
+            return Err(error);
+        }
+    }
+    if !run.out.is_json() {
+        let done = run.out.paint.paint(Tone::Good, "pipeline done");
+        run.out.line(format!("{done}: every step runs {}", short_digest(&run.image.digest)))?;
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Finds mistakes before anything changes. Logins are needed only up to the next approval, so the
+/// CI job for staging needs no credentials for production.
+fn check(pipeline: &Pipeline, approved: &[String]) -> anyhow::Result<()> {
+    let approvals: Vec<&str> =
+        pipeline.steps.iter().filter(|step| step.target().is_none()).map(Step::name).collect();
+    if let Some(unknown) = approved.iter().find(|name| !approvals.contains(&name.as_str())) {
+        let known = if approvals.is_empty() { "none".to_owned() } else { approvals.join(", ") };
+        let message = format!("there is no approval step {unknown:?}; the pipeline has {known}");
+        return Err(Failure::usage(message).into());
+    }
+    let is_reached =
+        |step: &&Step| step.target().is_some() || approved.iter().any(|name| name == step.name());
+    for target in pipeline.steps.iter().take_while(is_reached).filter_map(Step::target) {
+        target.client.address()?;
+    }
+    Ok(())
+}
+
+struct Run<'a> {
+    pipeline: &'a Pipeline,
+    args: &'a RunArguments,
+    out: Out,
+    image: Image,
+}
+
+impl Run<'_> {
+    async fn deploy(&self, target: &Target) -> anyhow::Result<()> {
+        let (out, name, timeout) = (&self.out, &target.name, self.args.cluster_timeout);
+        self.report_step(
+            name,
+            "started",
+            &format!("app {} in context {}", target.app(), target.destination.context),
+        )?;
+        let prepare = async {
+            self.provide_image(target).await?;
+            target.plan(&self.image.digest).await
+        };
+        let (plan, progress) = target.while_reachable(timeout, prepare).await?;
+        let code = match progress {
+            Progress::Current => {
+                return self.report_step(name, "skipped", &format!("skipped, v{} is current", plan.release));
+            }
+            Progress::Deploying(deployment) => {
+                out.note(format!("following the rollout of v{} that is in progress", plan.release));
+                let rollout = Rollout {
+                    app: plan.app,
+                    release: plan.release,
+                    deployment,
+                    urls: Vec::new(),
+                    inside: Vec::new(),
+                };
+                target
+                    .while_reachable(timeout, deploy_watch::follow(out, &target.client, &rollout, false))
+                    .await?
+            }
+            Progress::Pending => {
+                deploy_plan::show(out, &plan, &plan.notes)?;
+                if !self.args.yes {
+                    deploy_plan::confirm(out, &plan)?;
+                }
+                target.while_reachable(timeout, self.roll_out(target)).await?
+            }
+        };
+        // With JSON output, the rollout's own result line has the reason.
+        anyhow::ensure!(code == ExitCode::SUCCESS, "the rollout did not succeed");
+        let pruned = target.prune_tags(TAG_PREFIX, &self.image.tag, OLD_TAGS_KEPT);
+        if let Err(error) = target.while_reachable(timeout, pruned).await {
+            out.note(format!("warning: could not remove the tags of old pipeline runs: {error:#}"));
+        }
+        self.report_step(name, "deployed", "")
+    }
+
+    async fn provide_image(&self, target: &Target) -> anyhow::Result<()> {
+        let Image { digest, tag } = &self.image;
+        if target.find_image(&target.image_name(tag)).await?.as_ref() == Some(digest) {
+            return Ok(());
+        }
+        if target.find_image(digest).await?.is_some() {
+            return target.tag(digest, tag).await;
+        }
+        let first = self.pipeline.first();
+        let copying = copy(&self.image, first, target, &self.out);
+        let transfer = first.while_reachable(self.args.cluster_timeout, copying).await?;
+        let text = format!(
+            "copied {} of {} blobs ({})",
+            transfer.copied_blobs,
+            transfer.copied_blobs + transfer.present_blobs,
+            units::bytes(transfer.copied_bytes)
+        );
+        self.report(&Line::Copy { step: &target.name, transfer }, text)?;
+        if target.find_image(digest).await?.is_none() {
+            return Err(Failure::new("the image was copied, but this cluster cannot run it")
+                .hint(format!("for the reason: nodectl plan --image {}", target.image_name(tag)))
+                .into());
+        }
+        Ok(())
+    }
+
+    async fn roll_out(&self, target: &Target) -> anyhow::Result<ExitCode> {
+        let message =
+            request_within(target.deploy_request(&self.image.digest, self.args.force), DEPLOY_WITHIN);
+        let reply = target.client.apps().await?.deploy(message).await.map_err(from_status)?.into_inner();
+        // A handler for Ctrl-C would stay installed for the later steps, so the signal keeps its default.
+        follow_started(&self.out, &target.client, reply, &[], "deploying", false, false).await
+    }
+
+    async fn approve(&self, position: usize, name: &str) -> anyhow::Result<()> {
+        let approval = Approval::new(self.pipeline, position, &self.image);
+        let (holder, timeout) = (approval.holder, self.args.cluster_timeout);
+        if holder.while_reachable(timeout, approval.is_passed()).await? {
+            return self.report_step(name, "skipped", "already approved");
+        }
+        if !self.args.approve.iter().any(|approved| approved == name) && !self.ask(position, name)? {
+            let failure = Failure::new(format!("the pipeline is waiting for the approval {name}"))
+                .hint(format!("to continue, run the same command with --approve {name}"));
+            return Err(Failure { code: NEEDS_APPROVAL, ..failure }.into());
+        }
+        holder.while_reachable(timeout, approval.record()).await?;
+        self.report_step(name, "approved", "approved")
+    }
+
+    /// False without a terminal.
+    fn ask(&self, position: usize, name: &str) -> io::Result<bool> {
+        if self.out.is_json() || !io::stdin().is_terminal() || !io::stderr().is_terminal() {
+            return Ok(false);
+        }
+        let following = self.pipeline.steps[position..].iter().skip_while(|step| step.target().is_none());
+        let next: Vec<&str> = following.map_while(Step::target).map(|target| target.name.as_str()).collect();
+        let image = short_digest(&self.image.digest);
+        deploy_plan::ask(&format!("step {name}: deploy {image} to {}? [y/N] ", next.join(", ")))
+    }
+
+    /// An empty `text` appears only in JSON output.
+    fn report_step(&self, step: &str, status: &str, text: &str) -> anyhow::Result<()> {
+        if text.is_empty() && !self.out.is_json() {
+            return Ok(());
+        }
+        let heading = self.out.paint.paint(Tone::Bold, &format!("step {step}"));
+        self.report(&Line::Step { step, status }, format!("{heading}: {text}"))
+    }
+
+    fn report(&self, line: &Line<'_>, text: String) -> anyhow::Result<()> {
+        if self.out.is_json() { self.out.json_line(line) } else { self.out.line(text) }
+    }
+}
+
+/// Adds the step and the way to resume to an error.
+fn in_step(target: &Target, error: &anyhow::Error) -> anyhow::Error {
+    let advice =
+        error.downcast_ref::<Failure>().and_then(|failure| failure.hint.as_deref()).unwrap_or_default();
+    let tenant = target.client.given_tenant().map(|tenant| format!(" --tenant {tenant}")).unwrap_or_default();
+    let hint = format!(
+        "{}\nto address this step's cluster, add --context {}{tenant} to a command\n\
+         the pipeline has stopped; run it again to resume",
+        advice.trim_end(),
+        target.destination.context
+    );
+    Failure::new(format!("step {}: {error:#}", target.name)).hint(hint.trim_start()).into()
+}
