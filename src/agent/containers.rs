@@ -17,6 +17,7 @@ use crate::model::app::{Check, ContainerOptions, Health, ProcessSpec, StopPolicy
 use crate::model::ids::{Digest, InstanceId, SecretName};
 use crate::model::instance::Exit;
 use crate::model::project::Assignment;
+use crate::model::tenant::network::caller_of;
 use crate::runtime::volumes::Volumes;
 use crate::runtime::{self, Container, ExecSpec, Launch, Runtime, State};
 use crate::telemetry::figures;
@@ -369,6 +370,7 @@ impl Host {
                 init: process.container.init,
                 ..Default::default()
             },
+            caller: Some(caller_of(&instance.app, &assignment.release.spec.network)),
         };
         Ok((launch, mounting))
     }

@@ -23,6 +23,7 @@ use crate::host::adapters::images::Images;
 use crate::host::adapters::secrets::Opener;
 use crate::host::adapters::wiring::Bridge;
 use crate::host::loops::counts;
+use crate::host::loops::egress::Egress;
 use crate::host::loops::ingress::{DevHttps, Ingress};
 use crate::model::cluster::members::Timing;
 use crate::model::ids::ViewVersion;
@@ -369,7 +370,13 @@ impl Node {
         if !answers_names {
             warnings.push(NO_NAMES.to_owned());
         }
-        let bridge = Bridge { network: network.clone(), answers_names };
+        let egress = Arc::new(Egress::new(network.clone(), ground.clone(), run_dir));
+        let bridge = Bridge {
+            network: network.clone(),
+            egress: egress.clone(),
+            proxy: supervisor.clone(),
+            answers_names,
+        };
         let mut config = runtime::Config::new(data.clone(), tag, Arc::new(bridge));
         config.run_dir = run_dir.join("containers");
         config.exe = Some(program.clone());
@@ -427,6 +434,7 @@ impl Node {
             Ok(())
         });
         spawn_proxy_weight(&mut tasks, &runtime, supervisor.clone());
+        egress.spawn(&mut tasks);
         spawn_firewall(&mut tasks, network.clone(), &warnings);
         let served = spawn_served(&mut tasks, network.clone());
         ground.spawn_routes(&mut tasks, node, agent.clone(), supervisor.clone(), served, HEARD_WITHIN);

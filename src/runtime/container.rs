@@ -249,6 +249,10 @@ impl Container {
         self.shared.address
     }
 
+    pub(crate) fn identity(&self) -> crate::model::routes::policy::Caller {
+        self.shared.order.identity()
+    }
+
     /// The overlay's upper directory, which holds the files that the container changed.
     pub(crate) fn writable_layer(&self) -> std::path::PathBuf {
         self.shared.order.scratch.join("upper")

@@ -4,7 +4,8 @@
 //! binary, and by nodes and exec helpers of any later version: JSON, fields are only ever
 //! added, with a default.
 
-use crate::model::ids::InstanceId;
+use crate::model::ids::{AppName, InstanceId, TenantName};
+use crate::model::routes::policy::Caller;
 use crate::runtime::host::boottime::BootTime;
 use crate::runtime::redact::{Content, Variables};
 use serde::{Deserialize, Serialize};
@@ -40,6 +41,8 @@ pub struct Launch {
     /// Lines for /etc/hosts beside localhost and the container itself: (address, names).
     pub hosts: Vec<(std::net::IpAddr, String)>,
     pub options: Options,
+    /// Its identity for the network policy.
+    pub caller: Option<Caller>,
 }
 
 /// Optional container features.
@@ -168,6 +171,9 @@ pub struct ContainerConfig {
     pub lease: Option<BootTime>,
     #[serde(default)]
     pub options: Options,
+    /// `None` in a container that version 0.1 started.
+    #[serde(default)]
+    pub caller: Option<Caller>,
     /// As in an image: name or id, optionally with `:group`.
     pub user: String,
     pub resources: Resources,
@@ -180,6 +186,16 @@ pub struct ContainerConfig {
     pub hosts: Vec<(std::net::IpAddr, String)>,
     /// Compiled filters, installed in this order.
     pub seccomp: Vec<crate::runtime::seccomp::Program>,
+}
+
+impl ContainerConfig {
+    /// The container's identity. One that predates tenants is in the default tenant, and is named after its app.
+    pub(crate) fn identity(&self) -> Caller {
+        self.caller.clone().unwrap_or_else(|| Caller {
+            app: self.name.split_once('/').and_then(|(app, _)| AppName::new(app).ok()),
+            ..Caller::of_tenant(TenantName::default_tenant())
+        })
+    }
 }
 
 /// The format of [`ContainerConfig`] that this binary writes.

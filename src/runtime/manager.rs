@@ -245,6 +245,9 @@ impl Runtime {
                 }
             }
         }
+        let connected =
+            containers.iter().filter_map(|c| Some((c.key().to_owned(), c.address()?, c.identity())));
+        self.inner.wiring.restore(connected.collect());
         let keep: BTreeSet<String> = containers.iter().map(|c| c.key().to_owned()).collect();
         let inner = self.inner.clone();
         let _ = tokio::task::spawn_blocking(move || inner.sweep(&keep)).await;
@@ -323,6 +326,10 @@ impl Inner {
             .map_err(&failed)?;
         let attachment = self.plug(&remains.key, snapshot.pid).await.map_err(&failed)?;
         let address = attachment.map(|a| a.address);
+        if let Some(address) = address {
+            let identified = self.wiring.identify(&remains.key, address, order.identity()).await;
+            identified.map_err(|why| failed(format!("could not apply its network policy: {why}")))?;
+        }
         let start = protocol::Start {
             hosts: hosts(&launch.hostname, address, &launch.hosts),
             address: address.map(|a| a.to_string()).unwrap_or_default(),
@@ -363,6 +370,7 @@ impl Inner {
             mounts: host_paths::authorize(&self.config.data_dir, &launch.mounts)
                 .map_err(|why| Error::Container { action: "start", name: launch.name.clone(), why })?,
             options: launch.options,
+            caller: launch.caller.clone(),
             lease: launch.lease,
             user: launch.image.user().clone().unwrap_or_default(),
             resources: launch.resources,

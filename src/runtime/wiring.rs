@@ -2,6 +2,7 @@
 //!
 //! The node's bridge implements it; tests, and hosts that want no network, use [`Unplugged`].
 
+use crate::model::routes::policy::Caller;
 use std::future::Future;
 use std::net::IpAddr;
 use std::os::fd::OwnedFd;
@@ -20,6 +21,12 @@ pub type Reply<'a, T> = Pin<Box<dyn Future<Output = Result<T, String>> + Send + 
 pub trait Wiring: Send + Sync {
     /// Called between create and start: the namespace exists and nothing runs in it.
     fn attach(&self, key: &str, netns: OwnedFd) -> Reply<'_, Option<Attachment>>;
+    /// Called after `attach`. The container starts only once this has returned.
+    fn identify(&self, _key: &str, _address: IpAddr, _caller: Caller) -> Reply<'_, ()> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+    /// Called once, before any `attach`, with the key, address and identity of each adopted container.
+    fn restore(&self, _adopted: Vec<(String, IpAddr, Caller)>) {}
     /// Idempotent; also called for what was never attached.
     fn detach(&self, key: &str) -> Reply<'_, ()>;
     /// The name server that containers are given.

@@ -9,6 +9,7 @@ use crate::build::{buildpack, layer};
 use crate::images::{Imported, Pin};
 use crate::model::ids::{Digest, InstanceId};
 use crate::model::manifest::built::REVISION_LABEL;
+use crate::model::routes::policy::Caller;
 use crate::model::syntax::quantity::parse_bytes;
 use crate::proto::v1::exec_input::Input as Message;
 use crate::runtime::{self, Launch};
@@ -146,7 +147,8 @@ impl Executor for Job {
             secrets: &secrets,
             keep_layer: Some(layer),
         };
-        let exit = self.runtime.block_on(sandbox.execute(launch(command), &mut stream::empty().boxed()))?;
+        let launch = launch(command, Caller::of_tenant(self.build.options.tenant.clone()));
+        let exit = self.runtime.block_on(sandbox.execute(launch, &mut stream::empty().boxed()))?;
         match (exit.status, exit.reason) {
             (0, _) => Ok(exit.id_base),
             (_, Some(reason)) => Err(Failure(reason)),
@@ -168,7 +170,7 @@ impl Executor for Job {
 }
 
 /// The container of a build step. The sandbox fills in its id, its name and the task's limits.
-fn launch(command: Command) -> Launch {
+fn launch(command: Command, caller: Caller) -> Launch {
     let mut image = oci_spec::image::Config::default();
     image.set_user(Some(command.user)).set_working_dir(Some(command.working_dir));
     Launch {
@@ -193,6 +195,7 @@ fn launch(command: Command) -> Launch {
         hosts: Vec::new(),
         // Dockerfiles use sudo, and could switch to root with USER anyway.
         options: runtime::Options { allow_setuid: true, ..Default::default() },
+        caller: Some(caller),
     }
 }
 

@@ -4,6 +4,7 @@ use super::sandbox::Sandbox;
 use super::{Input, Runner, Session};
 use crate::agent::containers::{Given, Secrets};
 use crate::build::executor::{Failure, Result};
+use crate::model::app::network::NetworkSpec;
 use crate::model::app::{AppSpec, ProcessSpec, Release};
 use crate::model::ids::{InstanceId, ProcessName};
 use crate::model::instance::{Cause, Desired, Instance, Observed};
@@ -102,6 +103,11 @@ impl Run {
             processes: [(name.clone(), process.clone())].into(),
             env: release.spec.env.clone(),
             secrets: release.spec.secrets.clone(),
+            network: NetworkSpec {
+                depends_on: release.spec.network.depends_on.clone(),
+                egress: release.spec.network.egress.clone(),
+                ..NetworkSpec::default()
+            },
             ..AppSpec::default()
         };
         let release = Arc::new(Release { spec: Arc::new(spec), ..release.clone() });

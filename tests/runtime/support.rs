@@ -113,6 +113,7 @@ pub fn launch(layer: &Path, instance: u64, script: &str) -> Launch {
         stop: Stop::default(),
         hosts: Vec::new(),
         options: Default::default(),
+        caller: None,
     }
 }
 

@@ -1,5 +1,8 @@
 //! Attaches the runtime's containers to the node's network.
 
+use crate::host::loops::egress::Egress;
+use crate::model::routes::policy::Caller;
+use crate::proxy::Supervisor;
 use crate::runtime::network::Network;
 use crate::runtime::wiring::{Attachment, Reply, Wiring};
 use std::net::IpAddr;
@@ -8,6 +11,8 @@ use std::sync::Arc;
 
 pub struct Bridge {
     pub network: Arc<Network>,
+    pub egress: Arc<Egress>,
+    pub proxy: Arc<Supervisor>,
     /// Whether names are answered at its gateway.
     pub answers_names: bool,
 }
@@ -21,7 +26,28 @@ impl Wiring for Bridge {
         })
     }
 
+    fn identify(&self, key: &str, address: IpAddr, caller: Caller) -> Reply<'_, ()> {
+        // Without a policy the proxy treats all containers alike, so a slow proxy need not delay a start.
+        let must_wait = !caller.tenant.is_default() || self.proxy.may_have_caller_policy();
+        self.proxy.callers().insert(key, address, caller.clone());
+        let key = key.to_owned();
+        Box::pin(async move {
+            self.egress.add(&key, address, &caller).await.map_err(chain)?;
+            if must_wait {
+                self.proxy.callers().flush().await.map_err(chain)?;
+            }
+            Ok(())
+        })
+    }
+
+    fn restore(&self, adopted: Vec<(String, IpAddr, Caller)>) {
+        self.egress.restore(&adopted);
+        self.proxy.callers().restore(adopted);
+    }
+
     fn detach(&self, key: &str) -> Reply<'_, ()> {
+        self.egress.remove(key);
+        self.proxy.callers().remove(key);
         let key = key.to_owned();
         Box::pin(async move { self.network.detach(&key).await.map_err(chain) })
     }
