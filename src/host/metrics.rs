@@ -322,6 +322,11 @@ fn of_proxy(stats: &proxy::Stats) -> Vec<Family> {
     vec![
         gauge("nodectl_proxy_connections", "Clients connected to the proxy", stats.connections as f64),
         counter("nodectl_proxy_unrouted_requests", "Requests that did not reach an app", stats.unrouted),
+        counter(
+            "nodectl_proxy_denied",
+            "Requests and connections denied by the network policy",
+            stats.denied,
+        ),
         gauge(
             "nodectl_proxy_suspected_nodes",
             "Nodes that the proxy considers unreachable",

@@ -25,6 +25,8 @@ pub struct Stats {
     pub connections: u64,
     /// Requests that no service has seen: no rule, refused, or malformed beyond the framing.
     pub unrouted: u64,
+    /// Requests and TCP connections of containers that the network policy denied.
+    pub denied: u64,
     /// Nodes that the proxy takes not to be there, by its own pings.
     pub suspected: BTreeSet<NodeId>,
 }
@@ -86,6 +88,7 @@ impl Stats {
             instances: stats.instances.into_iter().map(instance).collect(),
             connections: stats.connections,
             unrouted: stats.unrouted,
+            denied: stats.denied,
             suspected: stats
                 .suspected
                 .iter()
@@ -121,6 +124,7 @@ impl Stats {
             instances: self.instances.iter().map(instance).collect(),
             connections: self.connections,
             unrouted: self.unrouted,
+            denied: self.denied,
             suspected: self.suspected.iter().map(|node| convert::id_to_wire(node.0)).collect(),
         }
     }
@@ -150,6 +154,7 @@ impl Stats {
         }
         self.connections += other.connections;
         self.unrouted += other.unrouted;
+        self.denied += other.denied;
         self.suspected.extend(other.suspected);
     }
 }
@@ -270,6 +275,7 @@ mod tests {
             instances: [((InstanceId(1), 2), InstanceStats { requests: 4, in_flight: 1 })].into(),
             connections: 2,
             unrouted: 1,
+            denied: 3,
             suspected: [NodeId(7)].into(),
         };
         let mut sum = one.clone();

@@ -490,6 +490,7 @@ impl Worker {
                 .collect(),
             connections: self.connections.borrow().len() as u64,
             unrouted: self.unrouted.get(),
+            denied: self.denied.get(),
             suspected: self.hops.suspects(),
         }
     }

@@ -407,6 +407,8 @@ pub struct Stats {
     pub unrouted: u64,
     #[prost(bytes = "vec", repeated, tag = "6")]
     pub suspected: Vec<Vec<u8>>,
+    #[prost(uint64, tag = "7")]
+    pub denied: u64,
 }
 
 /// `proxy::Limits`.
