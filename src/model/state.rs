@@ -10,6 +10,7 @@ use super::app::config::{ConfigKey, ConfigRecord};
 use super::app::secret::{DataKey, Secret, SecretId};
 use super::app::volume::{VolumeKey, VolumeRecord};
 use super::app::{App, Deployment, Release};
+use super::audit::AuditLog;
 use super::cluster::members::{Operator, Timing, Token};
 use super::cluster::node::{Node, NodeStatus};
 use super::cluster::settings::Setting;
@@ -75,6 +76,7 @@ pub struct ClusterState {
     pub fences: OrdMap<ProcessKey, Timestamp>,
     /// Whose commands were carried out of late: see `idempotency.rs`.
     pub callers: OrdMap<u64, Caller>,
+    pub(crate) audit: AuditLog,
 
     // Written through `put_instance` and `remove_instance` only.
     instances: OrdMap<InstanceId, Arc<Instance>>,

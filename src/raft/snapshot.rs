@@ -15,6 +15,7 @@ use super::types::{
     stored_membership_to_wire,
 };
 use crate::model::ClusterState;
+use crate::model::audit::AuditEntry;
 use crate::model::event::{Event, EventRing};
 use crate::model::ids::TenantName;
 use crate::model::time::Timestamp;
@@ -240,6 +241,9 @@ fn write_records(out: &mut impl Write, applied: &Applied) -> io::Result<()> {
             }
         }
     }
+    for (entry, is_in_tenant_log) in state.audit.records() {
+        put(Record::Audit(v1::AuditRecord { entry: Some(entry.into()), is_in_tenant_log }))?;
+    }
     for event in applied.view.events.iter() {
         put(Record::Event((&**event).into()))?;
     }
@@ -401,6 +405,10 @@ fn restore(
                 let outcome = Outcome::try_from(call.outcome.unwrap_or_default()).map_err(sense)?;
                 caller.ended.insert(call.number, Arc::new(outcome));
             }
+        }
+        Record::Audit(record) => {
+            let entry = AuditEntry::try_from(record.entry.unwrap_or_default()).map_err(sense)?;
+            state.audit.restore(entry, record.is_in_tenant_log);
         }
         Record::Event(event) => events.push(Event::try_from(event).map_err(sense)?),
     }

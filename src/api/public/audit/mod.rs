@@ -1,14 +1,87 @@
 //! Records and serves the audit log.
+//!
+//! ```text
+//!   call ─► recorder ─► subject (allowed request fields)
+//!              ├─ change ──────────────► writer ─► Action::Audit ─► model::audit ─► Audit/List
+//!              └─ refusal ─► refusals ─────┘
+//! ```
 
+mod entry;
 mod recorder;
+mod refusals;
+mod subject;
+#[cfg(test)]
+mod tests;
+mod writer;
 
 pub(in crate::api) use recorder::Recorder;
 
-use crate::api::Api;
-use crate::api::auth::Rules;
+use crate::api::auth::{self, Requirement, Rule, Rules};
+use crate::api::{Api, Fault};
+use crate::model::audit::{AuditQuery, Position};
+use crate::model::cluster::features::LEVEL_2;
+use crate::model::tenant::rights::Role;
+use crate::model::time::Timestamp;
+use crate::proto::raw::TENANT_KEY;
 use crate::proto::v1;
+use tonic::{Request, Response, Status};
 
-pub(in crate::api) const RULES: Rules = &[];
+pub(in crate::api) const RULES: Rules = &[("List", Rule::read(Requirement::Tenant(Role::Owner)))];
+
+const PAGE_DEFAULT: usize = 100;
+/// An entry has at most 1 KiB, so a page fits in a message.
+const PAGE_MAX: usize = 1000;
 
 #[tonic::async_trait]
-impl v1::audit_server::Audit for Api {}
+impl v1::audit_server::Audit for Api {
+    async fn list(
+        &self,
+        request: Request<v1::ListAuditRequest>,
+    ) -> Result<Response<v1::ListAuditReply>, Status> {
+        let has_tenant_metadata = request.metadata().contains_key(TENANT_KEY);
+        let request = request.into_inner();
+        if request.all_tenants && !auth::is_administrator() {
+            return Err(Fault::Denied("only an administrator may read the log of all tenants".into()).into());
+        }
+        let names_tenant = has_tenant_metadata || !request.tenant.is_empty();
+        let is_whole_cluster = auth::is_administrator() && (request.all_tenants || !names_tenant);
+        let tenant = if is_whole_cluster { None } else { Some(crate::api::tenant(&request.tenant)?) };
+        let state = self.view(request.stale).await?.state;
+        state.require_level(LEVEL_2, "the audit log").map_err(Fault::from)?;
+        let mut since = Timestamp::from_unix_ms(request.since_ms.unwrap_or(0));
+        if let Some(tenant) = &tenant {
+            // Older entries are those of a removed tenant with the same name.
+            since = since.max(state.tenant_created_at(tenant).unwrap_or_default());
+        }
+        let query = AuditQuery {
+            tenant,
+            since,
+            before: parse_page_token(&request.page_token)?,
+            user: request.user,
+            app: request.app,
+            only_refusals: request.refused,
+        };
+        let limit = if request.limit == 0 { PAGE_DEFAULT } else { PAGE_MAX.min(request.limit as usize) };
+        let mut found = state.audit.find(&query, limit + 1);
+        let has_more = found.len() > limit;
+        found.truncate(limit);
+        let last = found.last().filter(|_| has_more);
+        Ok(Response::new(v1::ListAuditReply {
+            next_page_token: last
+                .map(|entry| format!("{}-{}", entry.at.unix_ms, entry.id))
+                .unwrap_or_default(),
+            entries: found.into_iter().map(v1::AuditEntry::from).collect(),
+        }))
+    }
+}
+
+fn parse_page_token(token: &str) -> Result<Option<Position>, Fault> {
+    if token.is_empty() {
+        return Ok(None);
+    }
+    let numbers = token.split_once('-').and_then(|(at, id)| at.parse().ok().zip(id.parse().ok()));
+    let (at_ms, id) = numbers.ok_or_else(|| {
+        Fault::Invalid("invalid page token: pass the `next_page_token` of the previous reply".into())
+    })?;
+    Ok(Some((Timestamp::from_unix_ms(at_ms), id)))
+}

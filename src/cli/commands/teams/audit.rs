@@ -1,11 +1,143 @@
 //! `nodectl audit`.
 
-use crate::cli::client::Client;
+use crate::cli::client::{Client, request};
+use crate::cli::failure::from_status;
+use crate::cli::output::units::{self, Since};
+use crate::cli::output::{Cell, Out, ReadArguments, Table, Tone};
+use crate::cli::target::parse_app;
+use crate::proto::v1::{self, AuditOutcome, audit_client::AuditClient};
+use serde_json::{Value, json};
 use std::process::ExitCode;
 
 #[derive(clap::Args, Debug)]
-pub struct AuditArguments {}
+#[command(after_help = "Examples:
+  nodectl audit --since 1d --app shop
+  nodectl audit --refused
+  nodectl audit --limit 0 -o json")]
+pub struct AuditArguments {
+    /// Show entries from this time on: a duration (90s, 2h, 7d) or an RFC 3339 time
+    #[arg(long, value_name = "TIME", value_parser = units::parse_since)]
+    since: Option<Since>,
+    /// Show one user's entries: a name, or the ID of a login or token
+    #[arg(long, value_name = "USER")]
+    user: Option<String>,
+    /// Show one app's entries
+    #[arg(short, long, value_name = "APP", value_parser = parse_app)]
+    app: Option<String>,
+    /// Show only refusals
+    #[arg(long)]
+    refused: bool,
+    /// Show the whole cluster, even if a tenant is selected (administrators only)
+    #[arg(long)]
+    all_tenants: bool,
+    /// Show the newest N entries; 0 shows all
+    #[arg(short = 'n', long, value_name = "N", default_value_t = 50)]
+    limit: u32,
+    #[command(flatten)]
+    read: ReadArguments,
+}
 
-pub async fn run(_arguments: AuditArguments, _client: Client) -> anyhow::Result<ExitCode> {
-    anyhow::bail!("not implemented")
+pub async fn run(arguments: AuditArguments, client: Client) -> anyhow::Result<ExitCode> {
+    let out = Out::new(arguments.read.output);
+    let (entries, has_more) = fetch(&arguments, &client).await?;
+    out.note_age(arguments.read.stale);
+    if out.is_json() {
+        entries.iter().try_for_each(|entry| out.json_line(&to_json(entry)))?;
+    } else if entries.is_empty() {
+        out.note("no audit entries match");
+    } else {
+        out.table(&table(&entries))?;
+    }
+    if has_more {
+        out.note(format!("showing the newest {}; `--limit 0` shows all", entries.len()));
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// The entries, oldest first, and whether the limit left any out.
+async fn fetch(arguments: &AuditArguments, client: &Client) -> anyhow::Result<(Vec<v1::AuditEntry>, bool)> {
+    let mut audit = AuditClient::new(client.channel().await?);
+    let mut page = v1::ListAuditRequest {
+        all_tenants: arguments.all_tenants,
+        since_ms: arguments.since.map(Since::to_ms),
+        user: arguments.user.clone().unwrap_or_default(),
+        app: arguments.app.clone().unwrap_or_default(),
+        refused: arguments.refused,
+        limit: if arguments.limit == 0 { u32::MAX } else { arguments.limit },
+        stale: arguments.read.stale,
+        ..Default::default()
+    };
+    let mut entries = Vec::new();
+    loop {
+        let reply = audit.list(request(page.clone())).await.map_err(from_status)?.into_inner();
+        page.limit = page.limit.saturating_sub(reply.entries.len() as u32);
+        page.page_token = reply.next_page_token;
+        entries.extend(reply.entries);
+        if page.limit == 0 || page.page_token.is_empty() {
+            entries.reverse();
+            return Ok((entries, !page.page_token.is_empty()));
+        }
+    }
+}
+
+fn outcome(entry: &v1::AuditEntry) -> (&'static str, Tone) {
+    match entry.outcome() {
+        AuditOutcome::Ok => ("ok", Tone::Plain),
+        AuditOutcome::Failed => ("failed", Tone::Warn),
+        AuditOutcome::Refused => ("refused", Tone::Bad),
+        AuditOutcome::Unknown => ("unknown", Tone::Warn),
+    }
+}
+
+fn table(entries: &[v1::AuditEntry]) -> Table {
+    let has_tenants =
+        entries.iter().filter_map(|entry| entry.tenant.as_deref()).any(|name| name != "default");
+    let mut table = Table::new(&[
+        "TIME",
+        "USER",
+        "CREDENTIAL",
+        "FROM",
+        "TENANT",
+        "ACTION",
+        "TARGET",
+        "OUTCOME",
+        "DETAIL",
+    ]);
+    for entry in entries {
+        let (word, tone) = outcome(entry);
+        let count = if entry.count > 1 { format!(" ×{}", entry.count) } else { String::new() };
+        let notes = [entry.detail.as_str(), entry.reason.as_str()];
+        let notes: Vec<&str> = notes.into_iter().filter(|note| !note.is_empty()).collect();
+        table.row(vec![
+            Cell::toned(format!("{:.19}Z", units::rfc3339(entry.at_ms)), Tone::Dim),
+            entry.user.as_str().into(),
+            entry.credential.as_str().into(),
+            entry.source.as_str().into(),
+            if has_tenants { entry.tenant.as_deref().unwrap_or("-").into() } else { Cell::default() },
+            entry.method.as_str().into(),
+            entry.target.as_str().into(),
+            Cell::toned(format!("{word}{count}"), tone),
+            notes.join(": ").into(),
+        ]);
+    }
+    table
+}
+
+fn to_json(entry: &v1::AuditEntry) -> Value {
+    let optional = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
+    json!({
+        "id": format!("{:016x}", entry.id),
+        "at": units::rfc3339(entry.at_ms),
+        "user": entry.user,
+        "credential": optional(&entry.credential),
+        "source": optional(&entry.source),
+        "tenant": entry.tenant,
+        "method": entry.method,
+        "app": optional(&entry.app),
+        "target": optional(&entry.target),
+        "detail": optional(&entry.detail),
+        "outcome": outcome(entry).0,
+        "reason": optional(&entry.reason),
+        "count": entry.count,
+    })
 }

@@ -1,0 +1,396 @@
+//! The allowlist of request fields that may enter the audit log.
+//!
+//! Only names and counts are taken. Values of variables, secrets, manifests, input and the arguments of
+//! commands are not.
+
+use crate::model::ClusterState;
+use crate::pki;
+use crate::proto::v1::{self, config_key::Owner, deploy_request::Source, task_start::Work};
+use bytes::Bytes;
+use prost::Message;
+
+/// The object of a call. Fields that do not apply are empty.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Subject {
+    /// Empty selects the call's tenant.
+    pub tenant: String,
+    /// An administrator in the default tenant addresses the whole cluster.
+    pub defaults_to_cluster: bool,
+    pub app: String,
+    pub target: String,
+    pub detail: String,
+    /// The id of a known token that the request redeems.
+    pub token: Option<String>,
+    /// The name that a new login or node asks for.
+    pub user: Option<String>,
+}
+
+/// The leading names of a message, so that decoding makes no copy of the secret after them.
+#[derive(Clone, PartialEq, Message)]
+struct Name {
+    #[prost(string, tag = "1")]
+    name: String,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct TenantAndName {
+    #[prost(string, tag = "1")]
+    tenant: String,
+    #[prost(string, tag = "2")]
+    name: String,
+}
+
+/// The subject of a request's first message. `None` for an unknown method or a malformed message.
+pub(super) fn of_request(method: &str, message: &Bytes, state: &ClusterState) -> Option<Subject> {
+    match method.split_once('/')?.0 {
+        "Apps" => of_apps(method, message),
+        "Instances" | "Tasks" | "Jobs" | "Uptests" => of_commands(method, message),
+        "Config" | "Secrets" | "Volumes" | "VolumeData" | "Images" | "Registry" => of_data(method, message),
+        "Access" | "Tokens" | "SshKeys" | "Tenants" => of_access(method, message, state),
+        "Network" => of_network(method, message),
+        _ => of_cluster(method, message),
+    }
+}
+
+/// The subject of a call outside gRPC. `target` is an app, an image that is named after one, or empty.
+pub(super) fn of_push(target: &str) -> Subject {
+    let app = target.split([':', '@']).next().unwrap_or_default().to_owned();
+    Subject { app, ..named(String::new(), target.to_owned()) }
+}
+
+fn of_apps(method: &str, message: &Bytes) -> Option<Subject> {
+    Some(match method {
+        "Apps/Deploy" => of_deploy(decode(message)?),
+        "Apps/CancelDeployment"
+        | "Apps/Promote"
+        | "Apps/Pause"
+        | "Apps/Resume"
+        | "Apps/Stop"
+        | "Apps/Start"
+        | "Apps/Remove" => {
+            let it: v1::AppRequest = decode(message)?;
+            in_app(it.tenant, it.app).with(flag("with volumes", it.volumes))
+        }
+        "Apps/SetTraffic" => {
+            let it: v1::TrafficRequest = decode(message)?;
+            let weights = it.weights.iter().map(|(release, weight)| format!("v{release}={weight}"));
+            in_app(it.tenant, it.app).with_all(weights)
+        }
+        "Apps/Rollback" => {
+            let it: v1::RollbackRequest = decode(message)?;
+            in_app(it.tenant, it.app).with_all(it.release.map(|release| format!("to v{release}")))
+        }
+        "Apps/Scale" => {
+            let it: v1::ScaleRequest = decode(message)?;
+            let counts = it.counts.iter().map(|(process, count)| format!("{process}={count}"));
+            let automatic = it.autoscale.iter().map(|process| format!("{process}=auto"));
+            in_app(it.tenant, it.app).with_all(counts.chain(automatic))
+        }
+        "Apps/Restart" => decode(message).map(|it: v1::RestartRequest| in_app(it.tenant, it.target))?,
+        _ => return None,
+    })
+}
+
+fn of_deploy(request: v1::DeployRequest) -> Subject {
+    #[derive(Default, serde::Deserialize)]
+    #[serde(default)]
+    struct Manifest {
+        app: String,
+        image: String,
+    }
+    let (app, image) = match request.source {
+        Some(Source::Manifest(source)) => {
+            let manifest: Manifest = toml::from_str(&source.text).unwrap_or_default();
+            (manifest.app, request.image_override.unwrap_or(manifest.image))
+        }
+        Some(Source::Image(source)) => (source.app, request.image_override.unwrap_or(source.image)),
+        None => Default::default(),
+    };
+    in_app(request.tenant, app).with(without_credentials(&image)).with(flag("forced", request.force))
+}
+
+fn of_commands(method: &str, message: &Bytes) -> Option<Subject> {
+    Some(match method {
+        "Instances/Exec" => match decode::<v1::ExecInput>(message)?.input {
+            Some(v1::exec_input::Input::Start(start)) => of_exec(start),
+            _ => Subject::default(),
+        },
+        "Tasks/Start" => {
+            let start = decode::<v1::TaskInput>(message)?.start.unwrap_or_default();
+            let subject = match start.work {
+                Some(Work::Run(run)) => {
+                    let mut exec = run.exec.unwrap_or_default();
+                    if let Some(entrypoint) = run.entrypoint.filter(|entrypoint| !entrypoint.is_empty()) {
+                        exec.command.insert(0, entrypoint);
+                    }
+                    of_exec(exec)
+                }
+                Some(Work::Build(build)) => named(String::new(), build.tags.join(" ")).with("build"),
+                None => Subject::default(),
+            };
+            Subject { tenant: start.tenant, ..subject }
+        }
+        "Tasks/Cancel" => decode(message).map(|it: v1::TaskRequest| named(it.tenant, it.id))?,
+        "Tasks/PruneCache" => decode(message).map(|it: Name| named(it.name, String::new()).or_cluster())?,
+        "Jobs/Run" => decode(message).map(|it: v1::RunJobRequest| in_app(it.tenant, it.app).with(&it.job))?,
+        "Jobs/Stop" => {
+            decode(message).map(|it: v1::StopJobRequest| in_app(it.tenant, it.app).with(&it.job))?
+        }
+        "Uptests/Run" => decode(message).map(|it: v1::UptestRequest| in_app(it.tenant, it.target))?,
+        _ => return None,
+    })
+}
+
+/// Arguments often contain passwords, so only the program is recorded.
+fn of_exec(start: v1::ExecStart) -> Subject {
+    let arguments = match start.command.len() {
+        0 | 1 => String::new(),
+        2 => "(1 argument)".to_owned(),
+        words => format!("({} arguments)", words - 1),
+    };
+    in_app(start.tenant, start.target)
+        .with_all(start.command.first().map(|program| first_word(program)))
+        .with(&arguments)
+        .with_all((!start.user.is_empty()).then(|| format!("as {}", first_word(&start.user))))
+        .with(flag("with a terminal", start.terminal))
+}
+
+fn of_data(method: &str, message: &Bytes) -> Option<Subject> {
+    Some(match method {
+        "Config/Change" => {
+            let it: v1::ChangeConfigRequest = decode(message)?;
+            let key = it.key.unwrap_or_default();
+            let subject = match key.owner {
+                Some(Owner::App(app)) => in_app(key.tenant, app),
+                Some(Owner::Set(set)) => named(key.tenant, format!("set {set}")),
+                None => named(key.tenant, String::new()),
+            };
+            subject.with_names("set", it.set.keys()).with_names("unset", &it.unset)
+        }
+        "Config/RemoveSet" | "Secrets/Set" | "Secrets/Remove" => {
+            decode(message).map(|it: TenantAndName| named(it.tenant, first_word(&it.name).to_owned()))?
+        }
+        "Volumes/Remove" | "VolumeData/Export" => {
+            decode(message).map(|it: v1::VolumeRequest| in_app(it.tenant, it.volume))?
+        }
+        "VolumeData/Import" => {
+            of_location(decode::<v1::ImportVolumeRequest>(message)?.target.unwrap_or_default())
+        }
+        "VolumeData/Move" => of_location(decode(message)?),
+        "Images/Load" => decode(message).map(|it: v1::LoadChunk| named(it.tenant, it.default_name))?,
+        "Images/BuildStatic" => decode(message).map(|it: v1::BuildChunk| named(it.tenant, it.name))?,
+        "Images/Remove" => decode(message).map(|it: v1::ImageRequest| named(it.tenant, it.image))?,
+        "Images/Gc" => Subject::default().with(flag("dry run", decode::<v1::GcRequest>(message)?.dry_run)),
+        "Registry/Pull" => {
+            let it: v1::PullRequest = decode(message)?;
+            let image = match &it.source {
+                Some(v1::pull_request::Source::Image(image)) => without_credentials(image),
+                _ => "",
+            };
+            named(it.tenant.clone(), image.to_owned()).with(flag("if missing", it.if_missing))
+        }
+        "Registry/Save" => {
+            decode(message).map(|it: v1::SaveRequest| named(it.tenant, it.images.join(" ")))?
+        }
+        "Registry/Login" | "Registry/Logout" | "Registry/Configure" => {
+            named(String::new(), without_credentials(&decode::<Name>(message)?.name).to_owned())
+        }
+        "Secrets/RotateKey" => Subject::default(),
+        _ => return None,
+    })
+}
+
+fn of_location(location: v1::VolumeLocation) -> Subject {
+    let node = (!location.node.is_empty()).then(|| format!("to {}", location.node));
+    in_app(location.tenant, location.volume).with_all(node)
+}
+
+fn of_access(method: &str, message: &Bytes, state: &ClusterState) -> Option<Subject> {
+    Some(match method {
+        "Access/Login" => {
+            let it: v1::LoginRequest = decode(message)?;
+            Subject { user: Some(it.name).filter(|name| !name.is_empty()), ..redeeming(&it.token_id, state) }
+        }
+        "Access/Join" => {
+            let it: v1::JoinRequest = decode(message)?;
+            Subject { user: it.facts.map(|facts| facts.name), ..redeeming(&it.token_id, state) }
+        }
+        "Tenants/Join" => redeeming(&decode::<Name>(message)?.name, state),
+        "Tokens/Create" => {
+            let it: v1::CreateTokenRequest = decode(message)?;
+            let subject = Subject::default().with(&enum_word(it.kind().as_str_name()));
+            match it.grant {
+                Some(grant) => {
+                    let subject = subject.with(&enum_word(grant.role().as_str_name()));
+                    Subject { tenant: grant.tenant, app: grant.app.unwrap_or_default(), ..subject }
+                }
+                None => subject.or_cluster(),
+            }
+        }
+        "Tokens/Revoke" => {
+            // The request may contain the whole token, or part of it.
+            let written = decode::<Name>(message)?.name;
+            let known = redeeming(&written.parse::<pki::Token>().map_or(written, |token| token.id), state);
+            named(known.tenant, known.token.unwrap_or_default()).or_cluster()
+        }
+        "SshKeys/Add" => {
+            let it: v1::AddSshKeysRequest = decode(message)?;
+            named(String::new(), it.name).or_cluster()
+        }
+        "SshKeys/Remove" => named(String::new(), decode::<Name>(message)?.name).or_cluster(),
+        "Tenants/Create" | "Tenants/SetQuota" => {
+            // Both requests have the same fields.
+            let it: v1::SetQuotaRequest = decode(message)?;
+            let quota = it.quota.unwrap_or_default();
+            let limits = [
+                ("cpu_milli", quota.cpu_milli),
+                ("memory_bytes", quota.memory_bytes),
+                ("instances", quota.instances),
+            ];
+            let limits = limits.into_iter().filter_map(|(name, limit)| Some(format!("{name}={}", limit?)));
+            named(it.name.clone(), it.name).with_all(limits)
+        }
+        "Tenants/Remove" => decode(message).map(|it: Name| named(it.name.clone(), it.name))?,
+        "Tenants/RemoveUser" => {
+            decode(message).map(|it: v1::RemoveUserRequest| named(it.tenant, it.user).or_cluster())?
+        }
+        "Tenants/SetRole" => {
+            let it: v1::SetRoleRequest = decode(message)?;
+            let role = enum_word(it.role().as_str_name());
+            named(it.tenant, it.user).with(&role).or_cluster()
+        }
+        _ => return None,
+    })
+}
+
+/// An unknown id is not recorded, because it may be a secret in the wrong field.
+fn redeeming(token_id: &str, state: &ClusterState) -> Subject {
+    let token = state.tokens.get(token_id);
+    let grant = token.and_then(|token| token.grant.as_ref());
+    let subject = Subject {
+        tenant: grant.map(|grant| grant.tenant.to_string()).unwrap_or_default(),
+        token: token.map(|token| token.id.clone()),
+        ..Subject::default()
+    };
+    subject.with_all(grant.map(|grant| format!("as {}", grant.role)))
+}
+
+fn of_network(method: &str, message: &Bytes) -> Option<Subject> {
+    Some(match method {
+        "Network/Allow" | "Network/Revoke" => decode(message)
+            .map(|it: v1::AllowanceRequest| in_app(it.tenant, it.app).with("from").with(&it.source))?,
+        "Network/SetOptions" => {
+            let it: v1::SetNetworkOptionsRequest = decode(message)?;
+            named(it.tenant, String::new())
+                .with_all(it.declared_callers_only.map(|is_on| format!("declared_callers_only={is_on}")))
+                .with_all(it.egress.map(|limit| format!("egress=[{}]", limit.groups.join(","))))
+                .with(flag("egress=any", it.remove_egress_limit))
+        }
+        "Network/SetGroup" => decode(message)
+            .map(|it: v1::SetCidrGroupRequest| named(it.tenant, it.name).with_all(it.ranges))?,
+        "Network/RemoveGroup" => {
+            decode(message).map(|it: v1::RemoveCidrGroupRequest| named(it.tenant, it.name))?
+        }
+        _ => return None,
+    })
+}
+
+fn of_cluster(method: &str, message: &Bytes) -> Option<Subject> {
+    Some(match method {
+        "Nodes/SetMode" => {
+            let it: v1::SetNodeModeRequest = decode(message)?;
+            let modes = [("cordoned", it.cordoned), ("draining", it.draining)];
+            let modes = modes.into_iter().filter_map(|(name, is_on)| Some(format!("{name}={}", is_on?)));
+            named(String::new(), it.node).with_all(modes)
+        }
+        "Nodes/Label" => {
+            let it: v1::LabelNodeRequest = decode(message)?;
+            named(String::new(), it.node).with_names("set", it.set.keys()).with_names("remove", &it.remove)
+        }
+        "Cluster/Backup" => {
+            let it: v1::BackupRequest = decode(message)?;
+            Subject::default()
+                .with(flag("with images", it.with_images))
+                .with(flag("with volumes", it.with_volumes))
+        }
+        "Rebalancer/Step" => {
+            Subject::default().with(flag("dry run", decode::<v1::RebalanceRequest>(message)?.dry_run))
+        }
+        "Ingress/SetOptions" => {
+            Subject::default().with_names("set", decode::<v1::IngressOptions>(message)?.values.keys())
+        }
+        "Alerts/Silence" => {
+            let it: v1::SilenceAlertsRequest = decode(message)?;
+            in_app(it.tenant, it.app).with(&it.rule).with(&it.alert_id).with(flag("all", it.all)).or_cluster()
+        }
+        "Ingress/AddCertificate"
+        | "Ingress/RemoveCertificate"
+        | "Ingress/RenewCertificate"
+        | "Alerts/Unsilence"
+        | "Alerts/SetReceiver"
+        | "Alerts/RemoveReceiver"
+        | "Alerts/TestReceiver"
+        | "Nodes/Remove"
+        | "Upgrades/Stage"
+        | "Upgrades/Activate" => named(String::new(), decode::<Name>(message)?.name).or_cluster(),
+        "Cluster/SetRecoveryKey" | "Rebalancer/Configure" | "Upgrades/Upload" => Subject::default(),
+        _ => return None,
+    })
+}
+
+impl Subject {
+    /// Appends to the detail.
+    fn with(mut self, text: &str) -> Self {
+        if !self.detail.is_empty() && !text.is_empty() {
+            self.detail.push(' ');
+        }
+        self.detail.push_str(text);
+        self
+    }
+
+    fn with_all(self, texts: impl IntoIterator<Item = impl AsRef<str>>) -> Self {
+        texts.into_iter().fold(self, |subject, text| subject.with(text.as_ref()))
+    }
+
+    fn with_names<'a>(self, verb: &str, names: impl IntoIterator<Item = &'a String>) -> Self {
+        let names: Vec<&str> = names.into_iter().map(|name| first_word(name)).collect();
+        self.with(flag(verb, !names.is_empty())).with_all(names)
+    }
+
+    fn or_cluster(self) -> Self {
+        Self { defaults_to_cluster: true, ..self }
+    }
+}
+
+fn named(tenant: String, target: String) -> Subject {
+    Subject { tenant, target, ..Subject::default() }
+}
+
+/// `target` starts with an app's name, as `shop/web.1` does.
+fn in_app(tenant: String, target: String) -> Subject {
+    Subject { app: target.split('/').next().unwrap_or_default().to_owned(), ..named(tenant, target) }
+}
+
+fn decode<M: Message + Default>(message: &Bytes) -> Option<M> {
+    M::decode(message.clone()).ok()
+}
+
+fn flag(text: &str, is_set: bool) -> &str {
+    if is_set { text } else { "" }
+}
+
+/// Drops a value that was typed with its name, as in `KEY=value`.
+fn first_word(text: &str) -> &str {
+    text.trim_start().split(|c: char| c == '=' || c.is_whitespace()).next().unwrap_or_default()
+}
+
+/// Drops `user:password@` from an image or a registry, but keeps `@sha256:…`.
+fn without_credentials(name: &str) -> &str {
+    let end = name.find("@sha256:").unwrap_or(name.len());
+    name[..end].rfind('@').map_or(name, |at| &name[at + 1..])
+}
+
+/// `owner` for `TENANT_ROLE_OWNER`, and nothing for an unset value.
+fn enum_word(name: &str) -> String {
+    name.rsplit('_').next().filter(|word| *word != "UNKNOWN").unwrap_or_default().to_lowercase()
+}

@@ -1,0 +1,135 @@
+//! The audit log through the API, and the fields that it takes from requests.
+
+use super::{recorder, subject};
+use crate::api::auth::table;
+use crate::api::tests::{World, soon};
+use crate::model::ClusterState;
+use crate::model::audit::AuditQuery;
+use crate::model::cluster::features::LEVEL_2;
+use crate::proto::v1::{self, audit_client::AuditClient};
+use bytes::Bytes;
+use prost::Message;
+use std::sync::atomic::Ordering::Relaxed;
+use tonic::Code;
+
+const SECRET: &str = "hunter2";
+const MANIFEST: &str = "app = 'shop'\nenv.KEY = 'hunter2'\nprocess.web.port = 80";
+
+fn stop(app: &str) -> v1::AppRequest {
+    v1::AppRequest { app: app.into(), ..Default::default() }
+}
+
+/// Each entry as one line, oldest first.
+fn lines(world: &World) -> Vec<String> {
+    let state = world.store.state();
+    let entries = state.audit.find(&AuditQuery::default(), usize::MAX);
+    let line = |it: &&crate::model::audit::AuditEntry| {
+        format!("{} {} {} {:?} {}", it.method, it.target, it.detail, it.outcome, it.reason).trim().to_owned()
+    };
+    entries.iter().rev().map(line).collect()
+}
+
+async fn wait_for_lines(world: &World, expected: &[&str]) {
+    let mut views = crate::api::Store::watch(&*world.store);
+    soon("the entries", async {
+        while lines(world) != expected {
+            views.changed().await;
+        }
+    })
+    .await;
+}
+
+#[test]
+fn every_recorded_method_has_a_subject() {
+    let files = prost_types::FileDescriptorSet::decode(crate::proto::DESCRIPTORS).unwrap().file;
+    let mut missing = Vec::new();
+    for service in files.iter().flat_map(|file| &file.service) {
+        for method in &service.method {
+            let name = format!("{}/{}", service.name(), method.name());
+            let Some(rule) = table::rule(service.name(), method.name()) else { continue };
+            let subject = subject::of_request(&name, &Bytes::new(), &ClusterState::default());
+            if recorder::is_recorded(&name, rule.is_read_only) && subject.is_none() {
+                missing.push(name);
+            }
+        }
+    }
+    assert!(missing.is_empty(), "add these to subject.rs: {missing:?}");
+}
+
+#[test]
+fn values_arguments_and_tokens_are_left_out() {
+    let exec = |command: &[&str]| {
+        let command = command.iter().map(|word| (*word).to_owned()).collect();
+        let start = v1::ExecStart { target: "shop/web.1".into(), command, ..Default::default() };
+        v1::ExecInput { input: Some(v1::exec_input::Input::Start(start)) }.encode_to_vec()
+    };
+    let config = v1::ChangeConfigRequest {
+        set: [("A".to_owned(), SECRET.to_owned())].into(),
+        unset: vec![format!("B={SECRET}")],
+        ..Default::default()
+    };
+    let secret = v1::SetSecretRequest { name: "key".into(), value: SECRET.into(), ..Default::default() };
+    let login = v1::RegistryLoginRequest {
+        host: format!("ann:{SECRET}@example.com"),
+        password: SECRET.into(),
+        ..Default::default()
+    };
+    for (method, message, expected) in [
+        ("Instances/Exec", exec(&["mysql", "-p", SECRET]), "shop/web.1 mysql (2 arguments)"),
+        ("Instances/Exec", exec(&["KEY=hunter2 env"]), "shop/web.1 KEY"),
+        ("Config/Change", config.encode_to_vec(), "set A unset B"),
+        ("Secrets/Set", secret.encode_to_vec(), "key"),
+        ("Registry/Login", login.encode_to_vec(), "example.com"),
+        ("Tokens/Revoke", v1::RevokeTokenRequest { id: SECRET.into() }.encode_to_vec(), ""),
+    ] {
+        let subject = subject::of_request(method, &message.into(), &ClusterState::default()).unwrap();
+        assert_eq!(format!("{} {}", subject.target, subject.detail).trim(), expected, "{method}");
+        assert!(!format!("{subject:?}").contains(SECRET), "{subject:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_reply_follows_its_entry_and_a_failure_amends_it() {
+    let world = World::new().await;
+    world.store.change(|state| state.feature_level = LEVEL_2);
+    world.deploy(MANIFEST).await.unwrap();
+    assert_eq!(lines(&world), ["Apps/Deploy shop shop Ok"]);
+    world.apps().list(v1::ListAppsRequest::default()).await.unwrap();
+    world.apps().stop(stop("nope")).await.unwrap_err();
+    world.deploy(&format!("app = 'shop'\n{SECRET} = 1")).await.unwrap_err();
+    wait_for_lines(
+        &world,
+        &[
+            "Apps/Deploy shop shop Ok",
+            "Apps/Stop nope  Failed not found",
+            "Apps/Deploy shop shop Failed invalid request",
+        ],
+    )
+    .await;
+
+    let mut audit = AuditClient::new(world.channel.clone());
+    let request = v1::ListAuditRequest { app: "shop".into(), limit: 1, ..Default::default() };
+    let newest = audit.list(request.clone()).await.unwrap().into_inner();
+    assert_eq!(newest.entries[0].outcome(), v1::AuditOutcome::Failed);
+    let next = v1::ListAuditRequest { page_token: newest.next_page_token, ..request.clone() };
+    let oldest = audit.list(next).await.unwrap().into_inner();
+    assert_eq!((oldest.entries[0].credential.as_str(), oldest.next_page_token.as_str()), ("local", ""));
+    assert_eq!(oldest.entries[0].outcome(), v1::AuditOutcome::Ok);
+    let damaged = v1::ListAuditRequest { page_token: "x".into(), ..request };
+    assert_eq!(audit.list(damaged).await.unwrap_err().code(), Code::InvalidArgument);
+}
+
+#[tokio::test]
+async fn entries_wait_for_the_feature_level_and_for_a_leader() {
+    let world = World::new().await;
+    world.store.change(|state| state.feature_level = 1);
+    world.deploy(MANIFEST).await.unwrap();
+    assert!(lines(&world).is_empty());
+    world.store.is_leaderless.store(true, Relaxed);
+    world.store.change(|state| state.feature_level = LEVEL_2);
+    assert_eq!(world.apps().stop(stop("shop")).await.unwrap_err().code(), Code::Unavailable);
+    assert!(lines(&world).is_empty());
+    world.store.is_leaderless.store(false, Relaxed);
+    let expected = ["Apps/Deploy shop shop Ok", "Apps/Stop shop  Unknown the cluster was unavailable"];
+    wait_for_lines(&world, &expected).await;
+}
