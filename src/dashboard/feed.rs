@@ -1,9 +1,10 @@
-//! Follows the cluster through the API, once for all tabs that use the same credentials.
+//! Follows the cluster through the API, once for all tabs that use the same credentials and tenant.
 //!
 //! Pages render the latest [`Snapshot`], so a dead node or a lost quorum never makes them wait.
 
 use super::client::{Client, READ_TIMEOUT, decode, encode};
-use super::{Viewer, states};
+use super::identity::Identity;
+use super::states;
 use crate::clock;
 use crate::proto::v1;
 use bytes::Bytes;
@@ -42,10 +43,29 @@ pub(super) struct Snapshot {
     pub confirmed_at_ms: Option<u64>,
     unconfirmed: Option<String>,
     disconnected: Option<String>,
-    pub is_denied: bool,
+    pub identity: Arc<Identity>,
+    pub denial: Option<Denial>,
+}
+
+/// The reason that a feed ended.
+#[derive(Clone)]
+pub(super) enum Denial {
+    /// They were revoked, or their rights changed.
+    Credentials,
+    /// The API's message for a tenant that the viewer cannot open.
+    Tenant(String),
 }
 
 impl Snapshot {
+    /// Whether there is enough to render a page.
+    pub fn has_data(&self) -> bool {
+        self.status.is_some() && self.has_identity()
+    }
+
+    fn has_identity(&self) -> bool {
+        !self.identity.tenant.is_empty()
+    }
+
     /// The reason that no server can be asked.
     pub fn disconnection(&self) -> Option<&str> {
         self.disconnected.as_deref()
@@ -78,10 +98,10 @@ impl Snapshot {
     }
 }
 
-/// The running feeds, by the name of their viewer.
+/// The running feeds, by the name of their viewer and the tenant in the URL.
 #[derive(Clone)]
 pub(super) struct Feeds {
-    running: Arc<Mutex<BTreeMap<String, Arc<Feed>>>>,
+    running: Arc<Mutex<BTreeMap<(String, String), Arc<Feed>>>>,
     stopping: CancellationToken,
 }
 
@@ -90,12 +110,14 @@ impl Feeds {
         Self { running: Arc::default(), stopping }
     }
 
-    pub fn of(&self, viewer: Viewer) -> Arc<Feed> {
+    /// `client` acts in `tenant` with the credentials that `name` identifies.
+    pub fn of(&self, name: String, tenant: &str, client: &Client) -> Arc<Feed> {
         let mut running = lock(&self.running);
-        let feed = running.entry(viewer.name.clone()).or_insert_with(|| {
+        let feed = running.entry((name.clone(), tenant.to_owned())).or_insert_with(|| {
             let feed = Arc::new(Feed {
-                name: viewer.name,
-                client: Client(viewer.client),
+                name,
+                tenant: tenant.to_owned(),
+                client: client.clone(),
                 snapshot: watch::Sender::new(Snapshot::default()),
                 started_at: Instant::now(),
                 used_at: Mutex::new(Instant::now()),
@@ -112,12 +134,12 @@ impl Feeds {
         tokio::select! {
             () = feed.follow_status() => {}
             () = feed.follow_events() => {}
-            () = feed.poll_nodes() => {}
-            () = feed.poll_cluster() => {}
+            () = feed.poll_identity() => {}
+            () = feed.poll_as_role() => {}
             () = self.stopping.cancelled() => {}
             () = self.remove_when_unused(&feed) => return,
         }
-        lock(&self.running).remove(&feed.name);
+        lock(&self.running).remove(&feed.key());
     }
 
     async fn remove_when_unused(&self, feed: &Arc<Feed>) {
@@ -125,7 +147,7 @@ impl Feeds {
             sleep(LINGER).await;
             let mut running = lock(&self.running);
             if feed.snapshot.receiver_count() == 0 && lock(&feed.used_at).elapsed() >= LINGER {
-                running.remove(&feed.name);
+                running.remove(&feed.key());
                 return;
             }
             lock(&feed.samples).retain(|_, sample| sample.requested_at.elapsed() < LINGER);
@@ -135,7 +157,9 @@ impl Feeds {
 
 pub(super) struct Feed {
     pub name: String,
-    pub client: Client,
+    /// Empty for the viewer's default.
+    pub tenant: String,
+    client: Client,
     pub snapshot: watch::Sender<Snapshot>,
     started_at: Instant,
     used_at: Mutex<Instant>,
@@ -150,13 +174,20 @@ struct Sample {
 }
 
 impl Feed {
+    fn key(&self) -> (String, String) {
+        (self.name.clone(), self.tenant.clone())
+    }
+
     /// The snapshot, after a short wait if the feed has only just started.
     pub async fn loaded(&self) -> Snapshot {
         let mut changes = self.snapshot.subscribe();
         let is_loaded = |it: &Snapshot| {
-            it.is_denied
-                || it.disconnected.is_some()
-                || (it.status.is_some() && it.cluster.is_some() && !it.nodes.is_empty())
+            let is_complete = if it.identity.is_administrator {
+                it.cluster.is_some() && !it.nodes.is_empty()
+            } else {
+                it.confirmed_at_ms.is_some() || it.unconfirmed.is_some()
+            };
+            it.denial.is_some() || it.disconnected.is_some() || (it.has_data() && is_complete)
         };
         let _ = tokio::time::timeout_at(self.started_at + POLL_INTERVAL, changes.wait_for(is_loaded)).await;
         self.snapshot.borrow().clone()
@@ -199,15 +230,19 @@ impl Feed {
         }
     }
 
-    /// Returns when the credentials are refused.
+    fn deny(&self, denial: Denial) {
+        self.snapshot.send_replace(Snapshot { denial: Some(denial), ..Snapshot::default() });
+    }
+
+    /// Returns when the credentials or the tenant are refused.
     async fn follow_status(&self) {
         loop {
             let Err(error) = self.read_status().await;
-            if matches!(error.code(), Code::Unauthenticated | Code::PermissionDenied) {
-                self.snapshot.send_replace(Snapshot { is_denied: true, ..Snapshot::default() });
-                return;
-            }
             let reason = match error.code() {
+                Code::Unauthenticated => return self.deny(Denial::Credentials),
+                Code::PermissionDenied | Code::NotFound | Code::InvalidArgument => {
+                    return self.deny(Denial::Tenant(error.message().to_owned()));
+                }
                 Code::Unavailable | Code::DeadlineExceeded | Code::ResourceExhausted => error.message(),
                 _ => "the connection to the server was lost",
             };
@@ -257,22 +292,59 @@ impl Feed {
         }
     }
 
-    /// The linearizable read doubles as the check that the answering server is up to date.
+    async fn poll_identity(&self) {
+        loop {
+            let identity = match self.client.read::<v1::WhoAmIReply>("Tenants/WhoAmI", ()).await {
+                Ok(reply) => Identity::from(reply),
+                // Version 0.1 denies a service that it does not know.
+                Err(error) if matches!(error.code(), Code::Unimplemented | Code::PermissionDenied) => {
+                    Identity::without_tenants()
+                }
+                Err(_) => {
+                    sleep(RETRY_INTERVAL).await;
+                    continue;
+                }
+            };
+            if *self.snapshot.borrow().identity != identity {
+                self.snapshot.send_modify(|it| it.identity = Arc::new(identity));
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// A member may not read nodes, and each attempt would add a refusal to the audit log.
+    async fn poll_as_role(&self) {
+        let _ = self.snapshot.subscribe().wait_for(Snapshot::has_identity).await;
+        let identity = self.snapshot.borrow().identity.clone();
+        if identity.is_administrator {
+            tokio::join!(self.poll_nodes(), self.poll_cluster());
+            return;
+        }
+        loop {
+            self.read_confirmed("Tenants/List", encode(())).await;
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// A linearizable read, which doubles as the check that the answering server is up to date.
+    async fn read_confirmed(&self, method: &str, request: Bytes) -> Option<Bytes> {
+        let reply = self.client.unary(method, request, false, 2 * READ_TIMEOUT).await;
+        self.snapshot.send_modify(|it| match &reply {
+            Ok(_) => (it.confirmed_at_ms, it.unconfirmed) = (Some(clock::now().unix_ms), None),
+            // The further sentences are advice for the CLI.
+            Err(error) => it.unconfirmed = error.message().split(". ").next().map(str::to_owned),
+        });
+        reply.ok()
+    }
+
     async fn poll_nodes(&self) {
         loop {
-            let request = encode(v1::ListNodesRequest { stale: false });
-            let reply = match self.client.unary("Nodes/List", request, false, 2 * READ_TIMEOUT).await {
-                Ok(reply) => {
-                    let now = Some(clock::now().unix_ms);
-                    self.snapshot.send_modify(|it| (it.confirmed_at_ms, it.unconfirmed) = (now, None));
-                    decode::<v1::ListNodesReply>(reply)
-                }
-                Err(error) => {
-                    // The further sentences are advice for the CLI.
-                    let reason = error.message().split(". ").next().map(str::to_owned);
-                    self.snapshot.send_modify(|it| it.unconfirmed = reason);
-                    self.client.read("Nodes/List", v1::ListNodesRequest { stale: true }).await
-                }
+            let reply = match self
+                .read_confirmed("Nodes/List", encode(v1::ListNodesRequest { stale: false }))
+                .await
+            {
+                Some(reply) => decode::<v1::ListNodesReply>(reply),
+                None => self.client.read("Nodes/List", v1::ListNodesRequest { stale: true }).await,
             };
             if let Ok(reply) = reply {
                 self.snapshot.send_modify(|it| {

@@ -1,15 +1,20 @@
 //! The HTML document around a page, and the login page.
 
 use super::pages::{Context, Page};
+use super::{scope, widgets};
+use crate::proto::v1::TenantRole;
 use maud::{DOCTYPE, Markup, html};
+use std::collections::BTreeSet;
 
-const NAVIGATION: [(&str, &str); 6] = [
+const NAVIGATION: [(&str, &str); 8] = [
     ("", "Overview"),
     ("apps", "Apps"),
     ("nodes", "Nodes"),
     ("alerts", "Alerts"),
     ("activity", "Activity"),
     ("access", "Access"),
+    ("tenants", "Tenants"),
+    ("audit", "Audit"),
 ];
 
 /// Identifies the content of a part.
@@ -17,34 +22,69 @@ pub(super) fn hash(part: &Markup) -> String {
     hex::encode(&blake3::hash(part.0.as_bytes()).as_bytes()[..6])
 }
 
-pub(super) fn document(context: &Context, page: &Page) -> Markup {
+pub(super) fn document(context: &Context, page: &Page, tenants: &BTreeSet<String>) -> Markup {
+    let (identity, scope) = (context.identity(), context.scope());
     let current = match context.path.split('/').next().unwrap_or_default() {
         "new" | "tasks" => "apps",
         "zones" => "nodes",
         section => section,
     };
+    let sections = NAVIGATION.into_iter().filter(|(path, _)| match *path {
+        "nodes" => identity.is_administrator,
+        "audit" => identity.has_in_whole_tenant(TenantRole::Owner),
+        _ => true,
+    });
+    let name = if identity.grants.is_empty() { &context.feed.name } else { &identity.name };
+    let is_read_only = context.snapshot.has_data() && !identity.has(TenantRole::Deployer);
     let body = html! {
         a class="skip" href="#main" { "Skip to content" }
         header class="top" {
             (brand())
+            (switcher(&identity.tenant, tenants))
             nav aria-label="Main" {
-                @for (path, label) in NAVIGATION {
-                    a href={ "/ui/" (path) } aria-current=[(path == current).then_some("page")] { (label) }
+                @for (path, label) in sections {
+                    a href={ (scope.base()) "/" (path) } aria-current=[(path == current).then_some("page")] { (label) }
                 }
             }
             span id="connection" role="status" {}
             form method="post" action="/ui/logout" {
-                span class="dim" { (context.feed.name) }
+                span class="dim" { (name) }
                 button class="quiet" { "Log out" }
             }
         }
-        main id="main" tabindex="-1" data-live {
+        main id="main" tabindex="-1" data-live data-base=(scope.base()) data-read-only[is_read_only] {
             @for part in &page.parts { div class="part" data-hash=(hash(part)) { (part) } }
         }
         dialog id="dialog" aria-labelledby="dialog-title" {}
         div id="toast" role="status" {}
     };
     shell(&page.title, body)
+}
+
+/// Shows nothing to those who have only the default tenant.
+fn switcher(open: &str, tenants: &BTreeSet<String>) -> Markup {
+    html! {
+        @if tenants.len() > 1 {
+            select id="tenant" aria-label="Tenant" autocomplete="off" {
+                @for name in tenants { option value=(scope::url(name, "")) selected[name == open] { (name) } }
+            }
+        } @else if open != "default" {
+            span id="tenant" { (open) }
+        }
+    }
+}
+
+/// The page for a tenant that the viewer cannot open.
+pub(super) fn denied(reason: &str) -> Markup {
+    let body = html! {
+        main class="login" {
+            (brand())
+            h1 { "No access" }
+            p { (widgets::prose(reason)) }
+            p { a href="/ui" { "Go to the overview" } }
+        }
+    };
+    shell("No access", body)
 }
 
 pub(super) fn login(is_loopback: bool, notice: &str) -> Markup {

@@ -73,7 +73,7 @@ async fn update(
     loop {
         changes.mark_unchanged();
         context.refresh();
-        if context.snapshot.is_denied || dashboard.viewer(request).is_none() {
+        if context.snapshot.denial.is_some() || dashboard.viewer(request).is_none() {
             return events.send("logout", Value::Null).await;
         }
         let parts = pages::render(&context).await.parts;

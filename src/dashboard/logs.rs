@@ -61,7 +61,7 @@ async fn send_app(
         ..Default::default()
     };
     let mut batches =
-        context.feed.client.stream("Instances/Logs", encode(request)).await?.ready_chunks(BATCH_LINES_MAX);
+        context.client.stream("Instances/Logs", encode(request)).await?.ready_chunks(BATCH_LINES_MAX);
     events.send("log-start", Value::Null).await;
     while let Some(batch) = batches.next().await {
         let (mut lines, mut result) = (Vec::new(), Ok(()));
@@ -93,7 +93,7 @@ async fn send_task(
     follow: bool,
 ) -> Result<(), Status> {
     let request = v1::TaskRequest { id: id.to_owned(), follow, ..Default::default() };
-    let mut chunks = context.feed.client.stream("Tasks/Logs", encode(request)).await?;
+    let mut chunks = context.client.stream("Tasks/Logs", encode(request)).await?;
     events.send("log-start", Value::Null).await;
     let (mut pending, mut number) = (Vec::new(), 0);
     loop {

@@ -36,7 +36,7 @@ impl Sessions for LoopbackSessions {
         Some(self.port)
     }
 
-    async fn log_in(&self, secret: &str, _host: &str) -> Result<String, String> {
+    async fn log_in(&self, _request: &Parts, secret: &str, _host: &str) -> Result<String, String> {
         if !self.codes.take(secret) {
             return Err("this login link was already used or has expired".to_owned());
         }

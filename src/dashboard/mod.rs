@@ -14,11 +14,13 @@ mod chart;
 mod client;
 mod feed;
 mod http;
+mod identity;
 mod layout;
 mod live;
 mod logs;
 mod loopback;
 mod pages;
+mod scope;
 mod states;
 mod widgets;
 
@@ -29,7 +31,8 @@ use crate::proto::raw::RawClient;
 use crate::proto::v1;
 use ::http::request::Parts;
 use ::http::{Method, Response, StatusCode};
-use feed::Feeds;
+use client::Client;
+use feed::{Denial, Feeds};
 use futures_util::future::BoxFuture;
 use serde_json::json;
 use std::sync::Arc;
@@ -42,7 +45,7 @@ pub(crate) const SESSION_LIFETIME: Duration = Duration::from_hours(12);
 
 /// The user of a session.
 pub(crate) struct Viewer {
-    /// Identifies the credentials. Viewers of the same name share what was read with them.
+    /// Identifies the credentials. Viewers of the same name share what was read with them in a tenant.
     pub name: String,
     pub client: RawClient,
 }
@@ -53,13 +56,14 @@ pub(crate) trait Sessions: Send + Sync {
     /// The port, if the dashboard is served over plain HTTP on loopback.
     fn loopback_port(&self) -> Option<u16>;
     /// Exchanges a login code or a token for the value of the cookie. The error is for the user.
-    async fn log_in(&self, secret: &str, host: &str) -> Result<String, String>;
+    async fn log_in(&self, request: &Parts, secret: &str, host: &str) -> Result<String, String>;
     fn viewer(&self, request: &Parts, cookie: &str, host: &str) -> Option<Viewer>;
     fn log_out(&self, cookie: &str);
 }
 
 /// A Git repository to deploy from. Empty fields take their defaults.
 pub(crate) struct Repository {
+    pub tenant: String,
     pub url: String,
     pub reference: String,
     pub app: String,
@@ -95,7 +99,9 @@ impl Dashboard {
             return http::error(status, message);
         }
         let Some(path) = request.uri.path().strip_prefix(PREFIX) else { return http::redirect(PREFIX) };
-        let path = path.trim_matches('/').to_owned();
+        let Some((tenant, path)) = scope::split(path.trim_matches('/')) else {
+            return http::html(StatusCode::NOT_FOUND, layout::denied("The URL has an invalid tenant name."));
+        };
         if let Some(name) = path.strip_prefix("assets/") {
             return http::asset(name, &request);
         }
@@ -115,23 +121,34 @@ impl Dashboard {
         let Some(viewer) = self.viewer(&request) else {
             return self.login_page(StatusCode::UNAUTHORIZED, "");
         };
-        let feed = self.feeds.of(viewer);
-        if feed.loaded().await.is_denied {
-            return self
-                .login_page(StatusCode::UNAUTHORIZED, "Your credentials were revoked or have expired.");
+        // Changes use this request's client, not the feed's, so that the audit log has its address.
+        let client = Client(viewer.client.with_tenant(tenant));
+        let feed = self.feeds.of(viewer.name, tenant, &client);
+        match feed.loaded().await.denial {
+            Some(Denial::Credentials) => {
+                return self
+                    .login_page(StatusCode::UNAUTHORIZED, "Your credentials were revoked or have expired.");
+            }
+            Some(Denial::Tenant(reason)) if path.starts_with("do/") => {
+                return http::error(StatusCode::FORBIDDEN, &reason);
+            }
+            Some(Denial::Tenant(reason)) => {
+                return http::html(StatusCode::FORBIDDEN, layout::denied(&reason));
+            }
+            None => {}
         }
         if is_post && let Err((status, message)) = fields.read_form(body, http::FORM_BYTES_MAX).await {
             return http::error(status, message);
         }
-        let context = pages::Context::new(feed, path, fields, self.builder.clone());
+        let context = pages::Context::new(feed, client, path.to_owned(), fields, self.builder.clone());
         match context.path.strip_prefix("do/") {
             Some(action) if is_post => actions::perform(action, &context).await,
             Some(action) => actions::ask(action, &context).await,
             None if is_post => http::error(StatusCode::METHOD_NOT_ALLOWED, "method not allowed: use GET"),
             None if !context.field("live").is_empty() => live::respond(self, request, context),
             None => {
-                let page = pages::render(&context).await;
-                http::html(page.status, layout::document(&context, &page))
+                let (page, tenants) = tokio::join!(pages::render(&context), context.tenant_names());
+                http::html(page.status, layout::document(&context, &page, &tenants))
             }
         }
     }
@@ -153,7 +170,7 @@ impl Dashboard {
         if let Err((status, message)) = fields.read_form(body, http::LOGIN_BYTES_MAX).await {
             return http::error(status, message);
         }
-        match self.sessions.log_in(fields.get("code").trim(), http::host(request)).await {
+        match self.sessions.log_in(request, fields.get("code").trim(), http::host(request)).await {
             Ok(session) => {
                 let response = http::json(&json!({"location": PREFIX}));
                 http::with_cookie(response, self.sessions.loopback_port(), Some(&session))

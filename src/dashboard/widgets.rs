@@ -141,12 +141,27 @@ pub(super) fn meter(label: &str, used: u64, capacity: u64) -> Markup {
     html! { span class="meter" { progress max="100" value=(percent) aria-label=(label) {} (percent) "%" } }
 }
 
+/// A command to copy. It gets the page's tenant, unless it names one.
 pub(super) fn command(text: &str) -> Markup {
+    command_line(text, !text.starts_with("nodectl --tenant ") && !text.starts_with("nodectl tenant "))
+}
+
+pub(super) fn verbatim_command(text: &str) -> Markup {
+    command_line(text, false)
+}
+
+fn command_line(text: &str, needs_tenant: bool) -> Markup {
     html! {
         p class="command" {
-            span class="dim" { "CLI" } code { (text) } button type="button" class="quiet" data-copy { "Copy" }
+            span class="dim" { "CLI" } code data-command[needs_tenant] { (text) }
+            button type="button" class="quiet" data-copy { "Copy" }
         }
     }
+}
+
+/// A command beside the title of a section.
+pub(super) fn hint(text: &str) -> Markup {
+    html! { code class="dim" data-command { (text) } }
 }
 
 /// Quotes a word for the shell, so that a copied command does what it shows.

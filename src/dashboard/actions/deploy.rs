@@ -19,7 +19,7 @@ pub(super) async fn plan(context: &Context) -> Result<Outcome, Status> {
     command.extend(env.iter().map(|(name, value)| format!(" -e {}", quote(&format!("{name}={value}")))));
     request.env = env;
     let plan: v1::PlanReply =
-        context.feed.client.write("Apps/Plan", v1::DeployRequest { values: true, ..request.clone() }).await?;
+        context.client.write("Apps/Plan", v1::DeployRequest { values: true, ..request.clone() }).await?;
     let body = html! {
         (describe(&plan))
         input type="hidden" name="request" value=(BASE64URL_NOPAD.encode(&request.encode_to_vec()));
@@ -56,8 +56,9 @@ async fn source(context: &Context) -> Result<(v1::DeployRequest, String), Status
             let build = context.builder.as_ref().ok_or_else(|| {
                 Status::failed_precondition("servers do not clone repositories: use `nodectl dashboard`")
             })?;
+            let tenant = context.feed.tenant.clone();
             let repository =
-                Repository { url: field("url"), reference: field("ref"), app: field("app"), port };
+                Repository { tenant, url: field("url"), reference: field("ref"), app: field("app"), port };
             return Ok((build(repository).await.map_err(Status::invalid_argument)?, command));
         }
         "manifest" => {
@@ -119,7 +120,7 @@ pub(super) async fn deploy(context: &Context) -> Result<Outcome, Status> {
     let request = encoded.and_then(|bytes| v1::DeployRequest::decode(bytes.as_slice()).ok());
     let request = request.ok_or_else(|| Status::invalid_argument("the plan is damaged: create it again"))?;
     let request = v1::DeployRequest { force: is_checked(context, "force"), ..request };
-    Ok(started(context, context.feed.client.write("Apps/Deploy", request).await?).await)
+    Ok(started(context, context.client.write("Apps/Deploy", request).await?).await)
 }
 
 pub(super) async fn roll_back(context: &Context) -> Result<Outcome, Status> {
@@ -129,7 +130,7 @@ pub(super) async fn roll_back(context: &Context) -> Result<Outcome, Status> {
         release: Some(number("the release", context.field("release"))?.into()),
         force: is_checked(context, "force"),
     };
-    Ok(started(context, context.feed.client.write("Apps/Rollback", request).await?).await)
+    Ok(started(context, context.client.write("Apps/Rollback", request).await?).await)
 }
 
 /// Opens the app's page, once the feed has the app.

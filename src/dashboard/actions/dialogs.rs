@@ -1,11 +1,14 @@
 //! The dialog of each action: its effect, its fields and the equivalent command.
 
-use super::{config_key, number, unknown_action};
+use super::{config_key, number, tenants, unknown_action};
 use crate::dashboard::pages::Context;
 use crate::dashboard::widgets::{self, quote};
 use crate::proto::v1;
 use maud::{Markup, html};
 use tonic::Status;
+
+/// The title, the command and the body of a dialog.
+pub(super) type Content = (String, String, Markup);
 
 /// An action that only needs confirming. `{}` stands for the value of `field`.
 struct Confirmation {
@@ -40,6 +43,8 @@ const CONFIRMATIONS: &[Confirmation] = &[
         effect: "Its instances move to other nodes, and it receives no new ones." },
     Confirmation { action: "token-revoke", field: "id", title: "Revoke token {}", command: "token revoke {}",
         effect: "The token and all logins made with it stop working, which may include yours." },
+    Confirmation { action: "key-remove", field: "key", title: "Remove key {}", command: "key rm {}",
+        effect: "The key can no longer push." },
     Confirmation { action: "task-cancel", field: "id", title: "Cancel task {}", command: "task cancel {}",
         effect: "Its container is stopped." },
     Confirmation { action: "uptest-run", field: "target", title: "Run the uptests of {}", command: "uptest {}",
@@ -49,7 +54,7 @@ const CONFIRMATIONS: &[Confirmation] = &[
 ];
 
 /// Their dialogs start with the focus on Cancel.
-const DESTRUCTIVE: [&str; 9] = [
+const DESTRUCTIVE: [&str; 12] = [
     "restart",
     "stop",
     "abort",
@@ -59,6 +64,9 @@ const DESTRUCTIVE: [&str; 9] = [
     "config-unset",
     "token-revoke",
     "task-cancel",
+    "key-remove",
+    "tenant-remove",
+    "user-remove",
 ];
 
 pub(super) async fn render(action: &str, context: &Context) -> Result<Markup, Status> {
@@ -119,6 +127,7 @@ pub(super) async fn render(action: &str, context: &Context) -> Result<Markup, St
             };
             ("Silence the alert".to_owned(), format!("alert silence {}", quote(context.field("id"))), body)
         }
+        _ if tenants::ACTIONS.contains(&action) => tenants::ask(action, context).await?,
         _ => {
             let known = CONFIRMATIONS.iter().find(|it| it.action == action).ok_or_else(unknown_action)?;
             let subject = context.field(known.field);
@@ -170,7 +179,7 @@ fn name_field(name: &str) -> Markup {
     }
 }
 
-fn scale(context: &Context) -> Result<(String, String, Markup), Status> {
+fn scale(context: &Context) -> Result<Content, Status> {
     let app = context.field("app");
     let status = context.app(app).ok_or_else(|| Status::not_found(format!("there is no app {app}")))?;
     let counts: Vec<_> = status.processes.iter().map(|it| format!("{}={}", it.process, it.wanted)).collect();
@@ -187,7 +196,7 @@ fn scale(context: &Context) -> Result<(String, String, Markup), Status> {
     Ok((format!("Scale {app}"), format!("scale {} -a {app}", counts.join(" ")), body))
 }
 
-async fn rollback(context: &Context) -> Result<(String, String, Markup), Status> {
+async fn rollback(context: &Context) -> Result<Content, Status> {
     let (app, release) = (context.field("app"), number("the release", context.field("release"))?);
     let request =
         v1::CompareRequest { app: app.to_owned(), to: release.into(), values: true, ..Default::default() };

@@ -5,6 +5,7 @@
 
 mod deploy;
 mod dialogs;
+mod tenants;
 
 use super::http;
 use super::pages::Context;
@@ -25,11 +26,11 @@ enum Outcome {
 }
 
 pub(super) async fn ask(action: &str, context: &Context) -> Response<Body> {
-    respond(dialogs::render(action, context).await.map(Outcome::Dialog))
+    respond(context, dialogs::render(action, context).await.map(Outcome::Dialog))
 }
 
 pub(super) async fn perform(action: &str, context: &Context) -> Response<Body> {
-    respond(match action {
+    let result = match action {
         "plan" => deploy::plan(context).await,
         "deploy" => deploy::deploy(context).await,
         "rollback" => deploy::roll_back(context).await,
@@ -38,16 +39,19 @@ pub(super) async fn perform(action: &str, context: &Context) -> Response<Body> {
         "config-set" | "config-unset" => change_config(context, action == "config-set").await,
         "secret-set" => set_secret(context).await,
         "cordon" | "uncordon" | "drain" => set_node_mode(context, action).await,
+        _ if tenants::ACTIONS.contains(&action) => tenants::perform(action, context).await,
         _ => call(action, context).await.map(Outcome::Done),
-    })
+    };
+    respond(context, result)
 }
 
-fn respond(result: Result<Outcome, Status>) -> Response<Body> {
+fn respond(context: &Context, result: Result<Outcome, Status>) -> Response<Body> {
+    let scope = context.scope();
     match result {
-        Ok(Outcome::Dialog(html)) => http::json(&json!({"html": html.into_string()})),
+        Ok(Outcome::Dialog(html)) => http::json(&json!({"html": scope.apply(html).into_string()})),
         Ok(Outcome::Done(message)) => http::json(&json!({"message": message})),
         Ok(Outcome::Moved(message, location)) => {
-            http::json(&json!({"message": message, "location": location}))
+            http::json(&json!({"message": message, "location": scope.location(&location)}))
         }
         Err(error) => {
             let status = match error.code() {
@@ -69,7 +73,7 @@ fn unknown_action() -> Status {
 
 /// The actions that are one call with the fields as they are. Returns the message for the user.
 async fn call(action: &str, context: &Context) -> Result<String, Status> {
-    let (client, field) = (&context.feed.client, |name: &str| context.field(name).to_owned());
+    let (client, field) = (&context.client, |name: &str| context.field(name).to_owned());
     let (method, done) = match action {
         "stop" => ("Apps/Stop", "Stopping"),
         "start" => ("Apps/Start", "Starting"),
@@ -87,6 +91,10 @@ async fn call(action: &str, context: &Context) -> Result<String, Status> {
         "token-revoke" => {
             client.write::<()>("Tokens/Revoke", v1::RevokeTokenRequest { id: field("id") }).await?;
             return Ok("Revoked the token.".to_owned());
+        }
+        "key-remove" => {
+            client.write::<()>("SshKeys/Remove", v1::RemoveSshKeysRequest { key: field("key") }).await?;
+            return Ok("Removed the key.".to_owned());
         }
         "task-cancel" => {
             client
@@ -161,10 +169,7 @@ async fn scale(context: &Context) -> Result<Outcome, Status> {
         waits: is_checked(context, "waits"),
         ..Default::default()
     };
-    Ok(Outcome::Done(report(
-        context.feed.client.write("Apps/Scale", request).await?,
-        format!("Scaling {app}."),
-    )))
+    Ok(Outcome::Done(report(context.client.write("Apps/Scale", request).await?, format!("Scaling {app}."))))
 }
 
 async fn remove(context: &Context) -> Result<Outcome, Status> {
@@ -174,7 +179,7 @@ async fn remove(context: &Context) -> Result<Outcome, Status> {
     }
     let request =
         v1::AppRequest { app: app.to_owned(), volumes: is_checked(context, "volumes"), ..Default::default() };
-    context.feed.client.write::<()>("Apps/Remove", request).await?;
+    context.client.write::<()>("Apps/Remove", request).await?;
     Ok(Outcome::Moved(format!("Removing {app}."), widgets::url("apps", &[])))
 }
 
@@ -198,7 +203,7 @@ async fn change_config(context: &Context, is_set: bool) -> Result<Outcome, Statu
     } else {
         request.unset.push(name.clone());
     }
-    let reply: v1::ChangeConfigReply = context.feed.client.write("Config/Change", request).await?;
+    let reply: v1::ChangeConfigReply = context.client.write("Config/Change", request).await?;
     let headline = if reply.changed { format!("Changed {name}.") } else { format!("{name} is unchanged.") };
     Ok(Outcome::Done([vec![headline], rolled(&reply.apps), reply.notes].concat().join("\n")))
 }
@@ -209,7 +214,7 @@ async fn set_secret(context: &Context) -> Result<Outcome, Status> {
     let value = value.strip_suffix('\n').unwrap_or(value).as_bytes().to_vec();
     let request =
         v1::SetSecretRequest { tenant: String::new(), name: name.to_owned(), value, roll: roll(context) };
-    let reply: v1::SetSecretReply = context.feed.client.write("Secrets/Set", request).await?;
+    let reply: v1::SetSecretReply = context.client.write("Secrets/Set", request).await?;
     let headline = format!("Secret {name} is at version {}.", reply.version);
     Ok(Outcome::Done([vec![headline], rolled(&reply.apps)].concat().join("\n")))
 }
@@ -231,6 +236,6 @@ async fn set_node_mode(context: &Context, action: &str) -> Result<Outcome, Statu
         _ => (Some(false), Some(false), "Uncordoned"),
     };
     let request = v1::SetNodeModeRequest { node: node.to_owned(), cordoned, draining, ..Default::default() };
-    let reply: v1::SetNodeModeReply = context.feed.client.write("Nodes/SetMode", request).await?;
+    let reply: v1::SetNodeModeReply = context.client.write("Nodes/SetMode", request).await?;
     Ok(Outcome::Done([vec![format!("{done} {node}.")], reply.staying].concat().join("\n")))
 }

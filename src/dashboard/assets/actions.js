@@ -18,7 +18,7 @@ async function request(url, options) {
 function open(html) {
   dialog.replaceChildren(parse(html));
   if (!dialog.open) dialog.showModal();
-  const first = ["[data-focus]", "input:not([type=hidden], [type=checkbox], [readonly]), textarea", "[type=submit]"];
+  const first = ["[data-focus]", "input:not([type=hidden], [type=checkbox], [readonly]), textarea, select", "[type=submit]"];
   first.map((selector) => dialog.querySelector(selector)).find(Boolean).focus({ preventScroll: true });
 }
 
@@ -72,10 +72,11 @@ document.addEventListener("click", async ({ target }) => {
   else toast(reply.error);
 });
 
-// Keeps the scale dialog's command in step with its counts.
+// Keeps the dialog's command in step with its counts or its role, which is the last word.
 dialog?.addEventListener("input", ({ target }) => {
-  if (!target.name.startsWith("count.")) return;
   const command = dialog.querySelector(".command code");
+  if (target.name === "role") command.textContent = command.textContent.replace(/\S+$/, target.value);
+  if (!target.name.startsWith("count.")) return;
   const prefix = `${target.name.slice("count.".length)}=`;
   const words = command.textContent.split(" ");
   command.textContent = words.map((word) => (word.startsWith(prefix) ? prefix + target.value : word)).join(" ");

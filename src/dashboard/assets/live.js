@@ -51,7 +51,7 @@ async function read(mode, signal) {
   let timer = setTimeout(() => silence.abort(), SILENCE_MS);
   try {
     const response = await fetch(url, { signal: AbortSignal.any([signal, silence.signal]) });
-    if (response.status === 401) return handle("logout");
+    if (response.status === 401 || response.status === 403) return handle("logout");
     if (!response.ok) throw new Error(response.statusText);
     const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
     for (let rest = ""; ; ) {

@@ -1,4 +1,4 @@
-// The entry point: login, the filter box, ages and keyboard shortcuts.
+// The entry point: login, the tenant switcher, the filter box, ages and keyboard shortcuts.
 
 import { submit, toast } from "./actions.js";
 import { connect } from "./live.js";
@@ -6,6 +6,7 @@ import { search } from "./logs.js";
 import { showAges } from "./patch.js";
 
 const login = document.getElementById("login");
+const main = document.querySelector("main[data-live]");
 
 // The code leaves the address bar and the history before it is used.
 function useCode() {
@@ -18,12 +19,16 @@ function useCode() {
 if (login) {
   useCode();
   addEventListener("hashchange", useCode);
-} else {
+} else if (main) {
   connect();
   showAges(document);
   setInterval(() => document.hidden || showAges(document), 1000);
   document.addEventListener("visibilitychange", connect);
 }
+
+document.addEventListener("change", ({ target }) => {
+  if (target.id === "tenant") location.assign(target.value);
+});
 
 let typing;
 document.addEventListener("input", ({ target }) => {
@@ -48,7 +53,7 @@ document.addEventListener("keydown", (event) => {
 });
 
 document.addEventListener("click", async ({ target }) => {
-  if (target.matches(".marks > i")) location.href = `/ui/apps/${target.title.split(" ")[0]}`;
+  if (target.matches(".marks > i")) location.href = `${main.dataset.base}/apps/${target.title.split(" ")[0]}`;
   // Leaving the page would discard a build's plan.
   if (target.matches("[data-new-tab] a")) target.target = "_blank";
   if (target.matches("[data-copy]")) {

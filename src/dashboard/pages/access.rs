@@ -1,46 +1,115 @@
-//! Tokens with their logins, SSH keys, and the names of secrets.
+//! Users, tokens, SSH keys, and the names of secrets.
 
 use super::{Context, Page, config};
-use crate::dashboard::widgets::{self, section};
-use crate::proto::v1;
+use crate::dashboard::identity;
+use crate::dashboard::widgets::{self, button, hint, section};
+use crate::proto::v1::{self, TenantRole, TokenKind};
 use maud::{Markup, html};
 
 pub(super) async fn render(context: &Context) -> Page {
-    let tokens = match context.read::<v1::ListTokensReply>("Tokens/List", v1::ListTokensRequest {}).await {
-        Ok(reply) => tokens(&reply.tokens),
+    let identity = context.identity();
+    let grant = identity.grants.iter().find(|grant| grant.tenant == identity.tenant);
+    let role = html! { span { "Your role: " (identity::describe(grant)) } };
+    if !identity.has_in_whole_tenant(TenantRole::Owner) {
+        let note =
+            html! { p class="empty" { "Only the tenant's owners see its users, tokens and SSH keys." } };
+        let parts = vec![widgets::heading("Access", role, html! {}), note, config::secrets(context).await];
+        return Page::new("Access", "nodectl secret ls", parts);
+    }
+    let users = match context
+        .read::<v1::ListUsersReply>("Tenants/ListUsers", v1::ListUsersRequest::default())
+        .await
+    {
+        Ok(reply) => users(context, &reply.users),
         Err(error) => widgets::unavailable(&error),
     };
-    let keys = match context.read::<v1::SshKeyList>("SshKeys/List", v1::ListSshKeysRequest {}).await {
-        Ok(reply) => {
-            let mut rows = reply
-                .keys
-                .iter()
-                .map(|key| html! { tr { td { (key.name) } td { code { (key.fingerprint) } } } });
-            widgets::table(&["Name", "Fingerprint"], "No keys may push.", &mut rows)
-        }
+    let tokens = match context.read::<v1::ListTokensReply>("Tokens/List", ()).await {
+        Ok(reply) => tokens(context, reply.tokens),
+        Err(error) => widgets::unavailable(&error),
+    };
+    let keys = match context.read::<v1::SshKeyList>("SshKeys/List", ()).await {
+        Ok(reply) => keys(context, reply.keys),
         Err(error) => widgets::unavailable(&error),
     };
     let parts = vec![
-        widgets::heading("Access", html! {}, html! {}),
-        section("Tokens", html! { code class="dim" { "nodectl token create" } }, tokens),
-        section("SSH keys", html! { code class="dim" { "nodectl key add" } }, keys),
+        widgets::heading(
+            "Access",
+            role,
+            widgets::filter("Filter users, tokens and keys", context.field("q")),
+        ),
+        section("Users", button("Invite", "invite", &[]), users),
+        section("Tokens", hint("nodectl token create"), tokens),
+        section("SSH keys", hint("nodectl key add"), keys),
         config::secrets(context).await,
     ];
-    Page::new("Access", "nodectl token ls", parts)
+    Page::new("Access", "nodectl user ls", parts)
 }
 
-fn tokens(views: &[v1::TokenView]) -> Markup {
-    let mut rows = views.iter().map(|view| {
-        let token = view.token.clone().unwrap_or_default();
-        let logins: Vec<&str> = view.operators.iter().map(|operator| operator.name.as_str()).collect();
+/// One row for each role of a user.
+fn users(context: &Context, users: &[v1::UserView]) -> Markup {
+    let mut roles: Vec<(&v1::UserView, Option<&v1::Grant>)> = Vec::new();
+    for user in users {
+        roles.extend(user.is_administrator.then_some((user, None)));
+        roles.extend(user.grants.iter().map(|grant| (user, Some(grant))));
+    }
+    roles.retain(|(user, grant)| {
+        context.matches(&|| format!("{} {} {}", user.name, user.id, identity::describe(*grant)))
+    });
+    let mut rows = roles.into_iter().map(|(user, grant)| {
+        let tenant = grant.map_or("", |grant| grant.tenant.as_str());
+        let role = grant.map_or("", |grant| identity::role_name(grant.role()));
+        let of_user =
+            [("id", user.id.as_str()), ("name", user.name.as_str()), ("tenant", tenant), ("role", role)];
+        html! { tr id={ "user-" (user.id) "-" (tenant) } {
+            td { (user.name) }
+            td { code { (format!("{:.8}", user.id)) } }
+            td { (identity::describe(grant)) }
+            td { (widgets::time(user.created_at_ms)) }
+            td class="end" {
+                @if grant.is_some() { (button("Change role", "user-role", &of_user)) }
+                (button("Remove", "user-remove", &of_user))
+            }
+        } }
+    });
+    widgets::table(&["User", "ID", "Role", "First login", ""], "No users.", &mut rows)
+}
+
+fn tokens(context: &Context, views: Vec<v1::TokenView>) -> Markup {
+    let with_logins = views.into_iter().map(|view| {
+        let logins: Vec<String> = view.operators.into_iter().map(|operator| operator.name).collect();
+        (view.token.unwrap_or_default(), logins.join(", "))
+    });
+    let mut tokens: Vec<_> = with_logins.collect();
+    tokens.retain(|(token, logins)| context.matches(&|| format!("{} {} {logins}", token.id, access(token))));
+    let mut rows = tokens.iter().map(|(token, logins)| {
         html! { tr id={ "token-" (token.id) } {
             td { code { (token.id) } }
             td { (token.kind().as_str_name().trim_start_matches("TOKEN_KIND_").to_lowercase()) }
+            td { (access(token)) }
             td { (widgets::time(token.created_at_ms)) " by " (token.created_by) }
             td { @if let Some(at) = token.expires_at_ms { (widgets::time(at)) } @else { "never" } }
-            td class="wrap" { (logins.join(", ")) }
-            td class="end" { (widgets::button("Revoke", "token-revoke", &[("id", token.id.as_str())])) }
+            td class="wrap" { (logins) }
+            td class="end" { (button("Revoke", "token-revoke", &[("id", token.id.as_str())])) }
         } }
     });
-    widgets::table(&["Token", "Kind", "Created", "Expires", "Logins", ""], "No tokens.", &mut rows)
+    widgets::table(&["Token", "Kind", "Role", "Created", "Expires", "Logins", ""], "No tokens.", &mut rows)
+}
+
+fn access(token: &v1::Token) -> String {
+    if token.grant.is_none() && token.kind() != TokenKind::Operator {
+        return "whole cluster".to_owned();
+    }
+    identity::describe(token.grant.as_ref())
+}
+
+fn keys(context: &Context, mut keys: Vec<v1::SshKey>) -> Markup {
+    keys.retain(|key| context.matches(&|| format!("{} {}", key.name, key.fingerprint)));
+    let mut rows = keys.iter().map(|key| {
+        html! { tr {
+            td { (key.name) }
+            td { code { (key.fingerprint) } }
+            td class="end" { (button("Remove", "key-remove", &[("key", key.fingerprint.as_str())])) }
+        } }
+    });
+    widgets::table(&["Name", "Fingerprint", ""], "No keys may push.", &mut rows)
 }

@@ -34,15 +34,19 @@ pub(super) async fn render(context: &Context) -> Page {
         Ok(reply) => (alerts(context, &reply.alerts), silences(&reply.silences)),
         Err(error) => (widgets::unavailable(&error), widgets::unavailable(&error)),
     };
-    let receivers =
-        context.read::<v1::AlertReceiverList>("Alerts/ListReceivers", v1::ListAlertReceiversRequest {}).await;
-    let receivers = receivers
-        .map_or_else(|error| widgets::unavailable(&error), |reply| self::receivers(&reply.receivers));
+    let receivers = if context.identity().is_administrator {
+        let reply = context.read::<v1::AlertReceiverList>("Alerts/ListReceivers", ()).await;
+        let body =
+            reply.map_or_else(|error| widgets::unavailable(&error), |reply| receivers(&reply.receivers));
+        section("Receivers", html! {}, body)
+    } else {
+        html! {}
+    };
     let parts = vec![
         widgets::heading("Alerts", html! {}, widgets::filter("Filter alerts", context.field("q"))),
         alerts,
         section("Silences", html! {}, silences),
-        section("Receivers", html! {}, receivers),
+        receivers,
     ];
     Page::new("Alerts", "nodectl alert ls --all", parts)
 }

@@ -97,7 +97,7 @@ pub(super) async fn why(context: &Context, target: &str) -> Markup {
         Ok(reply) => widgets::list(&reply.lines),
         Err(error) => widgets::unavailable(&error),
     };
-    section("Why", html! { code class="dim" { "nodectl why " (widgets::quote(target)) } }, body)
+    section("Why", widgets::hint(&format!("nodectl why {}", widgets::quote(target))), body)
 }
 
 fn logs(context: &Context, target: &str) -> Vec<Markup> {

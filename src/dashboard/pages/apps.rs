@@ -45,6 +45,6 @@ pub(super) fn first_app() -> Markup {
     html! { div class="blank" {
         h2 { "No apps yet" }
         p { "Deploy one from " a href="/ui/new" { "an image" } ", " a href="/ui/new?from=repository" { "a repository" }
-            " or " a href="/ui/new?from=manifest" { "a manifest" } ", or run " code { "nodectl deploy" } " in its directory." }
+            " or " a href="/ui/new?from=manifest" { "a manifest" } ", or run " code data-command { "nodectl deploy" } " in its directory." }
     } }
 }

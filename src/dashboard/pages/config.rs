@@ -1,4 +1,4 @@
-//! An app's variables with their origins, and the names of the cluster's secrets.
+//! An app's variables with their origins, and the names of the tenant's secrets.
 
 use super::Context;
 use crate::dashboard::states::Tone;
@@ -59,5 +59,5 @@ pub(super) async fn secrets(context: &Context) -> Markup {
             }
             Err(error) => widgets::unavailable(&error),
         };
-    section("Cluster secrets", button("Set secret", "secret-set", &[]), body)
+    section("Secrets", button("Set secret", "secret-set", &[]), body)
 }

@@ -5,6 +5,7 @@ mod activity;
 mod alerts;
 mod app;
 mod apps;
+mod audit;
 mod config;
 mod jobs;
 mod new_app;
@@ -14,20 +15,23 @@ mod releases;
 mod rollout;
 mod routes;
 mod tasks;
+mod tenants;
 mod topology;
 mod uptests;
 mod usage;
 
-use super::client::{decode, encode};
+use super::client::{Client, decode, encode};
 use super::feed::{Feed, Snapshot};
 use super::http::Fields;
+use super::identity::Identity;
+use super::scope::Scope;
 use super::states::{self, Tone};
 use super::{Builder, widgets};
-use crate::proto::v1;
+use crate::proto::v1::{self, TenantRole};
 use http::StatusCode;
 use maud::{Markup, html};
 use prost::Message;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tonic::Status;
 
@@ -35,8 +39,9 @@ use tonic::Status;
 #[derive(Clone)]
 pub(super) struct Context {
     pub feed: Arc<Feed>,
+    pub client: Client,
     pub snapshot: Snapshot,
-    /// Below `/ui/`.
+    /// Below `/ui/` and the tenant.
     pub path: String,
     pub fields: Fields,
     pub builder: Option<Builder>,
@@ -58,16 +63,24 @@ impl Page {
     }
 
     fn not_found(message: &str) -> Self {
+        Self::error(StatusCode::NOT_FOUND, "Not found", message)
+    }
+
+    fn forbidden(message: &str) -> Self {
+        Self::error(StatusCode::FORBIDDEN, "No access", message)
+    }
+
+    fn error(status: StatusCode, title: &str, message: &str) -> Self {
         let body = html! {
-            div class="blank" { h1 { "Not found" } p { (message) } p { a href="/ui" { "Go to the overview" } } }
+            div class="blank" { h1 { (title) } p { (message) } p { a href="/ui" { "Go to the overview" } } }
         };
-        Self { title: "Not found".to_owned(), status: StatusCode::NOT_FOUND, parts: vec![body] }
+        Self { title: title.to_owned(), status, parts: vec![body] }
     }
 }
 
 pub(super) async fn render(context: &Context) -> Page {
     let mut page = match context.path.split_once('/').unwrap_or((&context.path, "")) {
-        _ if context.snapshot.status.is_none() => {
+        _ if !context.snapshot.has_data() => {
             let body = html! {
                 div class="blank" {
                     h1 { "Waiting for the cluster" } p { "This page loads when a server answers." }
@@ -80,15 +93,24 @@ pub(super) async fn render(context: &Context) -> Page {
         ("apps", target) => app::render(context, target).await,
         ("new", "") => new_app::render(context).await,
         ("tasks", id) => tasks::render(context, id).await,
+        ("nodes" | "zones", _) if !context.identity().is_administrator => {
+            Page::forbidden("Only cluster administrators see nodes.")
+        }
         ("nodes", "") => nodes::list(context),
         ("nodes", name) => nodes::render(context, name).await,
         ("zones", name) => nodes::zone(context, name).await,
         ("alerts", "") => alerts::render(context).await,
         ("activity", "") => activity::render(context),
         ("access", "") => access::render(context).await,
+        ("tenants", "") => tenants::render(context).await,
+        ("audit", "") if !context.identity().has_in_whole_tenant(TenantRole::Owner) => {
+            Page::forbidden("Only the tenant's owners see its audit log.")
+        }
+        ("audit", "") => audit::render(context).await,
         _ => Page::not_found("There is no such page."),
     };
     page.parts.insert(0, stale_banner(context));
+    page.parts = page.parts.into_iter().map(|part| context.scope().apply(part)).collect();
     page
 }
 
@@ -104,8 +126,15 @@ fn stale_banner(context: &Context) -> Markup {
 }
 
 impl Context {
-    pub fn new(feed: Arc<Feed>, path: String, fields: Fields, builder: Option<Builder>) -> Self {
-        let mut context = Self { feed, snapshot: Snapshot::default(), path, fields, builder, now_ms: 0 };
+    pub fn new(
+        feed: Arc<Feed>,
+        client: Client,
+        path: String,
+        fields: Fields,
+        builder: Option<Builder>,
+    ) -> Self {
+        let mut context =
+            Self { feed, client, snapshot: Snapshot::default(), path, fields, builder, now_ms: 0 };
         context.refresh();
         context
     }
@@ -113,6 +142,32 @@ impl Context {
     pub fn refresh(&mut self) {
         self.snapshot = self.feed.snapshot.borrow().clone();
         self.now_ms = crate::clock::now().unix_ms;
+    }
+
+    pub fn identity(&self) -> &Identity {
+        &self.snapshot.identity
+    }
+
+    pub fn scope(&self) -> Scope<'_> {
+        let is_in_url = !self.feed.tenant.is_empty();
+        Scope { tenant: if is_in_url { &self.feed.tenant } else { &self.identity().tenant }, is_in_url }
+    }
+
+    /// The tenants that the viewer can switch to, in order, including the open one.
+    pub async fn tenant_names(&self) -> BTreeSet<String> {
+        let identity = self.identity();
+        let mut names: BTreeSet<String> = identity.grants.iter().map(|grant| grant.tenant.clone()).collect();
+        if identity.is_administrator {
+            let reply = self.read::<v1::ListTenantsReply>("Tenants/List", ()).await.unwrap_or_default();
+            names.extend(reply.tenants.into_iter().map(|tenant| tenant.name));
+        }
+        names.extend(Some(identity.tenant.clone()).filter(|name| !name.is_empty()));
+        names
+    }
+
+    /// A node's name, as a link for those who may open its page.
+    fn node_link(&self, name: &str) -> Markup {
+        html! { @if self.identity().is_administrator { (widgets::link("nodes", name)) } @else { (name) } }
     }
 
     pub fn field(&self, name: &str) -> &str {
@@ -160,7 +215,7 @@ impl Context {
         if let Some(reason) = self.snapshot.disconnection() {
             return Err(Status::unavailable(reason));
         }
-        self.feed.client.read(method, request).await
+        self.client.read(method, request).await
     }
 
     /// A read that may be slow and may lag by a few seconds. It does not hold up the page.

@@ -14,10 +14,11 @@ pub(super) async fn render(context: &Context) -> Page {
     let (ready, wanted) =
         apps.iter().map(states::counts).fold((0, 0), |sum, it| (sum.0 + it.0, sum.1 + it.1));
     let up = nodes.values().filter(|node| node.status() == v1::NodeStatus::Up).count();
+    let is_administrator = context.identity().is_administrator;
     let facts = html! {
         span { (plural(apps.len(), "app")) }
         span { (ready) " of " (plural(wanted as usize, "instance")) " ready" }
-        span { (up) " of " (plural(nodes.len(), "node")) " up" }
+        @if is_administrator { span { (up) " of " (plural(nodes.len(), "node")) " up" } }
         @if let Some(leader) = context.leader() { span { "leader " (link("nodes", leader)) } }
     };
     let new_app = html! { a class="button primary" href="/ui/new" { "New app" } };
@@ -34,11 +35,13 @@ pub(super) async fn render(context: &Context) -> Page {
         attention(context),
         super::alerts::summary(context, "").await,
         html! { @if apps.is_empty() { (super::apps::first_app()) } },
-        section("Zones", topology::legend(), topology::render(context, instances, true)),
+        html! { @if is_administrator || !apps.is_empty() {
+            (section("Zones", topology::legend(), topology::render(context, instances, is_administrator)))
+        } },
         html! { @if !apps.is_empty() { (section("Apps", html! { a href="/ui/apps" { "All apps" } }, app_table)) } },
         section("Recent events", html! { a href="/ui/activity" { "All activity" } }, events),
     ];
-    Page::new("Overview", "nodectl cluster status", parts)
+    Page::new("Overview", if is_administrator { "nodectl cluster status" } else { "nodectl app ls" }, parts)
 }
 
 fn attention(context: &Context) -> Markup {
@@ -67,11 +70,9 @@ fn attention(context: &Context) -> Markup {
         let is_current = context.snapshot.staleness(context.now_ms).is_none()
             && !context.apps().is_empty()
             && context.nodes().values().all(|node| states::node(node).0 != Tone::Failed);
-        return html! {
-            @if is_current {
-                p class="calm" { (badge((Tone::Ready, "All apps have their instances, and all nodes are up"))) }
-            }
-        };
+        let nodes = if context.identity().is_administrator { ", and all nodes are up" } else { "" };
+        let message = format!("All apps have their instances{nodes}");
+        return html! { @if is_current { p class="calm" { (badge((Tone::Ready, message.as_str()))) } } };
     }
     items.sort_by_key(|(tone, _)| *tone);
     let list = html! {

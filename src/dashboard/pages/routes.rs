@@ -42,8 +42,10 @@ fn rules(routes: &[v1::RouteView]) -> Markup {
 }
 
 async fn certificates(context: &Context, routes: &[v1::RouteView]) -> Markup {
-    let reply =
-        context.read::<v1::CertificateList>("Ingress/ListCertificates", v1::ListCertificatesRequest {}).await;
+    if !context.identity().has_in_whole_tenant(v1::TenantRole::Viewer) {
+        return html! { p class="empty" { "Certificates need a role in the whole tenant." } };
+    }
+    let reply = context.read::<v1::CertificateList>("Ingress/ListCertificates", ()).await;
     let mut certificates = match reply {
         Ok(reply) => reply.certificates,
         Err(error) => return widgets::unavailable(&error),

@@ -44,13 +44,15 @@ pub(super) fn render(context: &Context, instances: Vec<&v1::Instance>, is_cluste
             header {
                 h3 { (states::zone_title(zone)) }
                 span class="dim" { (plural(nodes.iter().map(|node| on(node).len()).sum(), "instance")) }
-                a href={ "/ui/zones/" (zone) } aria-label={ "What if it is lost: zone " (zone) }
-                    { "What if it is lost?" }
+                @if context.identity().is_administrator {
+                    a href={ "/ui/zones/" (zone) } aria-label={ "What if it is lost: zone " (zone) }
+                        { "What if it is lost?" }
+                }
             }
             @for node in nodes.iter().take(NODES_PER_ZONE_MAX) {
                 div class="node" id={ "node-" (node.name) } {
                     div {
-                        (link("nodes", &node.name))
+                        (context.node_link(&node.name))
                         @if states::node(node).0 != Tone::Ready { (badge(states::node(node))) }
                         @if is_cluster { (memory(context, node)) }
                     }
@@ -115,7 +117,7 @@ pub(super) fn instance_table(context: &Context, instances: &[&v1::Instance]) -> 
             td { (link("apps", &states::target(instance))) }
             td { (badge(state)) }
             td { "v" (instance.release) }
-            td { @if let Some(node) = node { (link("nodes", &node.name)) } }
+            td { @if let Some(node) = node { (context.node_link(&node.name)) } }
             td { @if let Some(node) = node { (node.zone) } }
             td { @if let Some(at) = observed.started_at_ms { (widgets::time(at)) } }
             td class="wrap dim" { (states::instance_note(&observed)) }

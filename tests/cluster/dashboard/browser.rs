@@ -58,6 +58,13 @@ impl Browser {
         self.until(&format!("return document.body.innerText.includes({})", json!(text)));
     }
 
+    pub fn text_of(&self, selector: &str) -> String {
+        let request =
+            json!({"script": "return document.querySelector(arguments[0]).textContent", "args": [selector]});
+        let reply = self.curl.post(&format!("{}/execute/sync", self.session), &request.to_string());
+        reply.expect(200, "").json()["value"].as_str().unwrap().to_owned()
+    }
+
     pub fn fill(&self, selector: &str, value: &str) {
         self.until(&format!("$({}).value = {}; return true", json!(selector), json!(value)));
     }

@@ -1,6 +1,7 @@
 //! The dashboard on three nodes: a smoke test in a browser, its security rules, and a lost quorum.
 
 mod browser;
+mod tenants;
 
 use super::harness::{text, wait_for};
 use super::json_api::{Curl, load_image, token};
@@ -11,7 +12,7 @@ use std::process::{Child, ChildStdout, Stdio};
 
 const HTML: &str = "<img src=x id=injected>";
 const SECRET: &str = "hunter2-not-for-browsers";
-const PAGES: [&str; 19] = [
+const PAGES: [&str; 21] = [
     "",
     "apps",
     "new",
@@ -22,6 +23,8 @@ const PAGES: [&str; 19] = [
     "alerts",
     "activity",
     "access",
+    "tenants",
+    "audit",
     "apps/shop",
     "apps/shop/web.1",
     "apps/shop?tab=releases",
@@ -38,20 +41,23 @@ struct Local {
     child: Child,
     urls: std::io::Lines<BufReader<ChildStdout>>,
     token_id: String,
-    _home: tempfile::TempDir,
+    home: tempfile::TempDir,
 }
 
 impl Local {
     fn start(stage: &Stage) -> Local {
-        let (home, (token_id, secret)) =
-            (tempfile::tempdir().unwrap(), token(stage, &["--kind", "operator"]));
+        Local::with_token(stage, token(stage, &["--kind", "operator"]))
+    }
+
+    fn with_token(stage: &Stage, (token_id, secret): (String, String)) -> Local {
+        let home = tempfile::tempdir().unwrap();
         let address = format!("{}:7400", stage.addresses()["node-1"]);
         let login = stage.person(home.path()).args(["login", &address, "--token", &secret]).output().unwrap();
         assert!(login.status.success(), "{}", text(&login.stderr));
         let mut command = stage.person(home.path());
         command.args(["dashboard", "--no-open", "--addr", &format!("https://{address}")]);
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-        Local { urls: BufReader::new(child.stdout.take().unwrap()).lines(), child, token_id, _home: home }
+        Local { urls: BufReader::new(child.stdout.take().unwrap()).lines(), child, token_id, home }
     }
 
     /// An unused login URL. Pressing Enter prints the next one.

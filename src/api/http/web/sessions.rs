@@ -5,10 +5,14 @@
 
 use super::Principal;
 use crate::api::Api;
+use crate::api::auth::{Call, Requirement, Rule};
+use crate::api::listen::Origin;
 use crate::dashboard::{SESSION_LIFETIME, Sessions, Viewer};
 use crate::mesh::Caller;
 use crate::model::cluster::members::Token;
+use http::HeaderMap;
 use http::request::Parts;
+use std::sync::Arc;
 
 pub(super) struct TokenSessions {
     api: Api,
@@ -17,6 +21,27 @@ pub(super) struct TokenSessions {
 impl TokenSessions {
     pub fn new(api: Api) -> Self {
         Self { api }
+    }
+
+    async fn record_login(&self, request: &Parts, token: &Result<Arc<Token>, &str>) {
+        const METHOD: &str = "Dashboard/Login";
+        let origin = Origin::of(&request.extensions);
+        let token = match token {
+            Ok(token) => token.clone(),
+            Err(reason) => {
+                return self.api.audit.record_refusal(&Call::anonymous(origin, METHOD), "", reason);
+            }
+        };
+        // The rule decides whether the entry belongs to a tenant.
+        let requires =
+            if token.grant.is_some() { Requirement::Authenticated } else { Requirement::Administrator };
+        let (authorizer, principal, headers) =
+            (self.api.authorizer(), Principal::Token(token), HeaderMap::new());
+        if let Ok(Some(call)) =
+            authorizer.call(&principal, origin, &headers, METHOD, Rule::write(requires)).await
+        {
+            self.api.audit.record(&call, "").await;
+        }
     }
 
     /// Covers the host, so that a session is valid only under the name for which it was opened.
@@ -35,10 +60,12 @@ impl Sessions for TokenSessions {
         None
     }
 
-    async fn log_in(&self, secret: &str, host: &str) -> Result<String, String> {
+    async fn log_in(&self, request: &Parts, secret: &str, host: &str) -> Result<String, String> {
         // `token create` prints a whole `nodectl login` command, which users paste as it is.
         let token = secret.split_whitespace().find_map(|word| word.parse().ok());
-        let token = self.api.operator_token(token).await?;
+        let token = self.api.operator_token(token).await;
+        self.record_login(request, &token).await;
+        let token = token?;
         let expires_at_ms = self.api.store.now().saturating_add(SESSION_LIFETIME).unix_ms;
         let mac = self.mac(&token, expires_at_ms, host).ok_or("this node does not accept tokens")?;
         Ok(format!("{}.{expires_at_ms}.{}", token.id, mac.to_hex()))

@@ -16,6 +16,7 @@ use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
+use tonic::Code;
 use tonic::body::Body;
 
 #[derive(clap::Args, Debug)]
@@ -33,10 +34,10 @@ pub struct DashboardArguments {
 pub async fn run(args: DashboardArguments, client: Client) -> anyhow::Result<ExitCode> {
     let out = Out::new(args.output).surviving_reader();
     let api = client.channel().await?.into_raw();
-    // Fails early for a revoked login. The read is stale, so it works without a quorum.
-    let probe = api.call("Tokens/List", vec![bytes::Bytes::new()], true);
+    // Fails early for a revoked login or a wrong tenant. The read is stale, so it works without a quorum.
+    let probe = api.call("Apps/List", vec![bytes::Bytes::new()], true);
     if let Ok(Err(status)) = tokio::time::timeout(Duration::from_secs(3), probe).await
-        && status.code() == tonic::Code::Unauthenticated
+        && matches!(status.code(), Code::Unauthenticated | Code::PermissionDenied | Code::NotFound)
     {
         return Err(from_status(status));
     }
@@ -119,9 +120,11 @@ fn open_browser(url: &str) -> bool {
 
 /// Runs the first half of `nodectl deploy --repo`, on its own thread because the clone blocks.
 fn builder(client: Client) -> Builder {
-    let client = Arc::new(client);
-    Arc::new(move |repository| {
-        let client = client.clone();
+    Arc::new(move |repository: Repository| {
+        let client = match repository.tenant.as_str() {
+            "" => client.clone(),
+            tenant => client.with_tenant(tenant),
+        };
         Box::pin(async move {
             let built = tokio::task::spawn_blocking(move || build(&client, &repository)).await;
             built.map_err(|error| error.to_string())?.map_err(|error| format!("{error:#}"))

@@ -1,0 +1,181 @@
+//! The dialogs and actions for tenants and their users.
+
+use super::dialogs::Content;
+use super::{Outcome, unknown_action};
+use crate::dashboard::identity::role_name;
+use crate::dashboard::pages::Context;
+use crate::dashboard::widgets::{self, quote};
+use crate::proto::v1::{self, TenantRole};
+use maud::{Markup, html};
+use tonic::Status;
+
+pub(super) const ACTIONS: [&str; 6] =
+    ["tenant-create", "tenant-quota", "tenant-remove", "invite", "user-role", "user-remove"];
+
+const ROLES: [TenantRole; 3] = [TenantRole::Viewer, TenantRole::Deployer, TenantRole::Owner];
+const MILLI_PER_CORE: f64 = 1e3;
+const BYTES_PER_GB: f64 = 1e9;
+
+pub(super) async fn ask(action: &str, context: &Context) -> Result<Content, Status> {
+    let (name, id) = (context.field("name"), quote(context.field("id")));
+    Ok(match action {
+        "tenant-create" => {
+            let body = html! {
+                label { "Name" input name="name" required spellcheck="false" autocomplete="off" autocapitalize="off"; }
+                (quota_fields(v1::Quota::default()))
+            };
+            ("Create a tenant".to_owned(), "tenant create NAME".to_owned(), body)
+        }
+        "tenant-quota" => {
+            let request = v1::ListTenantsRequest { name: name.to_owned() };
+            let reply: v1::ListTenantsReply = context.read("Tenants/List", request).await?;
+            let quota = reply.tenants.first().and_then(|tenant| tenant.quota).unwrap_or_default();
+            let command = format!("tenant quota {} --cpu CORES --memory SIZE --instances N", quote(name));
+            (format!("Set the quota of {name}"), command, quota_fields(quota))
+        }
+        "tenant-remove" => {
+            let body = html! {
+                p { "Its images, config, secrets, tokens and users are deleted. It must have no apps or volumes." }
+                label {
+                    "Type the tenant's name to confirm" input name="confirm" required autocomplete="off"
+                        autocapitalize="off";
+                }
+            };
+            (format!("Remove tenant {name}"), format!("tenant rm {}", quote(name)), body)
+        }
+        "invite" => {
+            let tenant = &context.identity().tenant;
+            let body = html! {
+                (role_field("deployer"))
+                label { "Limit to one app" input name="app" placeholder="all apps" autocapitalize="off"; }
+            };
+            let command = format!("tenant invite {} --role deployer", quote(tenant));
+            (format!("Invite a user to {tenant}"), command, body)
+        }
+        "user-role" => {
+            let (tenant, role) = (quote(context.field("tenant")), context.field("role"));
+            let command = format!("--tenant {tenant} user set-role {id} {}", quote(role));
+            (format!("Change the role of {name}"), command, role_field(role))
+        }
+        "user-remove" => {
+            let (command, effect) = match context.field("tenant") {
+                "" => (format!("user rm {id}"), "The login stops working.".to_owned()),
+                tenant => (
+                    format!("--tenant {} user rm {id}", quote(tenant)),
+                    format!("The user loses all access to tenant {tenant}."),
+                ),
+            };
+            (format!("Remove {name}"), command, html! { p { (effect) " Open connections are closed." } })
+        }
+        _ => return Err(unknown_action()),
+    })
+}
+
+pub(super) async fn perform(action: &str, context: &Context) -> Result<Outcome, Status> {
+    let (client, field) = (&context.client, |name: &str| context.field(name).trim().to_owned());
+    let name = field("name");
+    let message = match action {
+        "tenant-create" => {
+            let request = v1::CreateTenantRequest { name: name.clone(), quota: Some(quota(context)?) };
+            client.write::<()>("Tenants/Create", request).await?;
+            format!("Created tenant {name}.")
+        }
+        "tenant-quota" => {
+            let request = v1::SetQuotaRequest { name: name.clone(), quota: Some(quota(context)?) };
+            client.write::<()>("Tenants/SetQuota", request).await?;
+            format!("Set the quota of {name}.")
+        }
+        "tenant-remove" => return remove_tenant(context, &name).await,
+        "invite" => return invite(context).await,
+        "user-role" => {
+            let role = role(context)?;
+            let request =
+                v1::SetRoleRequest { tenant: field("tenant"), user: field("id"), role: role.into() };
+            client.write::<()>("Tenants/SetRole", request).await?;
+            format!("{name} now has the role {}.", role_name(role))
+        }
+        "user-remove" => {
+            let request = v1::RemoveUserRequest { tenant: field("tenant"), user: field("id") };
+            client.write::<()>("Tenants/RemoveUser", request).await?;
+            format!("Removed {name}.")
+        }
+        _ => return Err(unknown_action()),
+    };
+    Ok(Outcome::Done(message))
+}
+
+async fn remove_tenant(context: &Context, name: &str) -> Result<Outcome, Status> {
+    if context.field("confirm").trim() != name {
+        return Err(Status::invalid_argument(format!("type {name} to confirm")));
+    }
+    context.client.write::<()>("Tenants/Remove", v1::RemoveTenantRequest { name: name.to_owned() }).await?;
+    let message = format!("Removed tenant {name}.");
+    if context.identity().tenant == name {
+        return Ok(Outcome::Moved(message, crate::dashboard::scope::url("default", "tenants")));
+    }
+    Ok(Outcome::Done(message))
+}
+
+/// Creates a single-use token, and shows it once.
+async fn invite(context: &Context) -> Result<Outcome, Status> {
+    let app = Some(context.field("app").trim().to_owned()).filter(|app| !app.is_empty());
+    let grant = v1::Grant { tenant: context.identity().tenant.clone(), role: role(context)?.into(), app };
+    let request = v1::CreateTokenRequest {
+        kind: v1::TokenKind::Operator.into(),
+        lifetime_s: None,
+        uses: Some(1),
+        grant: Some(grant),
+    };
+    let reply: v1::CreateTokenReply = context.client.write("Tokens/Create", request).await?;
+    let address = quote(reply.addresses.first().map_or("ADDRESS", String::as_str));
+    Ok(Outcome::Dialog(html! { div class="fields" {
+        h2 id="dialog-title" { "Invitation" }
+        p { "Send this command to the user. It works once, for 24 hours, and is not shown again." }
+        (widgets::verbatim_command(&format!("nodectl login {address} --token {}", reply.token)))
+        p class="dim" { "A user who is logged in already runs " code { "nodectl tenant join TOKEN" } "." }
+        div class="actions" { button type="button" data-close data-focus { "Close" } }
+    } }))
+}
+
+fn role_field(selected: &str) -> Markup {
+    html! { label { "Role" select name="role" {
+        @for name in ROLES.map(role_name) { option selected[name == selected] { (name) } }
+    } } }
+}
+
+fn role(context: &Context) -> Result<TenantRole, Status> {
+    let known = ROLES.into_iter().find(|role| role_name(*role) == context.field("role"));
+    known.ok_or_else(|| Status::invalid_argument("the role must be viewer, deployer or owner"))
+}
+
+fn quota_fields(quota: v1::Quota) -> Markup {
+    let fields = [
+        ("CPU, in cores", "cpu", quota.cpu_milli, MILLI_PER_CORE),
+        ("Memory, in GB", "memory", quota.memory_bytes, BYTES_PER_GB),
+        ("Instances", "instances", quota.instances, 1.0),
+    ];
+    html! { @for (label, name, limit, unit) in fields {
+        label {
+            (label) input name=(name) type="number" min="0" step=(if name == "instances" { "1" } else { "any" })
+                placeholder="no limit" value=[limit.map(|limit| limit as f64 / unit)];
+        }
+    } }
+}
+
+fn quota(context: &Context) -> Result<v1::Quota, Status> {
+    let limit = |name: &str, unit: f64| {
+        let text = context.field(name).trim();
+        if text.is_empty() {
+            return Ok(None);
+        }
+        match text.parse::<f64>() {
+            Ok(amount) if amount.is_finite() && amount >= 0.0 => Ok(Some((amount * unit).round() as u64)),
+            _ => Err(Status::invalid_argument(format!("{name} must be a number from 0, not {text:?}"))),
+        }
+    };
+    Ok(v1::Quota {
+        cpu_milli: limit("cpu", MILLI_PER_CORE)?,
+        memory_bytes: limit("memory", BYTES_PER_GB)?,
+        instances: limit("instances", 1.0)?,
+    })
+}

@@ -1,0 +1,65 @@
+//! The viewer's rights in the open tenant. They decide what pages ask for and offer; the API enforces them.
+
+use crate::proto::v1::{self, TenantRole};
+
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(super) struct Identity {
+    pub name: String,
+    pub is_administrator: bool,
+    /// The open tenant.
+    pub tenant: String,
+    pub grants: Vec<v1::Grant>,
+}
+
+impl Identity {
+    /// A server without tenants has only administrators.
+    pub fn without_tenants() -> Self {
+        Self { is_administrator: true, tenant: "default".to_owned(), ..Self::default() }
+    }
+
+    /// Whether the viewer has `role` for at least one app.
+    pub fn has(&self, role: TenantRole) -> bool {
+        self.is_administrator || self.grant().is_some_and(|grant| grant.role() >= role)
+    }
+
+    pub fn has_in_whole_tenant(&self, role: TenantRole) -> bool {
+        self.has(role) && self.grant().is_none_or(|grant| grant.app.is_none())
+    }
+
+    /// Lists of users, tokens and audit entries then cover all tenants.
+    pub fn sees_whole_cluster(&self) -> bool {
+        self.is_administrator && self.tenant == "default"
+    }
+
+    fn grant(&self) -> Option<&v1::Grant> {
+        self.grants.iter().find(|grant| grant.tenant == self.tenant)
+    }
+}
+
+impl From<v1::WhoAmIReply> for Identity {
+    fn from(reply: v1::WhoAmIReply) -> Self {
+        let user = reply.user.unwrap_or_default();
+        Self {
+            name: user.name,
+            is_administrator: user.is_administrator,
+            tenant: reply.tenant,
+            grants: user.grants,
+        }
+    }
+}
+
+pub(super) fn role_name(role: TenantRole) -> &'static str {
+    match role {
+        TenantRole::Viewer => "viewer",
+        TenantRole::Deployer => "deployer",
+        TenantRole::Owner => "owner",
+        TenantRole::Unknown => "unknown",
+    }
+}
+
+/// Such as `deployer of billing/shop`, or `administrator` without a grant.
+pub(super) fn describe(grant: Option<&v1::Grant>) -> String {
+    let Some(grant) = grant else { return "administrator".to_owned() };
+    let app = grant.app.as_ref().map(|app| format!("/{app}")).unwrap_or_default();
+    format!("{} of {}{app}", role_name(grant.role()), grant.tenant)
+}
