@@ -38,6 +38,7 @@ impl ClusterState {
             )));
         }
         self.check_routes(key, spec)?;
+        self.check_dependencies(key, spec)?;
         let at = fx.command.at;
         let mut app = match self.apps.get(key).cloned() {
             Some(app) if app.removing => {

@@ -37,6 +37,7 @@ impl Api {
     ) -> Result<v1::DeployReply, Fault> {
         // Until it is in a release, nothing else keeps a nameless image from being collected.
         let _naming = self.naming.read().await;
+        let request = v1::DeployRequest { deployed_first: Vec::new(), ..request };
         let (prepared, reply) = self.propose_deploy(request).await?;
         let Prepared { app, spec, notes, urls, .. } = prepared;
         match reply {
@@ -91,7 +92,9 @@ impl Api {
         let source = request
             .source
             .ok_or_else(|| Fault::Invalid("nothing to deploy: give a manifest or an image".into()))?;
-        let wish = DeploySource::read(source, request.image_override)?;
+        let environment = Some(request.environment.as_str()).filter(|name| !name.is_empty());
+        let wish = DeploySource::read(source, request.image_override, environment)?;
+        crate::api::auth::check_app(&AppKey { tenant: tenant.clone(), app: wish.app.clone() })?;
         let (image_name, record) =
             self.ensure_image(&tenant, &wish.image, PullPolicy::IfMissing, &Progress::new().0).await?;
         // Finding the image made a linearizable read, so the local view is current.
@@ -109,6 +112,9 @@ impl Api {
             .map_err(Fault::Invalid)?;
         let overrides = Overrides { env: request.env, volumes: request.volumes };
         overrides.apply(&mut resolved.spec).map_err(Fault::Invalid)?;
+        resolved.spec.deploy.auto_revert |= request.always_revert;
+        super::privileges::check(&state, &app, &resolved.spec)?;
+        wish.check_network(&state, &app, &without_pending(&resolved.spec, &app, &request.deployed_first))?;
         let configured =
             state.configure(&app, &resolved.spec).map_err(|missing| wish.missing(&state, &app, &missing))?;
         self.check_secret_variables(&state, &app.tenant, &configured.spec)?;
@@ -122,7 +128,7 @@ impl Api {
             app: app.clone(),
             image: record.digest.clone(),
             image_name,
-            spec: spec.clone(),
+            spec: Arc::new(without_pending(&spec, &app, &request.deployed_first)),
             hash: hash.clone(),
             force: request.force,
             reset_scale: request.reset_scale,
@@ -131,6 +137,8 @@ impl Api {
         let mut notes = wish.notes;
         notes.extend(resolved.notes);
         notes.extend(configured.overrides.iter().map(ToString::to_string));
+        notes.extend(configured.warnings);
+        notes.extend(state.note_outdated_dependents(&app, &spec));
         notes.extend(own_env(&spec));
         notes.extend(ingress.problems(&app, &spec));
         notes.extend(kept_scale(&state, &app, request.reset_scale));
@@ -175,6 +183,16 @@ fn check_not_leaving(state: &ClusterState, key: &AppKey) -> Result<(), Fault> {
     )))
 }
 
+/// `spec` without its dependencies on `pending`, the apps that a plan assumes to be deployed first.
+fn without_pending(spec: &AppSpec, app: &AppKey, pending: &[String]) -> AppSpec {
+    let mut spec = spec.clone();
+    spec.network.depends_on.retain(|dependency| {
+        let key = dependency.key(&app.tenant);
+        key.tenant != app.tenant || !pending.iter().any(|name| name == key.app.as_str())
+    });
+    spec
+}
+
 /// A deploy request before its image is resolved.
 struct DeploySource {
     app: AppName,
@@ -189,11 +207,16 @@ enum By {
 }
 
 impl DeploySource {
-    fn read(source: Source, image_override: Option<String>) -> Result<Self, Fault> {
+    fn read(
+        source: Source,
+        image_override: Option<String>,
+        environment: Option<&str>,
+    ) -> Result<Self, Fault> {
         match source {
             Source::Manifest(v1::ManifestSource { file_name, text }) => {
                 let file = if file_name.is_empty() { "nodectl.toml" } else { &file_name };
-                let manifest = manifest::parse(file, &text).map_err(Fault::Manifest)?;
+                let manifest =
+                    manifest::parse_environment(file, &text, environment).map_err(Fault::Manifest)?;
                 let mut notes = Vec::new();
                 let image = match (&image_override, &manifest.image, &manifest.build) {
                     (Some(given), own, _) => {
@@ -219,6 +242,9 @@ impl DeploySource {
                 let app = manifest.app.clone();
                 Ok(DeploySource { app, image, by: By::Manifest(Box::new(manifest)), notes })
             }
+            Source::Image(_) if environment.is_some() => {
+                Err(Fault::Invalid("an environment needs a manifest".into()))
+            }
             Source::Image(v1::ImageSource { image, app, port }) => {
                 let image = image_override.unwrap_or(image);
                 if image.is_empty() {
@@ -243,6 +269,22 @@ impl DeploySource {
                 Ok(DeploySource { app, image, by: By::Image { port }, notes })
             }
         }
+    }
+
+    /// Refuses unresolved dependencies and unknown egress groups, with their lines if there is a manifest.
+    fn check_network(&self, state: &ClusterState, app: &AppKey, spec: &AppSpec) -> Result<(), Fault> {
+        let By::Manifest(manifest) = &self.by else {
+            return state
+                .check_dependencies(app, spec)
+                .map_err(|refusal| Fault::Conflict(refusal.to_string()));
+        };
+        let unresolved = state.unresolved_dependencies(app, spec).into_iter();
+        let mut errors: Vec<_> =
+            unresolved.map(|(dependency, problem)| manifest.dependency_error(dependency, problem)).collect();
+        let egress = state.check_egress(&app.tenant, &spec.network);
+        errors.extend(egress.err().map(|problem| manifest.egress_error(problem)));
+        errors.sort_by_key(|error| error.line);
+        if errors.is_empty() { Ok(()) } else { Err(Fault::Manifest(errors)) }
     }
 
     fn missing(&self, state: &ClusterState, app: &AppKey, missing: &Missing) -> Fault {
@@ -286,7 +328,7 @@ fn own_env(spec: &AppSpec) -> Vec<String> {
 }
 
 /// `ghcr.io/acme/my_shop:1.4` → `my-shop`.
-fn app_of_image(image: &str) -> Result<AppName, Fault> {
+pub(in crate::api) fn app_of_image(image: &str) -> Result<AppName, Fault> {
     let name = image.split('@').next().unwrap_or_default();
     let last = name.rsplit('/').next().unwrap_or_default();
     let last = last.split(':').next().unwrap_or_default();
