@@ -118,6 +118,25 @@ impl Context {
         Ok(context)
     }
 
+    /// Hashes the names, modes and contents of the files, but not their times or owners.
+    pub fn content_hash(&self) -> io::Result<blake3::Hash> {
+        let mut entries: Vec<_> = self.entries.iter().collect();
+        entries.sort_by(|one, other| one.0.cmp(&other.0));
+        let mut hasher = blake3::Hasher::new();
+        for (name, metadata) in entries {
+            let path = self.root.join(name);
+            let mut content = blake3::Hasher::new();
+            if metadata.is_symlink() {
+                content.update(fs::read_link(&path).map_err(at(&path))?.as_os_str().as_encoded_bytes());
+            } else if metadata.is_file() {
+                content.update_reader(File::open(&path).map_err(at(&path))?).map_err(at(&path))?;
+            }
+            hasher.update(name.as_os_str().as_encoded_bytes()).update(&[0]);
+            hasher.update(&metadata.mode().to_le_bytes()).update(content.finalize().as_bytes());
+        }
+        Ok(hasher.finalize())
+    }
+
     /// Writes a tar archive. Symbolic links are stored, never followed.
     pub fn write_tar(&self, output: &mut dyn Write) -> io::Result<()> {
         let mut archive = tar::Builder::new(output);

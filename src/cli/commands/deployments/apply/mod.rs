@@ -1,11 +1,173 @@
-//! `nodectl apply`.
+//! `nodectl apply`: deploys a directory of manifests in dependency order.
+//!
+//! `directory.rs` finds the files, `order.rs` validates and orders them, and `step.rs` plans and
+//! deploys one app. Every app is planned before the first is deployed.
 
+pub(super) mod directory;
+pub(super) mod order;
+mod step;
+
+use super::deploy_plan;
 use crate::cli::client::Client;
+use crate::cli::failure::{self, Failure};
+use crate::cli::output::{Out, OutputArguments, Table, plain};
+use clap::ValueHint;
+use directory::Directory;
+use order::ManifestFile;
+use serde::Serialize;
+use std::path::PathBuf;
 use std::process::ExitCode;
+use step::{Action, Step};
 
 #[derive(clap::Args, Debug)]
-pub struct ApplyArguments {}
+#[command(
+    after_help = "Examples:\n  nodectl apply deploy --dry-run\n  nodectl apply deploy --environment staging"
+)]
+pub struct ApplyArguments {
+    /// A directory with NAME.toml manifests, or with subdirectories that have a nodectl.toml
+    #[arg(value_hint = ValueHint::DirPath, default_value = ".")]
+    dir: PathBuf,
+    /// Use this environment's overrides in the manifests that define it
+    #[arg(long, value_name = "NAME")]
+    environment: Option<String>,
+    /// Show the plans without deploying
+    #[arg(long)]
+    dry_run: bool,
+    /// Pull images again, and build apps whose source is unchanged
+    #[arg(long)]
+    pull: bool,
+    /// Supersede rollouts in progress
+    #[arg(long)]
+    force: bool,
+    /// Deploy even if it removes a process or route, or instances cannot be placed yet
+    #[arg(short, long)]
+    yes: bool,
+    #[command(flatten)]
+    output: OutputArguments,
+}
 
-pub async fn run(_arguments: ApplyArguments, _client: Client) -> anyhow::Result<ExitCode> {
-    anyhow::bail!("not implemented")
+/// The last line of `-o json`.
+#[derive(Serialize)]
+#[serde(tag = "type", rename = "summary")]
+struct Summary<'a> {
+    apps: &'a [AppResult],
+}
+
+#[derive(Serialize)]
+struct AppResult {
+    app: String,
+    file: String,
+    /// `unchanged`, `pending`, `deployed`, `failed`, `interrupted` or `skipped`.
+    result: &'static str,
+}
+
+pub async fn run(args: ApplyArguments, client: Client) -> anyhow::Result<ExitCode> {
+    let out = Out::new(args.output).surviving_reader();
+    let tenant = client.tenant()?.unwrap_or_else(|| "default".to_owned());
+    let files = load(&args, &tenant, &out)?;
+    let (mut steps, mut results) = (Vec::new(), Vec::<AppResult>::new());
+    for file in &files {
+        let is_pending =
+            |app: &&str| results.iter().any(|other| other.app == *app && other.result == "pending");
+        let deployed_first: Vec<String> = file
+            .local_dependencies(Some(&tenant))
+            .into_iter()
+            .filter(is_pending)
+            .map(str::to_owned)
+            .collect();
+        let step = Step::plan(file, deployed_first.clone(), &args, &client, &out).await.map_err(|error| {
+            error.context(format!("could not plan {}, so nothing was deployed", file.app()))
+        })?;
+        step.show(&out)?;
+        if !deployed_first.is_empty() {
+            out.note(format!("{} is planned again after {}", file.app(), deployed_first.join(", ")));
+        }
+        let result = if step.action == Action::Keep { "unchanged" } else { "pending" };
+        results.push(AppResult { app: file.app().to_owned(), file: file.path.display().to_string(), result });
+        steps.push(step);
+    }
+    let mut code = ExitCode::SUCCESS;
+    if !args.dry_run {
+        for step in steps.iter().filter(|step| step.action == Action::Deploy && !args.yes) {
+            deploy_plan::confirm(&out, &step.plan).map_err(|error| error.context(step.plan.app.clone()))?;
+        }
+        code = deploy_in_order(&mut steps, &mut results, args.yes, &client, &out).await;
+    }
+    show_summary(&out, &results)?;
+    Ok(code)
+}
+
+/// The directory's manifests in the chosen environment, dependencies first.
+fn load(args: &ApplyArguments, tenant: &str, out: &Out) -> Result<Vec<ManifestFile>, Failure> {
+    if args.dir.is_file() {
+        let file = args.dir.display();
+        return Err(
+            Failure::usage(format!("{file} is a file")).hint(format!("use `nodectl deploy -f {file}`"))
+        );
+    }
+    let directory = Directory::scan(&args.dir)?;
+    if let Some(note) = directory.note() {
+        out.note(plain(&note));
+    }
+    let environment = args.environment.as_deref();
+    let read = |path: &PathBuf| ManifestFile::read(path)?.in_environment(environment);
+    let (files, errors) = order::partition(directory.manifests.iter().map(read));
+    if !errors.is_empty() {
+        return Err(Failure::of_manifest(errors));
+    }
+    if let Some(name) = environment.filter(|_| files.iter().all(|file| file.environment.is_none())) {
+        return Err(Failure::usage(format!(
+            "no manifest in {} has [environment.{name}]",
+            args.dir.display()
+        )));
+    }
+    order::by_dependencies(files, Some(tenant)).map_err(Failure::of_manifest)
+}
+
+/// Stops at the first app that fails, and returns its exit status.
+async fn deploy_in_order(
+    steps: &mut [Step],
+    results: &mut [AppResult],
+    accepts_unplaced: bool,
+    client: &Client,
+    out: &Out,
+) -> ExitCode {
+    let (mut code, mut has_deployed) = (ExitCode::SUCCESS, false);
+    for (step, entry) in steps.iter_mut().zip(results) {
+        if code != ExitCode::SUCCESS {
+            entry.result = if step.action == Action::Keep { "unchanged" } else { "skipped" };
+            continue;
+        }
+        let deploy = async {
+            if has_deployed {
+                let before = step.plan.differences.clone();
+                step.refresh(accepts_unplaced, client).await?;
+                if step.plan.differences != before {
+                    deploy_plan::show(out, &step.plan, &[])?;
+                }
+            }
+            step.execute(client, out).await
+        };
+        code = deploy.await.unwrap_or_else(|error| failure::report(&error.context(entry.app.clone())));
+        entry.result = match step.action {
+            _ if code == ExitCode::from(super::deploy_watch::INTERRUPTED) => "interrupted",
+            _ if code != ExitCode::SUCCESS => "failed",
+            Action::Keep => "unchanged",
+            Action::Deploy | Action::Follow { .. } => "deployed",
+        };
+        has_deployed |= step.action != Action::Keep;
+    }
+    code
+}
+
+fn show_summary(out: &Out, results: &[AppResult]) -> anyhow::Result<()> {
+    if out.is_json() {
+        return out.json_line(&Summary { apps: results });
+    }
+    let mut table = Table::new(&["APP", "RESULT", "MANIFEST"]);
+    for AppResult { app, file, result } in results {
+        table.row(vec![app.as_str().into(), (*result).into(), file.as_str().into()]);
+    }
+    out.line("")?;
+    out.table(&table)
 }

@@ -117,10 +117,27 @@ impl Service<'_> {
             "healthcheck.timeout" => process["health"]["timeout"] = duration(value)?,
             "healthcheck.retries" => process["health"]["unhealthy"] = number(value)?,
             "healthcheck.start_period" | "healthcheck.disable" => {} // used by `finish_health`
+            "depends_on" => return Ok(self.add_dependencies(value)),
             "restart" if value == "always" || value == "unless-stopped" => {}
-            _ => return Ok(without_equivalent(key, value)),
+            _ => return Ok(without_equivalent(key)),
         }
         Ok(Kept)
+    }
+
+    fn add_dependencies(&mut self, value: &Value) -> Outcome {
+        let services = &self.project.document["services"];
+        let names = pairs(value).into_iter().map(|(name, _)| name).filter(|name| !services[*name].is_null());
+        let (one_off, lasting): (Vec<&str>, Vec<&str>) =
+            names.partition(|name| value[*name]["condition"] == "service_completed_successfully");
+        let apps: Vec<String> = lasting.into_iter().filter_map(label_from).collect();
+        if !apps.is_empty() {
+            self.manifest["depends_on"] = apps.into();
+        }
+        if one_off.is_empty() {
+            Changed("each dependency also sets NAME_HOST, NAME_PORT and NAME_URL".into())
+        } else {
+            Unsupported("make the one-off service this app's [deploy] release_command".into())
+        }
     }
 
     /// A name without a value takes it from the shell, or is left out.
@@ -191,14 +208,8 @@ impl Service<'_> {
     }
 }
 
-fn without_equivalent(key: &str, value: &Value) -> Outcome {
-    let waits_for_exit =
-        entries(value).any(|(_, rule)| rule["condition"] == "service_completed_successfully");
+fn without_equivalent(key: &str) -> Outcome {
     match key {
-        "depends_on" if waits_for_exit => {
-            Unsupported("make the one-off service this app's [deploy] release_command".into())
-        }
-        "depends_on" => Changed("it sets the order of the deploy commands".into()),
         "restart" | "deploy.restart_policy" => Changed("a process that exits is always restarted".into()),
         "networks" | "links" => Changed(network::ONE_NETWORK.into()),
         "container_name" | "hostname" => Unsupported("other apps reach it only by its service name".into()),

@@ -39,6 +39,7 @@ fn a_typical_file_becomes_valid_manifests() {
 
     let position = |app| import.manifests.iter().position(|manifest| manifest.app == app);
     assert!(position("postgres") < position("front"));
+    assert_eq!(spec(&import, "front").network.depends_on[0].to_string(), "postgres");
     let unsupported = import.keys.iter().filter(|report| matches!(report.outcome, Outcome::Unsupported(_)));
     let mut unsupported: Vec<&str> =
         unsupported.map(|report| report.key.trim_start_matches("services.")).collect();

@@ -2,6 +2,7 @@
 
 mod project;
 mod repository;
+mod reuse;
 
 pub(in crate::cli) use project::{Project, is_buildable};
 pub(in crate::cli) use repository::Checkout;
@@ -89,6 +90,9 @@ pub struct BuildOptions {
     /// Record DIR as a clean checkout of this revision [default: ask Git]
     #[arg(long, value_name = "ID", help_heading = HEADING)]
     revision: Option<String>,
+    /// Skips the build if the cluster has the image of the same source.
+    #[arg(skip)]
+    pub reuse_unchanged: bool,
 }
 
 impl BuildOptions {
@@ -144,6 +148,9 @@ pub(in crate::cli) async fn for_deploy(
     options: &BuildOptions,
     app: &str,
 ) -> anyhow::Result<String> {
+    if options.reuse_unchanged {
+        return reuse::find_or_build(client, project, options, app).await;
+    }
     Ok(submit(client, project, options, &[default_name(app)], LimitArguments::default()).await?.image)
 }
 

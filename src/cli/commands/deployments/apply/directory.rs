@@ -1,0 +1,123 @@
+//! Finds the manifests of a directory.
+
+use crate::cli::failure::Failure;
+use crate::cli::target::MANIFEST;
+use std::path::{Path, PathBuf};
+
+/// Deep enough for `services/billing/api`, and a bound on loops of symbolic links.
+const DEPTH_MAX: usize = 3;
+const SKIPPED_DIRECTORIES: [&str; 3] = ["node_modules", "target", "vendor"];
+
+#[derive(Debug, Default)]
+pub(in crate::cli) struct Directory {
+    /// Sorted by path.
+    pub manifests: Vec<PathBuf>,
+    /// TOML files that belong to other programs.
+    pub ignored: Vec<PathBuf>,
+}
+
+impl Directory {
+    /// Finds the manifests among `*.toml` in `root`, and `nodectl.toml` in its subdirectories.
+    ///
+    /// # Errors
+    /// The directory is unreadable or has no manifest.
+    pub fn scan(root: &Path) -> Result<Self, Failure> {
+        let mut found = Self::default();
+        for path in entries(root)? {
+            if path.is_dir() {
+                found.scan_subdirectory(&path, 1)?;
+            } else if path.extension().is_some_and(|extension| extension == "toml") {
+                if is_manifest(&path) { found.manifests.push(path) } else { found.ignored.push(path) }
+            }
+        }
+        if found.manifests.is_empty() {
+            return Err(Failure::usage(format!("no manifests in {}", root.display())).hint(format!(
+                "a manifest is a .toml file with app = \"NAME\", or a {MANIFEST} in a subdirectory"
+            )));
+        }
+        Ok(found)
+    }
+
+    /// Lists the ignored files, since one may be a manifest with a typo.
+    pub fn note(&self) -> Option<String> {
+        let names: Vec<String> = self.ignored.iter().map(|path| path.display().to_string()).collect();
+        (!names.is_empty()).then(|| format!("ignored, because they are not manifests: {}", names.join(", ")))
+    }
+
+    /// A directory with a manifest is an app's source, so its own subdirectories are not searched.
+    fn scan_subdirectory(&mut self, directory: &Path, depth: usize) -> Result<(), Failure> {
+        if SKIPPED_DIRECTORIES.iter().any(|name| directory.ends_with(name)) {
+            return Ok(());
+        }
+        let manifest = directory.join(MANIFEST);
+        if manifest.symlink_metadata().is_ok() {
+            self.manifests.push(manifest);
+        } else if depth < DEPTH_MAX {
+            for path in entries(directory)?.iter().filter(|path| path.is_dir()) {
+                self.scan_subdirectory(path, depth + 1)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The entries that are not hidden, sorted.
+fn entries(directory: &Path) -> Result<Vec<PathBuf>, Failure> {
+    let unreadable = |error| Failure::new(format!("could not read {}: {error}", directory.display()));
+    let mut paths = Vec::new();
+    for entry in std::fs::read_dir(directory).map_err(unreadable)? {
+        let name = entry.map_err(unreadable)?.file_name();
+        if !name.as_encoded_bytes().starts_with(b".") {
+            paths.push(if directory == Path::new(".") { PathBuf::from(name) } else { directory.join(name) });
+        }
+    }
+    paths.sort();
+    Ok(paths)
+}
+
+/// A file that may be a broken manifest counts as one, so that its error is reported.
+fn is_manifest(path: &Path) -> bool {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    if name.ends_with(MANIFEST) {
+        return true;
+    }
+    // Fly.io's file also has an `app` key.
+    if name == "fly.toml" {
+        return false;
+    }
+    let Ok(text) = std::fs::read_to_string(path) else { return true };
+    match toml::from_str::<toml::Table>(&text) {
+        Ok(table) => table.contains_key("app") || table.contains_key("image"),
+        Err(_) => true,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn manifests_are_found_and_other_files_are_ignored() {
+        let root = tempfile::tempdir().unwrap();
+        for (path, text) in [
+            ("Cargo.toml", "[package]\nname = \"x\""),
+            ("fly.toml", "app = \"x\""),
+            ("broken.toml", "app = \"x"),
+            ("db.toml", "app = \"db\""),
+            ("empty.nodectl.toml", ""),
+            ("services/api/nodectl.toml", ""),
+            ("services/api/examples/nodectl.toml", ""),
+            ("services/other.toml", "app = \"x\""),
+            ("node_modules/x/nodectl.toml", ""),
+            (".git/nodectl.toml", ""),
+        ] {
+            let path = root.path().join(path);
+            std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+            std::fs::write(path, text).unwrap();
+        }
+        let found = Directory::scan(root.path()).unwrap();
+        let manifests = ["broken.toml", "db.toml", "empty.nodectl.toml", "services/api/nodectl.toml"];
+        assert_eq!(found.manifests, manifests.map(|name| root.path().join(name)));
+        assert_eq!(found.ignored, ["Cargo.toml", "fly.toml"].map(|name| root.path().join(name)));
+    }
+}

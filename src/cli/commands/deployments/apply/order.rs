@@ -1,0 +1,170 @@
+//! Reads a set of manifests and orders it by `depends_on`.
+
+use crate::model::manifest::{self, Manifest, ManifestError};
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+/// A valid manifest and its file.
+#[derive(Clone, Debug)]
+pub(in crate::cli) struct ManifestFile {
+    pub path: PathBuf,
+    pub manifest: Manifest,
+    /// The environment whose overrides were applied.
+    pub environment: Option<String>,
+    text: String,
+}
+
+impl ManifestFile {
+    pub fn read(path: &Path) -> Result<Self, Vec<ManifestError>> {
+        let text = std::fs::read_to_string(path).map_err(|error| {
+            let message = match error.kind() {
+                std::io::ErrorKind::InvalidData => "not UTF-8 text: save the file as UTF-8".to_owned(),
+                _ => format!("could not read the file: {error}"),
+            };
+            vec![file_error(path, "", message)]
+        })?;
+        Self::parse(path, text, None)
+    }
+
+    /// The manifest in `environment`. One that does not define the environment is the same in all.
+    pub fn in_environment(&self, environment: Option<&str>) -> Result<Self, Vec<ManifestError>> {
+        match environment.filter(|name| self.environments().iter().any(|known| known == name)) {
+            Some(name) => Self::parse(&self.path, self.text.clone(), Some(name)),
+            None => Ok(self.clone()),
+        }
+    }
+
+    pub fn environments(&self) -> Vec<String> {
+        manifest::environments(&self.text)
+    }
+
+    pub fn app(&self) -> &str {
+        self.manifest.app.as_str()
+    }
+
+    /// The dependencies in the app's own tenant, which is `tenant` if that is known.
+    pub fn local_dependencies(&self, tenant: Option<&str>) -> Vec<&str> {
+        let all = self.manifest.spec.network.depends_on.iter();
+        let local =
+            all.filter(|entry| entry.tenant.as_ref().is_none_or(|name| Some(name.as_str()) == tenant));
+        local.map(|entry| entry.app.as_str()).collect()
+    }
+
+    fn parse(path: &Path, text: String, environment: Option<&str>) -> Result<Self, Vec<ManifestError>> {
+        let manifest = manifest::parse_environment(&path.display().to_string(), &text, environment)?;
+        Ok(Self { path: path.to_owned(), manifest, environment: environment.map(str::to_owned), text })
+    }
+}
+
+/// Separates the valid files from the errors of the others.
+pub(in crate::cli) fn partition(
+    results: impl Iterator<Item = Result<ManifestFile, Vec<ManifestError>>>,
+) -> (Vec<ManifestFile>, Vec<ManifestError>) {
+    let (mut files, mut errors) = (Vec::new(), Vec::new());
+    for result in results {
+        match result {
+            Ok(file) => files.push(file),
+            Err(more) => errors.extend(more),
+        }
+    }
+    (files, errors)
+}
+
+/// Orders `files` so that each follows its dependencies, and otherwise keeps their order.
+/// Dependencies outside the set are left for the cluster to resolve.
+///
+/// # Errors
+/// Every app that has two manifests, or else one cycle.
+pub(in crate::cli) fn by_dependencies(
+    files: Vec<ManifestFile>,
+    tenant: Option<&str>,
+) -> Result<Vec<ManifestFile>, Vec<ManifestError>> {
+    check_unique(&files)?;
+    let (mut waiting, mut ordered) = (files, Vec::new());
+    while !waiting.is_empty() {
+        match waiting.iter().position(|file| first_dependency(file, &waiting, tenant).is_none()) {
+            Some(index) => ordered.push(waiting.remove(index)),
+            None => return Err(vec![describe_cycle(&waiting, tenant)]),
+        }
+    }
+    Ok(ordered)
+}
+
+fn check_unique(files: &[ManifestFile]) -> Result<(), Vec<ManifestError>> {
+    let (mut paths, mut errors) = (BTreeMap::new(), Vec::new());
+    for file in files {
+        let first: &PathBuf = paths.entry(file.app()).or_insert(&file.path);
+        if *first != file.path {
+            let message = format!("app {} is also defined in {}: keep one", file.app(), first.display());
+            errors.push(file_error(&file.path, "app", message));
+        }
+    }
+    if errors.is_empty() { Ok(()) } else { Err(errors) }
+}
+
+fn first_dependency<'a>(
+    file: &ManifestFile,
+    among: &'a [ManifestFile],
+    tenant: Option<&str>,
+) -> Option<&'a ManifestFile> {
+    file.local_dependencies(tenant).into_iter().find_map(|app| among.iter().find(|other| other.app() == app))
+}
+
+/// Every file in `waiting` depends on another in it, so following the dependencies reaches a cycle.
+fn describe_cycle(waiting: &[ManifestFile], tenant: Option<&str>) -> ManifestError {
+    let next = |file: &ManifestFile| first_dependency(file, waiting, tenant).expect("every file is blocked");
+    let mut path = vec![&waiting[0]];
+    let cycle = loop {
+        let file = next(path[path.len() - 1]);
+        match path.iter().position(|visited| visited.app() == file.app()) {
+            Some(start) => break path.split_off(start),
+            None => path.push(file),
+        }
+    };
+    let steps: Vec<String> =
+        cycle.iter().map(|file| format!("{} ({})", file.app(), file.path.display())).collect();
+    let (first, second) = (cycle[0], next(cycle[0]));
+    let message = format!("dependency cycle: {} -> {}; remove one entry", steps.join(" -> "), first.app());
+    let mut entries = first.manifest.spec.network.depends_on.iter();
+    let entry = entries.find(|entry| entry.app == second.manifest.app).expect("the cycle follows an entry");
+    first.manifest.dependency_error(entry, message)
+}
+
+fn file_error(path: &Path, key: &str, message: String) -> ManifestError {
+    ManifestError { file: path.display().to_string(), line: 1, key: key.to_owned(), message }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Orders files named after their position, given as an app and its `depends_on`.
+    fn order(apps: &[(&str, &[&str])]) -> Result<String, String> {
+        let files = apps.iter().enumerate().map(|(index, (app, depends_on))| {
+            let text = format!("app = {app:?}\ndepends_on = {depends_on:?}");
+            ManifestFile::parse(Path::new(&format!("{index}.toml")), text, None).unwrap()
+        });
+        let ordered =
+            by_dependencies(files.collect(), Some("shop")).map_err(|errors| errors[0].to_string())?;
+        Ok(ordered.iter().map(ManifestFile::app).collect::<Vec<_>>().join(" "))
+    }
+
+    #[test]
+    fn dependencies_in_the_set_come_first() {
+        let ordered =
+            order(&[("web", &["api", "other"]), ("api", &["shop/db"]), ("db", &["billing/web"]), ("z", &[])]);
+        assert_eq!(ordered.unwrap(), "db api web z");
+    }
+
+    #[test]
+    fn a_cycle_is_reported_with_only_its_own_files() {
+        let error = order(&[("web", &["a"]), ("a", &["b"]), ("b", &["a"])]).unwrap_err();
+        assert_eq!(error, "1.toml:2: dependency cycle: a (1.toml) -> b (2.toml) -> a; remove one entry");
+    }
+
+    #[test]
+    fn two_manifests_for_one_app_are_refused() {
+        let error = order(&[("web", &[]), ("web", &[])]).unwrap_err();
+        assert_eq!(error, "1.toml:1: app web is also defined in 0.toml: keep one");
+    }
+}
