@@ -96,13 +96,15 @@ impl Reader {
         let mut batch = v1::EventBatch { gap, ..v1::EventBatch::default() };
         let mut bytes = 0;
         let mut is_full = false;
+        // The ring may still have the events of a removed tenant of the same name.
+        let since = view.state.tenant_created_at(&self.tenant).filter(|_| !auth::is_administrator());
         for event in view.events.after(self.place.index, self.place.sub) {
             is_full = batch.events.len() >= BATCH_EVENTS_MAX || bytes >= BATCH_BYTES_MAX;
             if is_full {
                 break;
             }
             self.place = EventCursor::of(event);
-            if self.wants(event) {
+            if since.is_none_or(|since| event.at >= since) && self.wants(event) {
                 let message = v1::Event::from(&**event);
                 bytes += message.encoded_len();
                 batch.events.push(message);

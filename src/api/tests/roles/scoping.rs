@@ -39,6 +39,17 @@ async fn lists_events_and_suggestions_show_only_the_callers_apps() {
 }
 
 #[tokio::test]
+async fn a_tenant_inherits_no_events_from_a_removed_one_of_the_same_name() {
+    let world = two_tenants().await;
+    let earlier = world.user(grant("search", Role::Viewer, None)).await;
+    assert!(earlier.ok("Events/Watch", json!({})).await.contains("shop:latest"));
+    world.apply(Action::ChangeTenant(TenantChange::Remove { tenant: tenant("search") }));
+    world.create_tenant("search");
+    let later = world.user(grant("search", Role::Viewer, None)).await;
+    assert!(!later.ok("Events/Watch", json!({})).await.contains("shop:latest"));
+}
+
+#[tokio::test]
 async fn a_viewer_sees_the_names_of_variables_but_not_their_values() {
     let world = two_tenants().await;
     let deployer = world.user(grant("billing", Role::Deployer, None)).await;
