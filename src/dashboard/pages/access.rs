@@ -108,8 +108,9 @@ fn keys(context: &Context, mut keys: Vec<v1::SshKey>) -> Markup {
         html! { tr {
             td { (key.name) }
             td { code { (key.fingerprint) } }
+            td { (identity::describe(key.grant.as_ref())) }
             td class="end" { (button("Remove", "key-remove", &[("key", key.fingerprint.as_str())])) }
         } }
     });
-    widgets::table(&["Name", "Fingerprint", ""], "No keys may push.", &mut rows)
+    widgets::table(&["Name", "Fingerprint", "Role", ""], "No keys may push.", &mut rows)
 }

@@ -3,6 +3,7 @@
 //! Only names and counts are taken. Values of variables, secrets, manifests, input and the arguments of
 //! commands are not.
 
+use crate::api::public::workloads::deploy::app_of_image;
 use crate::model::ClusterState;
 use crate::pki;
 use crate::proto::v1::{self, config_key::Owner, deploy_request::Source, task_start::Work};
@@ -103,7 +104,11 @@ fn of_deploy(request: v1::DeployRequest) -> Subject {
             let manifest: Manifest = toml::from_str(&source.text).unwrap_or_default();
             (manifest.app, request.image_override.unwrap_or(manifest.image))
         }
-        Some(Source::Image(source)) => (source.app, request.image_override.unwrap_or(source.image)),
+        Some(Source::Image(source)) => {
+            let image = request.image_override.unwrap_or(source.image);
+            let derived = || app_of_image(&image).map(|app| app.to_string()).unwrap_or_default();
+            (if source.app.is_empty() { derived() } else { source.app }, image)
+        }
         None => Default::default(),
     };
     in_app(request.tenant, app).with(without_credentials(&image)).with(flag("forced", request.force))
@@ -179,6 +184,8 @@ fn of_data(method: &str, message: &Bytes) -> Option<Subject> {
         "VolumeData/Move" => of_location(decode(message)?),
         "Images/Load" => decode(message).map(|it: v1::LoadChunk| named(it.tenant, it.default_name))?,
         "Images/BuildStatic" => decode(message).map(|it: v1::BuildChunk| named(it.tenant, it.name))?,
+        "Images/Tag" => decode(message)
+            .map(|it: v1::TagImageRequest| named(it.tenant, it.name).with("from").with(&it.image))?,
         "Images/Remove" => decode(message).map(|it: v1::ImageRequest| named(it.tenant, it.image))?,
         "Images/Gc" => Subject::default().with(flag("dry run", decode::<v1::GcRequest>(message)?.dry_run)),
         "Registry/Pull" => {
@@ -235,7 +242,12 @@ fn of_access(method: &str, message: &Bytes, state: &ClusterState) -> Option<Subj
         }
         "SshKeys/Add" => {
             let it: v1::AddSshKeysRequest = decode(message)?;
-            named(String::new(), it.name).or_cluster()
+            Subject {
+                defaults_to_cluster: it.app.is_empty(),
+                app: it.app,
+                target: it.name,
+                ..Subject::default()
+            }
         }
         "SshKeys/Remove" => named(String::new(), decode::<Name>(message)?.name).or_cluster(),
         "Tenants/Create" | "Tenants/SetQuota" => {
