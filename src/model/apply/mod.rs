@@ -425,6 +425,7 @@ impl ClusterState {
 
     fn remove_app(&mut self, fx: &mut Effects<'_>, key: &AppKey, volumes: bool) -> Result<Reply, Rejection> {
         let mut app = self.living_app(key)?;
+        self.check_no_dependents(key)?;
         if let Some(running) = app.deployment {
             self.end_deployment(fx, key, running, DeploymentStatus::Cancelled, "the app was removed".into());
             app = self.living_app(key)?;

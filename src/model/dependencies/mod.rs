@@ -130,7 +130,7 @@ impl ClusterState {
     }
 
     /// The secrets that the manifests of the app's retained releases name.
-    pub(crate) fn secrets_named_by(&self, app: &AppKey) -> BTreeSet<SecretName> {
+    fn secrets_named_by(&self, app: &AppKey) -> BTreeSet<SecretName> {
         self.releases_of(app).flat_map(|release| named_secrets(&release.spec)).collect()
     }
 

@@ -55,3 +55,25 @@ impl TryFrom<v1::Dependency> for Dependency {
         })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use crate::model::app::AppSpec;
+    use crate::model::app::config::{Config, Origin};
+    use crate::model::manifest;
+    use crate::proto::v1;
+
+    #[test]
+    fn a_spec_with_dependencies_survives_the_wire() {
+        let text = "app = 'shop'\ndepends_on = ['db', 'billing/api']\n[network]\ncallers = 'declared'\n\
+                    egress = []\n[publish]\nA = '1'\nB = { secret = 'b' }";
+        let mut spec = manifest::parse("nodectl.toml", text).unwrap().spec;
+        let origins = spec
+            .network
+            .depends_on
+            .iter()
+            .map(|entry| (entry.variable_prefix(), Origin::Dependency(entry.clone())));
+        spec.config = Some(Config { origins: origins.collect(), ..Config::default() });
+        assert_eq!(AppSpec::try_from(v1::AppSpec::from(&spec)).unwrap(), spec);
+    }
+}
