@@ -69,6 +69,8 @@ impl Api {
             target::process(&state, app, process)?;
         }
         let mut reply = v1::AccessLogReply { cursors: request.cursors, ..Default::default() };
+        // Older entries belong to a removed tenant of the same name.
+        let created_ms = state.tenant_created_at(&scope.tenant).map_or(0, |at| at.unix_ms);
         let mut calls = Vec::new();
         for node in state.nodes.values() {
             let (id, name) = (node.id, node.name.to_string());
@@ -84,7 +86,8 @@ impl Api {
                     .cursors
                     .get(&name)
                     .copied()
-                    .unwrap_or(request.since_ms.saturating_mul(1_000_000)),
+                    .unwrap_or(request.since_ms.saturating_mul(1_000_000))
+                    .max(created_ms.saturating_mul(1_000_000)),
             };
             let host = self.host.clone();
             calls.push(async move { (name, host.access_log(Some(id), query).await) });

@@ -68,5 +68,15 @@ fn each_tenant_has_its_own_hosts_logs_data_and_metrics() {
             });
             assert_eq!(log.matches("started in").count(), 1, "{log}");
         }
+
+        let old_log = || ok("red", &["logs", "shop", "--previous"]);
+        ok("red", &["app", "rm", "shop", "--volumes"]);
+        assert!(old_log().contains("started in red"));
+        wait_for("the volume to be deleted", SOON, || {
+            let output = node.run(&["tenant", "rm", "red"]);
+            if output.status.success() { Ok(()) } else { Err(text(&output.stderr)) }
+        });
+        node.ok(&["tenant", "create", "red"]);
+        assert!(!old_log().contains("started in"), "a new tenant must not read the old one's logs");
     });
 }

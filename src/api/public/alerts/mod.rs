@@ -29,7 +29,12 @@ impl v1::alerts_server::Alerts for Api {
             "" => None,
             name => Some(&scope.app(&state, name)?.key),
         };
-        Ok(Response::new(list(&Records::of(&state), &scope, app, request.all, self.store.now())))
+        let mut records = Records::of(&state);
+        if let Some(created) = state.tenant_created_at(&scope.tenant) {
+            // Older alerts belong to a removed tenant of the same name.
+            records.alerts.retain(|_, alert| alert.is_firing() || alert.started_ms >= created.unix_ms);
+        }
+        Ok(Response::new(list(&records, &scope, app, request.all, self.store.now())))
     }
 
     async fn silence(

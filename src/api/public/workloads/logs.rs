@@ -29,18 +29,20 @@ impl Api {
     ) -> Result<Reply<v1::LogEntry>, Fault> {
         let tenant = tenant(&request.tenant)?;
         let target = target::parse(&request.target)?;
-        let query = LogQuery {
-            tail: request.tail.map(u64::from),
-            since_unix_nanos: request.since_ms.map(|ms| ms.saturating_mul(1_000_000)),
-            follow: request.follow,
-            earlier_attempts: request.previous,
-        };
         let app = AppKey { tenant, app: target.app.clone() };
         // Logs outlive their app, so looking the app up does not check access.
         auth::check_app(&app)?;
         // Before the view: an instance that is placed in between is found by the watch.
         let watch = request.follow.then(|| self.store.watch());
         let View { state, .. } = self.view_of_here().await?;
+        // Older lines belong to a removed tenant of the same name.
+        let since_ms = request.since_ms.max(state.tenant_created_at(&app.tenant).map(|at| at.unix_ms));
+        let query = LogQuery {
+            tail: request.tail.map(u64::from),
+            since_unix_nanos: since_ms.map(|ms| ms.saturating_mul(1_000_000)),
+            follow: request.follow,
+            earlier_attempts: request.previous,
+        };
         let chosen = self.choose_logs(&state, &app, &target, request.previous).await?;
         let (mut kept, mut missing) = (Vec::new(), VecDeque::new());
         for source in &chosen {
