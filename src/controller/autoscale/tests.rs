@@ -9,6 +9,8 @@ use crate::model::ids::{InstanceId, NodeId, ProcessName};
 use crate::model::instance::Desired;
 use crate::model::project::routing_table;
 use crate::model::resources::Resources;
+use crate::model::tenant::change::TenantChange;
+use crate::model::tenant::quota::Quota;
 use crate::proto::v1;
 use crate::scheduler::tests::world::{World, key};
 use crate::usage::{History, INTERVAL};
@@ -222,6 +224,22 @@ fn a_fivefold_step_is_followed_within_ten_seconds_and_undone_after_the_window() 
     assert_eq!(simulation.process().count(), 5, "{:?}", simulation.changes);
     simulation.run(15);
     assert_eq!(simulation.ready().len(), 1);
+}
+
+#[test]
+fn scaling_stops_at_the_quota_and_continues_when_it_is_raised() {
+    let mut simulation = Simulation::new(1);
+    simulation.rate = 8 * TARGET_RATE;
+    for limit in [3, 5] {
+        let quota = Quota { instances: Some(limit), ..Quota::default() };
+        simulation
+            .world
+            .act(Action::ChangeTenant(TenantChange::SetQuota { tenant: web().app.tenant, quota }));
+        simulation.run(30);
+        assert_eq!(u64::from(simulation.process().count()), limit);
+    }
+    let reason = &simulation.process().app.autoscaled[&web().process].reason;
+    assert!(reason.ends_with("limited by the tenant's quota"), "{reason}");
 }
 
 #[test]

@@ -138,7 +138,11 @@ pub fn show(out: &Out, reply: v1::CreateTokenReply) -> anyhow::Result<()> {
     let until = record
         .expires_at_ms
         .map_or("never expires".to_owned(), |at| format!("expires {}", units::rfc3339(at)));
-    let uses = record.uses_left.map_or("unlimited uses".to_owned(), |uses| format!("{uses} uses"));
+    let uses = match record.uses_left {
+        None => "unlimited uses".to_owned(),
+        Some(1) => "1 use".to_owned(),
+        Some(uses) => format!("{uses} uses"),
+    };
     let scope =
         record.grant.as_ref().map(|grant| format!("{}, ", views::Grant::new(grant))).unwrap_or_default();
     out.note(format!("token {}: {scope}{until}, {uses}; shown only once", record.id));

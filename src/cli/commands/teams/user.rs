@@ -81,6 +81,11 @@ async fn list(args: OutputOnly, client: &Client) -> anyhow::Result<()> {
     if out.is_json() {
         return out.json(&views::UserList { users });
     }
+    if users.is_empty() {
+        out.line("no users")?;
+        out.next("nodectl tenant invite NAME --role owner");
+        return Ok(());
+    }
     let mut table = Table::new(&["ID", "NAME", "LOGGED IN", "ROLE"]);
     for user in &users {
         table.row(vec![
