@@ -57,6 +57,7 @@ fn apply_deploys_in_dependency_order_and_then_changes_nothing() {
         assert_eq!(history(), before);
 
         write("api.toml", &API.replace("one", "two"));
+        assert_eq!(apply(&node, &[dir, "--dry-run"]), "api=pending web=may-change");
         assert_eq!(apply(&node, &[dir]), "api=deployed web=deployed");
         let config = node.ok(&["config", "show", "-a", "web", "--origin"]);
         assert!(

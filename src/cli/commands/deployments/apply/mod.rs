@@ -57,7 +57,7 @@ struct Summary<'a> {
 struct AppResult {
     app: String,
     file: String,
-    /// `unchanged`, `pending`, `deployed`, `failed`, `interrupted` or `skipped`.
+    /// `unchanged`, `deployed`, `failed`, `interrupted` or `skipped`; in a dry run also `pending` or `may-change`.
     result: &'static str,
 }
 
@@ -82,7 +82,11 @@ pub async fn run(args: ApplyArguments, client: Client) -> anyhow::Result<ExitCod
         if !deployed_first.is_empty() {
             out.note(format!("{} is planned again after {}", file.app(), deployed_first.join(", ")));
         }
-        let result = if step.action == Action::Keep { "unchanged" } else { "pending" };
+        let result = match step.action {
+            Action::Keep if deployed_first.is_empty() => "unchanged",
+            Action::Keep => "may-change",
+            Action::Deploy | Action::Follow { .. } => "pending",
+        };
         results.push(AppResult { app: file.app().to_owned(), file: file.path.display().to_string(), result });
         steps.push(step);
     }
