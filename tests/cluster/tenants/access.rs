@@ -127,8 +127,9 @@ fn deploys_and_rolls_back(stage: &Stage, ci: &Caller) {
     fs::create_dir(&source).unwrap();
     fs::write(source.join("Dockerfile"), "FROM shop:1\nENV BUILT=1\nEXPOSE 8080\n").unwrap();
     ci.run(stage, "deploy shop").unwrap();
-    ci.run(stage, "rollback shop").unwrap();
+    ci.run(stage, "rollback -a shop").unwrap();
     assert!(ci.run(stage, "logs shop").unwrap().contains("serving"));
+    assert!(ci.run(stage, "cluster status").unwrap_err().contains("only for cluster administrators"));
     let refusal = ci.run(stage, "deploy --image shop:1 --name blog").unwrap_err();
     assert!(refusal.contains("app billing/blog"), "{refusal}");
 }

@@ -39,6 +39,11 @@ pub async fn status(args: OutputOnly, client: Client) -> anyhow::Result<()> {
     let out = Out::new(args.output);
     let message = ClusterStatusRequest {};
     let reply = client.cluster().await?.status(request(message)).await.map_err(from_status)?.into_inner();
+    // A member of a tenant is sent only the cluster's id and version.
+    if reply.nodes.is_empty() && reply.index == 0 && reply.unconfirmed.is_empty() {
+        let failure = Failure::new("the cluster's status is only for cluster administrators");
+        return Err(failure.hint("see your apps with `nodectl status`").into());
+    }
     let leads = !reply.leader.is_empty() && reply.unconfirmed.is_empty();
     let leader = leads.then(|| reply.leader.clone());
     if out.is_json() {
