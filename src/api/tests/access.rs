@@ -191,6 +191,7 @@ impl World {
             }
         };
         let stream = TcpStream::connect(self.address).await.map_err(|e| e.to_string())?;
+        stream.set_nodelay(true).unwrap();
         let name = rustls::pki_types::ServerName::try_from("nodectl.invalid").unwrap();
         let stream = tokio_rustls::TlsConnector::from(Arc::new(config))
             .connect(name, stream)
