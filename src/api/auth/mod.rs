@@ -126,18 +126,13 @@ fn context() -> Option<Context> {
     CONTEXT.try_with(Option::clone).ok().flatten()
 }
 
-/// The call that this task handles. A spawned task has none unless it runs in a [`scope`].
+/// The call that this task handles. A spawned task has none unless it uses [`inherit`].
 pub(in crate::api) fn current() -> Option<Arc<Call>> {
     context().map(|context| context.call)
 }
 
-/// Runs `future` on behalf of `call`.
-pub(in crate::api) fn scope<F: Future>(call: Arc<Call>, future: F) -> impl Future<Output = F::Output> {
-    scope_with(call, context().and_then(|context| context.store), future)
-}
-
-/// As [`scope`], with the store in which [`tenant`] looks for tenants.
-pub(in crate::api) fn scope_with<F: Future>(
+/// Runs `future` on behalf of `call`. [`tenant`] looks for tenants in `store`.
+pub(in crate::api) fn scope<F: Future>(
     call: Arc<Call>,
     store: Option<Arc<dyn Store>>,
     future: F,

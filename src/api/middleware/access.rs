@@ -234,7 +234,7 @@ async fn dispatch_as(
     let is_stale =
         call.rule.is_read_only && request.headers().get(STALE_KEY).is_some_and(|value| value == "true");
     let caller = call.caller;
-    let handler = auth::scope_with(call, store, ALLOWS_STALE.scope(is_stale, dispatch(routes, request)));
+    let handler = auth::scope(call, store, ALLOWS_STALE.scope(is_stale, dispatch(routes, request)));
     CALLER.scope(caller, handler).await
 }
 
