@@ -106,12 +106,12 @@ pub async fn run(verb: NetworkVerb, client: Client) -> anyhow::Result<ExitCode> 
             (args.output, network.get_policy(request(v1::GetNetworkPolicyRequest { tenant })).await, None)
         }
         NetworkVerb::Allow(AllowanceArguments { app, from, output }) => {
-            let summary = format!("Allowed connections from {from} to {app}");
+            let summary = format!("allowed connections from {from} to {app}");
             let message = v1::AllowanceRequest { tenant, app, source: from };
             (output, network.allow(request(message)).await, Some(summary))
         }
         NetworkVerb::Revoke(AllowanceArguments { app, from, output }) => {
-            let summary = format!("Removed the allowance from {from} to {app}");
+            let summary = format!("removed the allowance from {from} to {app}");
             let message = v1::AllowanceRequest { tenant, app, source: from };
             (output, network.revoke(request(message)).await, Some(summary))
         }
@@ -126,12 +126,12 @@ pub async fn run(verb: NetworkVerb, client: Client) -> anyhow::Result<ExitCode> 
             (args.output, network.set_options(request(message)).await, None)
         }
         NetworkVerb::Group(GroupVerb::Set(SetGroupArguments { name, ranges, output })) => {
-            let summary = format!("Saved CIDR group {name}");
+            let summary = format!("saved CIDR group {name}");
             let message = v1::SetCidrGroupRequest { tenant, name, ranges };
             (output, network.set_group(request(message)).await, Some(summary))
         }
         NetworkVerb::Group(GroupVerb::Rm(RemoveGroupArguments { name, output })) => {
-            let summary = format!("Removed CIDR group {name}");
+            let summary = format!("removed CIDR group {name}");
             let message = v1::RemoveCidrGroupRequest { tenant, name };
             (output, network.remove_group(request(message)).await, Some(summary))
         }
@@ -173,7 +173,7 @@ fn show_policy(out: &Out, policy: v1::NetworkPolicy) -> anyhow::Result<()> {
         plain(&egress)
     ))?;
     if policy.allowances.is_empty() {
-        return out.line("No other tenant is allowed to connect.");
+        return out.line("no other tenant is allowed to connect");
     }
     let mut table = Table::new(&["APP", "ALLOWED FROM"]);
     for allowance in policy.allowances {
@@ -184,7 +184,7 @@ fn show_policy(out: &Out, policy: v1::NetworkPolicy) -> anyhow::Result<()> {
 
 fn show_groups(out: &Out, policy: v1::NetworkPolicy) -> anyhow::Result<()> {
     if policy.groups.is_empty() {
-        out.note("There are no CIDR groups.");
+        out.note("no CIDR groups");
         out.next("nodectl network group set NAME CIDR");
         return Ok(());
     }

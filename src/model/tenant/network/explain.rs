@@ -18,20 +18,20 @@ impl ClusterState {
         // Without an allowance, the answer must be the same whether or not the app exists.
         let is_missing = self.app(callee).is_none() && (verdict.is_ok() || callee.tenant == caller.tenant);
         if is_missing {
-            return (false, vec![format!("{caller} cannot connect to {name}: there is no such app.")]);
+            return (false, vec![format!("{caller} cannot connect to {name}: there is no such app")]);
         }
         let mut lines = match &verdict {
             Ok(()) => vec![
-                format!("{caller} may connect to {name}: {}.", self.reason_for_access(caller, spec, callee)),
+                format!("{caller} may connect to {name}: {}", self.reason_for_access(caller, spec, callee)),
                 self.describe_address(caller, callee),
             ],
-            Err(denial) => vec![format!("{caller} may not connect to {name}: {denial}.")],
+            Err(denial) => vec![format!("{caller} may not connect to {name}: {denial}")],
         };
         for release in self.live_releases(app) {
             let is_allowed = self.check_connection(caller, &release.spec.network, callee).is_ok();
             if is_allowed != verdict.is_ok() {
                 let (number, state) = (release.number, if is_allowed { "allowed" } else { "denied" });
-                lines.push(format!("Containers of v{number}, whose depends_on differs, are {state}."));
+                lines.push(format!("containers of v{number}, whose depends_on differs, are {state}"));
             }
         }
         (verdict.is_ok(), lines)
@@ -45,18 +45,18 @@ impl ClusterState {
             for callee in spec.depends_on.iter().map(|dependency| dependency.key(&app.key.tenant)) {
                 let name = relative_name(&callee, &app.key.tenant);
                 if let Err(denial) = self.check_connection(&app.key, spec, &callee) {
-                    lines.push(format!("Connections to the dependency {name} are denied: {denial}."));
+                    lines.push(format!("connections to the dependency {name} are denied: {denial}"));
                 } else if self.app(&callee).is_none_or(|callee| callee.removing) {
-                    lines.push(format!("The dependency {name} does not exist."));
+                    lines.push(format!("the dependency {name} does not exist"));
                 }
             }
         }
         lines.extend(self.egress_groups(app).map(|groups| {
             if groups.is_empty() {
-                return "Egress is blocked: the app cannot connect to outside networks.".to_owned();
+                return "egress is blocked: the app cannot connect to outside networks".to_owned();
             }
             let names = groups.into_iter().collect::<Vec<_>>().join(", ");
-            format!("Egress is limited to these CIDR groups: {names}; see `nodectl network group ls`.")
+            format!("egress is limited to these CIDR groups: {names}; see `nodectl network group ls`")
         }));
         lines
     }
@@ -77,10 +77,10 @@ impl ClusterState {
     fn describe_address(&self, caller: &AppKey, callee: &AppKey) -> String {
         let mut releases = self.app(callee).into_iter().flat_map(|app| self.current_releases(app));
         if !releases.any(|release| main_process(&release.spec).is_some()) {
-            return "However, none of its processes has a port.".into();
+            return "however, none of its processes has a port".into();
         }
         let is_local = caller.tenant == callee.tenant;
         let host = if is_local { format!("{}.{DOMAIN}", callee.app) } else { qualified_host(callee) };
-        format!("Its address is {host}.")
+        format!("its address is {host}")
     }
 }
