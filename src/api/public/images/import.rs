@@ -64,7 +64,10 @@ impl Api {
             ("", Kind::StaticFolder) => return Err(Fault::Invalid("the image to build has no name".into())),
             (written, _) => Some(self.host.image_name(written).map_err(Fault::Invalid)?),
         };
-        name.iter().try_for_each(|name| scope.check_owns(name))?;
+        // An archive's own names replace the default, so those are checked after the import.
+        if let (Kind::StaticFolder, Some(name)) = (kind, &name) {
+            scope.check_owns(name)?;
+        }
         let upload = self.receive(first, chunks, &progress).await?;
         if upload.bytes == 0 {
             return Err(Fault::Invalid("nothing was uploaded: the archive is empty".into()));
