@@ -57,14 +57,15 @@ impl Local {
         let mut command = stage.person(home.path());
         command.args(["dashboard", "--no-open", "--addr", &format!("https://{address}")]);
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-        Local { urls: BufReader::new(child.stdout.take().unwrap()).lines(), child, token_id, home }
+        let mut urls = BufReader::new(child.stdout.take().unwrap()).lines();
+        urls.next().expect("a login URL").unwrap();
+        Local { urls, child, token_id, home }
     }
 
-    /// An unused login URL. Pressing Enter prints the next one.
+    /// A new login URL, printed by pressing Enter. An earlier one may have expired on a busy machine.
     fn url(&mut self) -> String {
-        let url = self.urls.next().expect("a login URL").unwrap();
         self.child.stdin.as_mut().unwrap().write_all(b"\n").unwrap();
-        url
+        self.urls.next().expect("a login URL").unwrap()
     }
 
     /// A client without a session, and a login code.
