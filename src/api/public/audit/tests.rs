@@ -107,6 +107,10 @@ async fn a_reply_follows_its_entry_and_a_failure_amends_it() {
     )
     .await;
 
+    let (view, mut snapshot) = (crate::api::Store::view(&*world.store), Vec::new());
+    crate::raft::write_view(&mut snapshot, &view).unwrap();
+    assert_eq!(crate::raft::read_view(&snapshot[..]).unwrap().state.audit, view.state.audit);
+
     let mut audit = AuditClient::new(world.channel.clone());
     let request = v1::ListAuditRequest { app: "shop".into(), limit: 1, ..Default::default() };
     let newest = audit.list(request.clone()).await.unwrap().into_inner();

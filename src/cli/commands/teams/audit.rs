@@ -106,7 +106,7 @@ fn table(entries: &[v1::AuditEntry]) -> Table {
     for entry in entries {
         let (word, tone) = outcome(entry);
         let count = if entry.count > 1 { format!(" ×{}", entry.count) } else { String::new() };
-        let notes = [entry.detail.as_str(), entry.reason.as_str()];
+        let notes = [short_digest(&entry.detail), entry.reason.as_str()];
         let notes: Vec<&str> = notes.into_iter().filter(|note| !note.is_empty()).collect();
         table.row(vec![
             Cell::toned(format!("{:.19}Z", units::rfc3339(entry.at_ms)), Tone::Dim),
@@ -115,12 +115,20 @@ fn table(entries: &[v1::AuditEntry]) -> Table {
             entry.source.as_str().into(),
             if has_tenants { entry.tenant.as_deref().unwrap_or("-").into() } else { Cell::default() },
             entry.method.as_str().into(),
-            entry.target.as_str().into(),
+            short_digest(&entry.target).into(),
             Cell::toned(format!("{word}{count}"), tone),
             notes.join(": ").into(),
         ]);
     }
     table
+}
+
+/// A trailing digest keeps 12 digits, so that it does not widen every row.
+fn short_digest(text: &str) -> &str {
+    match text.rsplit_once("sha256:") {
+        Some((_, digits)) if digits.len() == 64 => text.get(..text.len() - 52).unwrap_or(text),
+        _ => text,
+    }
 }
 
 fn to_json(entry: &v1::AuditEntry) -> Value {
