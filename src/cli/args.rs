@@ -44,17 +44,19 @@ pub struct Arguments {
     // The ids differ from the flags so that a subcommand may have a field `context` or `tenant`.
     /// The login to use, from `nodectl context ls` [default: the current context]
     #[arg(id = CONTEXT_ID, long = "context", global = true, env = "NODECTL_CONTEXT", hide_env_values = true,
-        value_name = "NAME", value_parser = context_or_empty)]
+        value_name = "NAME", value_parser = context_or_empty, display_order = AFTER_OWN_OPTIONS)]
     pub(super) context: Option<String>,
     /// The tenant to act in [default: the tenant of your login]
     #[arg(id = "global_tenant", long = "tenant", global = true, env = "NODECTL_TENANT", hide_env_values = true,
-        value_name = "NAME", value_parser = tenant_or_empty)]
+        value_name = "NAME", value_parser = tenant_or_empty, display_order = AFTER_OWN_OPTIONS)]
     pub(super) tenant: Option<String>,
     #[command(subcommand)]
     pub verb: Option<Verb>,
 }
 
 pub(super) const CONTEXT_ID: &str = "global_context";
+/// Lists a global option after a command's own, and before `--help`, which clap puts at 999.
+const AFTER_OWN_OPTIONS: usize = 900;
 
 /// An empty variable counts as unset.
 fn context_or_empty(text: &str) -> Result<String, String> {

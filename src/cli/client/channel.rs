@@ -1,14 +1,12 @@
 //! The CLI's connection to the API, which names the chosen tenant in every request.
 
 use crate::cli::failure::Failure;
-use crate::proto::raw::RawClient;
+use crate::proto::raw::{RawClient, TENANT_KEY};
 use http::{HeaderValue, Request};
 use std::task::{Context, Poll};
 use tonic::body::Body;
 use tonic::{Code, transport};
 use tower::Service;
-
-const TENANT_KEY: &str = "nodectl-tenant";
 
 #[derive(Clone, Debug)]
 pub struct Channel {

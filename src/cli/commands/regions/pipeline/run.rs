@@ -171,7 +171,7 @@ impl Run<'_> {
             return self.report_step(name, "skipped", "already approved");
         }
         if !self.args.approve.iter().any(|approved| approved == name) && !self.ask(position, name)? {
-            let failure = Failure::new(format!("the pipeline is waiting for the approval {name}"))
+            let failure = Failure::new(format!("step {name} needs to be approved"))
                 .hint(format!("to continue, run the same command with --approve {name}"));
             return Err(Failure { code: NEEDS_APPROVAL, ..failure }.into());
         }
