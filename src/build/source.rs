@@ -32,12 +32,16 @@ pub(crate) fn find_dockerfile(directory: &Path) -> Option<&'static str> {
 }
 
 /// Joins a path that the source itself names. It may not lead outside `root`, even through a link.
+///
+/// The result has no links below `root`, because one that passes through another directory could
+/// lead elsewhere by the time it is used.
 pub(crate) fn confine(root: &Path, relative: impl AsRef<Path>) -> io::Result<PathBuf> {
     let path = root.join(relative);
-    if !path.canonicalize().map_err(at(&path))?.starts_with(root.canonicalize()?) {
+    let resolved = path.canonicalize().map_err(at(&path))?;
+    let Ok(inside) = resolved.strip_prefix(root.canonicalize()?) else {
         return Err(io::Error::other(format!("{} leads outside the source directory", path.display())));
-    }
-    Ok(path.components().collect())
+    };
+    Ok(root.join(inside).components().collect())
 }
 
 /// Reads a text file as UTF-8, or as UTF-16 if it starts with that byte order mark.
@@ -162,10 +166,9 @@ impl Context {
 }
 
 fn read_rules(root: &Path, file: &Path, parse: fn(&str) -> Result<Ignore, String>) -> io::Result<Ignore> {
-    if file.is_symlink() {
-        confine(root, std::path::absolute(file)?)?;
-    }
-    parse(&read_text(file)?).map_err(|problem| io::Error::other(format!("{}:{problem}", file.display())))
+    let resolved =
+        if file.is_symlink() { confine(root, std::path::absolute(file)?)? } else { file.to_owned() };
+    parse(&read_text(&resolved)?).map_err(|problem| io::Error::other(format!("{}:{problem}", file.display())))
 }
 
 fn at(path: &Path) -> impl Fn(io::Error) -> io::Error {
@@ -175,6 +178,17 @@ fn at(path: &Path) -> impl Fn(io::Error) -> io::Error {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_confined_path_does_not_depend_on_links_outside_the_source() {
+        let parent = tempfile::tempdir().unwrap();
+        let root = parent.path().join("source");
+        fs::create_dir_all(root.join("web")).unwrap();
+        std::os::unix::fs::symlink(root.join("web"), parent.path().join("link")).unwrap();
+        assert_eq!(confine(&root, "../link").unwrap(), root.join("web"));
+        assert_eq!(confine(&root, ".").unwrap(), root);
+        assert!(confine(&root, "..").is_err());
+    }
 
     #[test]
     fn a_buildpack_upload_follows_nested_gitignore_files() {

@@ -2,6 +2,7 @@
 //! it. Git relays the output to the client, and rejects the push if the hook fails.
 
 use super::Error;
+use rustix::fs::{Mode, OFlags, ResolveFlags};
 use serde::Deserialize;
 use std::ffi::OsStr;
 use std::fs;
@@ -48,7 +49,7 @@ fn run() -> Result<bool, Error> {
     deploy.args(["deploy", ".", "--yes", "--revision", &commit]).current_dir(&root).stdin(Stdio::null());
     deploy.env_clear().env("NODECTL_ADDR", variable("NODECTL_ADDR")?);
     deploy.env(TENANT_VARIABLE, variable(TENANT_VARIABLE)?);
-    if root.join(MANIFEST).exists() {
+    if root.join(MANIFEST).symlink_metadata().is_ok() {
         adapt_manifest(&root, &app)?;
     } else {
         deploy.args(["--name", &app]);
@@ -101,7 +102,7 @@ fn check_size(commit: &str) -> Result<(), Error> {
 
 fn check_out(commit: &str, scratch: &Path) -> Result<PathBuf, Error> {
     // The node's own umask would make the files unreadable for an image's non-root user.
-    rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
+    rustix::process::umask(Mode::from_raw_mode(0o022));
     let root = scratch.join("source");
     fs::create_dir(&root)?;
     let mut git = Command::new("git");
@@ -116,9 +117,15 @@ fn check_out(commit: &str, scratch: &Path) -> Result<PathBuf, Error> {
 
 /// Makes the manifest deploy `app`, and keeps its paths off the server's own files.
 fn adapt_manifest(root: &Path, app: &str) -> Result<(), Error> {
-    let confine = |relative: &str| match root.join(relative).canonicalize() {
-        Ok(path) if path.starts_with(root) => Ok(path),
-        _ => Err(Error::Refused(format!("{relative:?} is not a path inside the pushed commit"))),
+    let directory = fs::File::open(root)?;
+    // The deploy resolves the path again. One that leaves the checkout and returns, as through
+    // /proc/self/cwd, could lead elsewhere then.
+    let confine = |relative: &str| {
+        let flags = OFlags::PATH | OFlags::CLOEXEC;
+        match rustix::fs::openat2(&directory, relative, flags, Mode::empty(), ResolveFlags::BENEATH) {
+            Ok(_) => Ok(root.join(relative)),
+            Err(_) => Err(Error::Refused(format!("{relative:?} is not a path inside the pushed commit"))),
+        }
     };
     let file = confine(MANIFEST)?;
     let text = String::from_utf8(fs::read(&file)?)
@@ -126,7 +133,8 @@ fn adapt_manifest(root: &Path, app: &str) -> Result<(), Error> {
     let mut text = text.trim_start_matches('\u{feff}').to_owned();
     let head: ManifestHead =
         toml::from_str(&text).map_err(|error| Error::Refused(format!("{MANIFEST}: {error}")))?;
-    head.build.get("static").and_then(toml::Value::as_str).map(confine).transpose()?;
+    let site = head.build.get("static").and_then(toml::Value::as_str);
+    site.filter(|site| !site.is_empty()).map(confine).transpose()?;
     // The remote names the app, so that one repository can feed staging and production.
     match head.app {
         Some(written) => text.replace_range(written.span(), &format!("\"{app}\"")),
@@ -141,4 +149,32 @@ struct ManifestHead {
     app: Option<toml::Spanned<String>>,
     #[serde(default)]
     build: toml::Table,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::os::unix::fs::symlink;
+
+    #[test]
+    fn a_path_may_follow_links_but_not_leave_the_checkout_and_return() {
+        let scratch = tempfile::tempdir().unwrap();
+        let root = scratch.path().join("source");
+        fs::create_dir_all(root.join("site")).unwrap();
+        symlink("site", root.join("inner")).unwrap();
+        symlink(root.join("site"), root.join("absolute")).unwrap();
+        symlink("real.toml", root.join(MANIFEST)).unwrap();
+        for (site, is_accepted) in
+            [("inner", true), (".", true), ("absolute", false), ("../source/site", false)]
+        {
+            fs::write(root.join("real.toml"), format!("[build]\nstatic = '{site}'")).unwrap();
+            assert_eq!(adapt_manifest(&root, "shop").is_ok(), is_accepted, "{site}");
+        }
+
+        fs::write(root.join("real.toml"), "").unwrap();
+        fs::remove_file(root.join(MANIFEST)).unwrap();
+        symlink(root.join("real.toml"), root.join(MANIFEST)).unwrap();
+        let refusal = adapt_manifest(&root, "shop").unwrap_err().to_string();
+        assert!(refusal.contains("inside the pushed commit"), "{refusal}");
+    }
 }
