@@ -8,7 +8,7 @@ use crate::model::ClusterState;
 use crate::model::app::{App, AppSpec, RouteSpec};
 use crate::model::command::Rejection;
 use crate::model::ids::{AppKey, AppName, DeploymentId, TenantName};
-use crate::model::ingress::certificates::{Certificate, TENANT_CERTIFICATES};
+use crate::model::ingress::certificates::{Certificate, TENANT_CERTIFICATES, tenant_key};
 use crate::model::ingress::options::IngressOption;
 use crate::model::project::public_process;
 use std::cell::LazyCell;
@@ -16,6 +16,8 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 pub(crate) const LOCALHOST: &str = "localhost";
+/// Keeps one tenant from using up the cluster's settings.
+const CERTIFICATES_MAX: usize = 500;
 
 impl AppKey {
     /// `shop` in the default tenant, else `shop.billing`. Unique, because names have no dots.
@@ -51,6 +53,13 @@ impl ClusterState {
         let tenant = certificate_tenant(name).filter(|tenant| self.has_tenant(tenant));
         let tenant = tenant
             .ok_or_else(|| Rejection::NotFound(format!("the tenant of certificate {name} does not exist")))?;
+        let uploads = self.settings_under(&tenant_key(&tenant, ""));
+        if self.setting(key).is_none() && uploads.count() >= CERTIFICATES_MAX {
+            return Err(Rejection::Conflict(format!(
+                "tenant {tenant} has reached the limit of {CERTIFICATES_MAX} uploaded certificates: remove \
+                 unused ones (see `nodectl cert ls`)"
+            )));
+        }
         let certificate: Certificate = serde_json::from_str(value)
             .map_err(|_| Rejection::Invalid(format!("certificate {name} is malformed")))?;
         self.check_claims(&tenant, certificate.hosts.iter().map(String::as_str))
@@ -76,6 +85,19 @@ impl ClusterState {
         let domain = IngressOption::Domain.get(self);
         let defaults = self.apps_of(tenant).flat_map(|app| default_hosts(&app.key, domain));
         self.claims(|owner| owner == tenant).into_iter().map(|(_, host)| host).chain(defaults).collect()
+    }
+
+    /// Whether a route of `key` for `host` could take requests from another app of its tenant.
+    pub(crate) fn is_host_shared(&self, key: &AppKey, host: Option<&str>) -> bool {
+        let domain = IngressOption::Domain.get(self);
+        self.apps_of(&key.tenant).filter(|app| app.key != *key).any(|app| {
+            let mut routes = self.claiming_specs(app).flat_map(|spec| &spec.routes);
+            let Some(host) = host else {
+                return key.tenant.is_default() && routes.any(|route| route.host.is_none());
+            };
+            routes.filter_map(|route| route.host.as_deref()).any(|other| overlaps(host, other))
+                || default_hosts(&app.key, domain).iter().any(|other| overlaps(host, other))
+        })
     }
 
     /// Another tenant's route can be older than the tenant that its host is now reserved for.

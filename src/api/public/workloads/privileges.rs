@@ -6,7 +6,7 @@
 use super::target;
 use crate::api::{Fault, auth};
 use crate::model::app::volume::Source;
-use crate::model::app::{AppSpec, ProcessSpec, UserNamespace};
+use crate::model::app::{AppSpec, ProcessSpec, RouteSpec, UserNamespace};
 use crate::model::ids::AppKey;
 use crate::model::tenant::rights::Role;
 use crate::model::{ClusterState, Missing};
@@ -17,6 +17,7 @@ pub(in crate::api) fn check(state: &ClusterState, key: &AppKey, spec: &AppSpec) 
     if auth::has_role(&key.tenant, None, Role::Deployer) {
         return Ok(());
     }
+    check_routes(state, key, spec)?;
     // Secrets and config sets belong to the tenant, and naming one in a manifest reveals its value.
     let used = current_spec(state, key).map(AppSpec::config_sets).unwrap_or_default();
     let set = spec.config_sets().iter().find(|set| !used.contains(set)).cloned().map(Missing::Set);
@@ -42,6 +43,22 @@ pub(in crate::api) fn check_confinement(
         Some(privilege) => Err(Fault::Denied(format!(
             "only a cluster administrator can grant {privilege}: ask one to deploy app {key} with it; \
              later deploys may keep it"
+        ))),
+        None => Ok(()),
+    }
+}
+
+/// Refuses a new route on another app's host, where a longer path would take that app's requests.
+fn check_routes(state: &ClusterState, key: &AppKey, spec: &AppSpec) -> Result<(), Fault> {
+    let current = current_spec(state, key).map(|spec| spec.routes.as_slice()).unwrap_or_default();
+    let is_new =
+        |route: &&RouteSpec| !current.iter().any(|old| old.host == route.host && old.path == route.path);
+    match spec.routes.iter().filter(is_new).find(|route| state.is_host_shared(key, route.host.as_deref())) {
+        Some(route) => Err(Fault::Denied(format!(
+            "a token that is limited to app {key} cannot add the route {}{}, because another app uses its \
+             host: deploy this manifest once as a deployer of the tenant",
+            route.host.as_deref().unwrap_or("*"),
+            route.path
         ))),
         None => Ok(()),
     }

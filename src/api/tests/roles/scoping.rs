@@ -126,3 +126,20 @@ async fn a_lagging_server_accepts_a_new_login_token_and_tenant() {
     let anonymous = world.channel(None).await.unwrap();
     assert_eq!(post(&anonymous, &token, "", "Apps/List", json!({})).await.status(), 200);
 }
+
+#[tokio::test]
+async fn a_token_for_one_app_cannot_add_a_route_on_the_host_of_another_app() {
+    let world = two_tenants().await;
+    let deployer = world.user(grant("billing", Role::Deployer, None)).await;
+    let ci = world.user(grant("billing", Role::Deployer, Some("shop"))).await;
+    let routing = |app: &str, host: &str, path: &str| {
+        deploying(&format!("app = '{app}'\nroute = [{{ host = '{host}', path = '{path}' }}]"))
+    };
+    deployer.ok("Apps/Deploy", routing("ledger", "a.test", "/")).await;
+    ci.ok("Apps/Deploy", routing("shop", "b.test", "/")).await;
+    ci.is_denied("Apps/Deploy", routing("shop", "a.test", "/cart"), "another app uses its host").await;
+
+    deployer.ok("Apps/Deploy", routing("shop", "a.test", "/cart")).await;
+    ci.ok("Apps/Deploy", routing("shop", "a.test", "/cart")).await;
+    ci.is_denied("Apps/Deploy", routing("shop", "a.test", "/login"), "another app uses its host").await;
+}

@@ -5,7 +5,6 @@ use crate::model::app::DeploymentStatus;
 use crate::model::cluster::settings::SettingChange;
 use crate::model::command::{Action, Change, ChangeKind};
 use crate::model::ids::{Digest, NodeId, ReleaseNumber};
-use crate::model::ingress::certificates::tenant_key;
 use crate::model::manifest::{self, ImageFacts};
 use crate::model::project::routing_table;
 use crate::model::tenant::PREFIX;
@@ -198,4 +197,35 @@ fn a_taken_public_port_does_not_name_the_app_of_another_tenant() {
     deploy(&mut world, "red/secret", tcp).unwrap();
     let refusal = deploy(&mut world, "blue/shop", tcp).unwrap_err();
     assert_eq!(refusal, "public port 1883 belongs to another tenant: choose another");
+}
+
+#[test]
+fn a_tenant_at_its_limit_can_replace_but_not_add_a_certificate() {
+    let mut world = world();
+    let red = TenantName::new("red").unwrap();
+    let upload = |n: usize| SettingChange::json(tenant_key(&red, &n.to_string()), &Certificate::default());
+    act(&mut world, Action::ChangeSettings((0..CERTIFICATES_MAX).map(upload).collect())).unwrap();
+    assert!(set(&mut world, upload(CERTIFICATES_MAX)).unwrap_err().contains("has reached the limit"));
+    assert_eq!(set(&mut world, upload(0)), Ok(()));
+    assert_eq!(certify(&mut world, "blue", "a.test"), Ok(()));
+}
+
+#[test]
+fn a_host_is_shared_if_another_app_of_the_tenant_answers_at_it() {
+    let mut world = world();
+    route(&mut world, "red/blog", "*.a.test").unwrap();
+    route(&mut world, "red/shop", "b.test").unwrap();
+    for app in ["blog", "red/wiki"] {
+        deploy(&mut world, app, "route = [{ path = '/api', process = 'xapi' }]").unwrap();
+    }
+    for (app, host, is_shared) in [
+        ("red/shop", Some("www.a.test"), true),
+        ("red/shop", Some("blog.red.apps.corp.test"), true),
+        ("red/shop", Some("b.test"), false),
+        ("red/shop", None, false),
+        ("shop", None, true),
+        ("blog", None, false),
+    ] {
+        assert_eq!(world.state.is_host_shared(&key(app), host), is_shared, "{app} {host:?}");
+    }
 }
