@@ -370,7 +370,7 @@ impl Node {
         if !answers_names {
             warnings.push(NO_NAMES.to_owned());
         }
-        let egress = Arc::new(Egress::new(network.clone(), ground.clone(), run_dir));
+        let egress = Arc::new(Egress::new(network.clone(), ground.clone()));
         let bridge = Bridge {
             network: network.clone(),
             egress: egress.clone(),

@@ -8,7 +8,6 @@ use crate::runtime::network::{self, EgressLimits, Network};
 use ipnet::Ipv4Net;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
-use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -20,8 +19,6 @@ type Limit = Option<Vec<Ipv4Net>>;
 pub(crate) struct Egress {
     network: Arc<Network>,
     source: StateSource,
-    /// Holds the limits for the next node process, which may adopt containers before it knows their apps.
-    file: PathBuf,
     /// By the runtime's key.
     containers: Mutex<BTreeMap<String, Container>>,
     /// The limits in the kernel, if known. Locked during an update, so that updates stay in order.
@@ -35,9 +32,8 @@ struct Container {
 }
 
 impl Egress {
-    pub fn new(network: Arc<Network>, source: StateSource, run_dir: &Path) -> Self {
-        let file = run_dir.join("egress.json");
-        Self { network, source, file, containers: Mutex::default(), written: Default::default() }
+    pub fn new(network: Arc<Network>, source: StateSource) -> Self {
+        Self { network, source, containers: Mutex::default(), written: Default::default() }
     }
 
     /// Adds a container, and returns once its limit is in force. Builds have no limit.
@@ -48,12 +44,10 @@ impl Egress {
 
     /// Adds adopted containers, with the limits that they had. Call it before any other method.
     pub fn restore(&self, adopted: &[(String, IpAddr, Caller)]) {
-        let saved = std::fs::read(&self.file).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
-        let saved: BTreeMap<Ipv4Addr, Vec<String>> = saved.unwrap_or_default();
+        let saved = self.network.saved_egress();
         self.containers().extend(adopted.iter().filter_map(|(key, address, caller)| {
             let found = container(*address, caller)?;
-            let parse = |texts: &Vec<String>| texts.iter().filter_map(|text| text.parse().ok()).collect();
-            Some((key.clone(), Container { limit: saved.get(&found.address).map(parse), ..found }))
+            Some((key.clone(), Container { limit: saved.get(&found.address).cloned(), ..found }))
         }));
     }
 
@@ -108,9 +102,6 @@ impl Egress {
         }
         *written = None;
         self.network.set_egress(limits.clone()).await?;
-        if let Err(error) = save(&self.file, &limits) {
-            tracing::warn!(%error, file = %self.file.display(), "could not save the egress limits");
-        }
         *written = Some(limits);
         Ok(())
     }
@@ -149,15 +140,6 @@ fn current_limits(
         }
     }
     containers.values().filter_map(|container| Some((container.address, container.limit.clone()?))).collect()
-}
-
-fn save(file: &Path, limits: &EgressLimits) -> std::io::Result<()> {
-    let texts = |networks: &[Ipv4Net]| networks.iter().map(ToString::to_string).collect::<Vec<_>>();
-    let limits: BTreeMap<_, _> =
-        limits.iter().map(|(address, networks)| (address, texts(networks))).collect();
-    let temporary = file.with_extension("new");
-    std::fs::write(&temporary, serde_json::to_vec(&limits)?)?;
-    std::fs::rename(temporary, file)
 }
 
 #[cfg(test)]

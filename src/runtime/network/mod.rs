@@ -332,7 +332,17 @@ impl Network {
     /// # Errors
     /// The kernel refuses the update; the previous limits stay.
     pub(crate) async fn set_egress(&self, limits: EgressLimits) -> Result<(), Error> {
-        self.with(move |shared| shared.write_set(|host| host.set_egress(limits))).await
+        self.with(move |shared| {
+            shared.write_set(|host| host.set_egress(limits.clone()))?;
+            let firewall = shared.firewall();
+            if *firewall == Firewall::TakenAway { Ok(()) } else { shared.records.put_egress(&limits) }
+        })
+        .await
+    }
+
+    /// The limits that were set last, also by a previous node process.
+    pub(crate) fn saved_egress(&self) -> EgressLimits {
+        self.shared.records.egress()
     }
 
     /// `None` while the key is not, or not wholly, attached.

@@ -1,9 +1,10 @@
 //! Persists network state across crashes in small, atomically replaced files.
 //!
 //! In `run_dir` (tmpfs; gone with the machine, as the links are): `attachments/KEY` with the
-//! slot, `next` with the slot to try next, `ip_forward` if it was us who switched it on. In
-//! `state_dir`: `subnet`, so that a node keeps its addresses over a reboot.
+//! slot, `next` with the slot to try next, `egress` with the limits, `ip_forward` if it was us who
+//! switched it on. In `state_dir`: `subnet`, so that a node keeps its addresses over a reboot.
 
+use super::egress::EgressLimits;
 use std::collections::BTreeMap;
 use std::fs;
 use std::io;
@@ -68,6 +69,23 @@ impl Records {
         write(&self.state_dir.join("subnet"), &subnet.to_string())
     }
 
+    /// Each line has a container's address and its networks.
+    pub fn egress(&self) -> EgressLimits {
+        let text = fs::read_to_string(self.run_dir.join("egress")).unwrap_or_default();
+        let limits = text.lines().filter_map(|line| {
+            let mut words = line.split(' ');
+            Some((words.next()?.parse().ok()?, words.filter_map(|word| word.parse().ok()).collect()))
+        });
+        limits.collect()
+    }
+
+    pub fn put_egress(&self, limits: &EgressLimits) -> Result<(), Error> {
+        let lines = limits.iter().map(|(address, networks)| {
+            networks.iter().fold(address.to_string(), |line, network| format!("{line} {network}"))
+        });
+        write(&self.run_dir.join("egress"), &lines.collect::<Vec<_>>().join("\n"))
+    }
+
     pub fn has_switched_forwarding_on(&self) -> bool {
         self.run_dir.join("ip_forward").exists()
     }
@@ -83,7 +101,7 @@ impl Records {
 
     /// Forgets all but the subnet, at close.
     pub fn clear(&self) -> Result<(), Error> {
-        for name in ["next", "ip_forward"] {
+        for name in ["next", "egress", "ip_forward"] {
             remove(&self.run_dir.join(name))?;
         }
         for key in self.attachments()?.into_keys() {

@@ -54,5 +54,7 @@ fn a_limit_survives_a_restart_of_the_node() {
     let mut scene = Scene::with_containers(1);
     scene.limit(Some(&["10.0.0.0/8"]));
     scene.network = Arc::new(scene.host.open("t"));
+    let saved: Vec<_> = scene.network.saved_egress().into_values().collect();
+    assert_eq!(saved, [["10.0.0.0/8".parse::<ipnet::Ipv4Net>().unwrap()]]);
     assert!(!scene.reaches(0, WORLD_ADDRESS));
 }
