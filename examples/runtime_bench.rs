@@ -209,6 +209,7 @@ fn launch(layer: &std::path::Path, instance: u64) -> Launch {
         attempt: 1,
         name: "bench/web.1".into(),
         hostname: "bench".into(),
+        caller: None,
         layers: vec![layer.to_owned()],
         image: oci_spec::image::Config::default(),
         command: Some(vec!["/bin/true".into()]),
