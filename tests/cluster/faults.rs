@@ -250,6 +250,7 @@ fn a_data_folder_that_takes_nothing_is_told_plainly_and_left_as_it_was() {
 }
 
 #[test]
+#[ignore = "long: just test-full"]
 fn a_node_whose_store_fails_ends_and_leaves_what_it_runs() {
     on_own_network(|| {
         let disk = Disk::of_bytes(64 << 20);

@@ -65,6 +65,7 @@ fn the_loss_of_a_zone_fails_only_what_was_on_its_way_there() {
 }
 
 #[test]
+#[ignore = "long: just test-full"]
 fn a_node_process_that_is_killed_fails_no_request() {
     with_nodes(3, |stage| {
         deploy(stage, 3);

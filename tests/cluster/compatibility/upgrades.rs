@@ -103,6 +103,7 @@ fn upgrade_to_another_build(nodes: &[Node]) -> serde_json::Value {
 }
 
 #[test]
+#[ignore = "long: just test-full"]
 fn a_bad_binary_is_refused_or_rolled_back_and_a_good_one_is_installed() {
     try_bad_and_good_binaries(&[], &["node-1"]);
 }

@@ -49,6 +49,7 @@ fn rebalancing_evens_out_stateless_instances_and_fails_no_request() {
 }
 
 #[test]
+#[ignore = "long: just test-full"]
 fn volume_data_survives_a_move_an_import_and_the_loss_of_every_machine() {
     with_lab(|lab| {
         let server = lab.init("");
