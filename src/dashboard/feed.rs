@@ -50,7 +50,7 @@ pub(super) struct Snapshot {
 /// The reason that a feed ended.
 #[derive(Clone)]
 pub(super) enum Denial {
-    /// They were revoked, or their rights changed.
+    /// The credentials were revoked, or their rights changed.
     Credentials,
     /// The API's message for a tenant that the viewer cannot open.
     Tenant(String),
@@ -98,10 +98,13 @@ impl Snapshot {
     }
 }
 
-/// The running feeds, by the name of their viewer and the tenant in the URL.
+/// The name of a viewer, and the tenant in the URL.
+type FeedKey = (String, String);
+
+/// The running feeds.
 #[derive(Clone)]
 pub(super) struct Feeds {
-    running: Arc<Mutex<BTreeMap<(String, String), Arc<Feed>>>>,
+    running: Arc<Mutex<BTreeMap<FeedKey, Arc<Feed>>>>,
     stopping: CancellationToken,
 }
 

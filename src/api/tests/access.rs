@@ -24,7 +24,7 @@ use tonic::transport::Channel;
 
 const CLUSTER: u128 = 7;
 
-/// Who may call each service, written down by hand: the second opinion on `auth/table.rs`.
+/// The allowed callers of each service, listed independently of `auth/table.rs`.
 /// `roles.rs` covers the members of tenants.
 fn expected(service: &str, method: &str) -> BTreeSet<CallerKind> {
     let people = BTreeSet::from([CallerKind::Local, CallerKind::Operator]);

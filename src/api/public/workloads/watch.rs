@@ -32,7 +32,7 @@ fn redacted(key: &AppKey, mut status: v1::AppStatus) -> v1::AppStatus {
     status
 }
 
-/// What a status call asks.
+/// The selection of a status call.
 pub(super) struct Query {
     pub tenant: crate::model::ids::TenantName,
     pub only: Option<Target>,
@@ -101,7 +101,7 @@ impl StatusWatch {
             let Some(view) = this.watch.changed().await else { return Some((Err(stopped()), None)) };
             let mut reply = match this.query.answer(&view) {
                 Ok(reply) => reply,
-                // What was watched is gone (or its process, or its slot): the watch says so and ends.
+                // The app, process or slot is gone: report that and end the watch.
                 Err(fault) => return Some((Err(fault), None)),
             };
             this.query.add_warnings(&*this.host, &view, &mut reply).await;
