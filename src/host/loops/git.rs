@@ -59,13 +59,13 @@ async fn run(
     backend: Backend,
     mut status: watch::Receiver<IngressStatus>,
 ) -> anyhow::Result<()> {
-    loop {
-        status.wait_for(|status| status.has_ssh_keys).await?;
+    // The status closes when the node shuts down.
+    while status.wait_for(|status| status.has_ssh_keys).await.is_ok() {
         let disabled = async { status.wait_for(|status| !status.has_ssh_keys).await.map(drop) };
         match TcpListener::bind(address).await {
             Ok(listener) => tokio::select! {
                 () = accept(listener, &backend) => {}
-                disabled = disabled => disabled?,
+                _ = disabled => {}
             },
             Err(error) => {
                 tracing::warn!(%error, %address, "could not listen for git over SSH; retrying");
@@ -73,6 +73,7 @@ async fn run(
             }
         }
     }
+    Ok(())
 }
 
 async fn accept(listener: TcpListener, backend: &Backend) {
