@@ -33,6 +33,9 @@ const COMMAND_BYTES_MAX: usize = 256 << 10;
 pub(super) struct Tracker {
     pending_since: BTreeMap<String, Timestamp>,
     clear_since: BTreeMap<String, Timestamp>,
+    /// The last command was full. Callers plan again before they notify, so that the notification of
+    /// an outage counts every affected app.
+    pub has_backlog: bool,
 }
 
 impl Tracker {
@@ -95,7 +98,8 @@ impl Tracker {
             command
                 .push(SettingChange::remove(format!("{SILENCES}{id}")), Some(silence.notice(id, "expired")));
         }
-        let Command { changes, notices, .. } = command;
+        let Command { changes, notices, bytes } = command;
+        self.has_backlog = bytes >= COMMAND_BYTES_MAX;
         (!changes.is_empty()).then_some(Action::Record { changes, notices })
     }
 }

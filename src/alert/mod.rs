@@ -41,6 +41,8 @@ const TICK: Duration = Duration::from_secs(1);
 const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 /// Each evaluation visits every app, so a large cluster is evaluated less often.
 const INTERVAL_PER_APP: Duration = Duration::from_millis(1);
+/// Enough for the alerts of about 10,000 apps.
+const COMMANDS_PER_TICK_MAX: usize = 20;
 const AUTHOR: &str = "alerts";
 
 /// Never returns; dropping it cancels the deliveries in progress.
@@ -103,11 +105,16 @@ impl Leader {
             self.observed.extend(self.outbox.failing_receivers(&self.records, now));
             self.evaluated = (state.index, now);
         }
-        let accepted = self.outbox.unrecorded(&self.records);
-        if let Some(action) = self.tracker.plan(&self.records, &self.observed, accepted, now)
-            && let Err(error) = raft.propose_as_leader(AUTHOR, action).await
-        {
-            tracing::debug!(%error, "could not record alerts");
+        for _ in 0..COMMANDS_PER_TICK_MAX {
+            let accepted = self.outbox.unrecorded(&self.records);
+            let Some(action) = self.tracker.plan(&self.records, &self.observed, accepted, now) else { break };
+            if let Err(error) = raft.propose_as_leader(AUTHOR, action).await {
+                return tracing::debug!(%error, "could not record alerts");
+            }
+            if !self.tracker.has_backlog {
+                break;
+            }
+            self.refresh(raft);
         }
     }
 

@@ -140,14 +140,18 @@ impl Cluster {
 
     fn step(&mut self) {
         let (observed, now) = (self.observe(), self.world.now);
-        let accepted = self.outbox.unrecorded(&self.records);
-        if let Some(action) = self.tracker.plan(&self.records, &observed, accepted, now) {
+        for _ in 0..super::COMMANDS_PER_TICK_MAX {
+            let accepted = self.outbox.unrecorded(&self.records);
+            let Some(action) = self.tracker.plan(&self.records, &observed, accepted, now) else { break };
             if let Action::Record { notices, .. } = &action {
                 self.events.extend(notices.iter().map(|notice| notice.message.clone()));
             }
             self.writes += 1;
             assert_eq!(self.world.act(action).result, None);
             self.records.refresh(&self.world.state);
+            if !self.tracker.has_backlog {
+                break;
+            }
         }
         for notification in self.outbox.plan(&self.records, now) {
             self.outbox.begin(&notification);

@@ -241,7 +241,10 @@ fn five_thousand_apps_write_nothing_while_healthy_and_one_alert_in_an_outage() {
     }
     cluster.run(1);
     cluster.world.advance(Duration::from_secs(MINUTE));
-    assert_eq!(cluster.run(15), ["ops firing zone-down b"]);
+    let sent = cluster.run(15);
+    assert_eq!(sent.len(), 1);
+    let affected = sent[0].strip_prefix("ops firing zone-down b ").unwrap();
+    assert_eq!(affected.split(' ').count(), 5000);
     assert_eq!(cluster.records.alerts.len(), 5003);
     let (started, writes) = (Instant::now(), cluster.writes);
     cluster.run(5);
