@@ -6,7 +6,7 @@ use crate::model::ids::AppKey;
 use crate::model::routes::policy::Caller;
 use crate::runtime::network::{self, EgressLimits, Network};
 use ipnet::Ipv4Net;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -19,16 +19,23 @@ type Limit = Option<Vec<Ipv4Net>>;
 pub(crate) struct Egress {
     network: Arc<Network>,
     source: StateSource,
-    /// By the runtime's key.
-    containers: Mutex<BTreeMap<String, Container>>,
+    containers: Mutex<Containers>,
     /// The limits in the kernel, if known. Locked during an update, so that updates stay in order.
     written: tokio::sync::Mutex<Option<EgressLimits>>,
+}
+
+#[derive(Default)]
+struct Containers {
+    /// By the runtime's key.
+    running: BTreeMap<String, Container>,
+    /// The last known limit of each limited app that has run here. It outlives the app, as the app's
+    /// tasks and their retries can.
+    limits: BTreeMap<AppKey, Vec<Ipv4Net>>,
 }
 
 struct Container {
     address: Ipv4Addr,
     app: AppKey,
-    limit: Limit,
 }
 
 impl Egress {
@@ -38,23 +45,27 @@ impl Egress {
 
     /// Adds a container, and returns once its limit is in force. Builds have no limit.
     pub async fn add(&self, key: &str, address: IpAddr, caller: &Caller) -> Result<(), network::Error> {
-        self.containers().extend(container(address, caller).map(|new| (key.to_owned(), new)));
+        self.containers().running.extend(container(address, caller).map(|new| (key.to_owned(), new)));
         self.update().await
     }
 
     /// Adds adopted containers, with the limits that they had. Call it before any other method.
     pub fn restore(&self, adopted: &[(String, IpAddr, Caller)]) {
         let saved = self.network.saved_egress();
-        self.containers().extend(adopted.iter().filter_map(|(key, address, caller)| {
-            let found = container(*address, caller)?;
-            Some((key.clone(), Container { limit: saved.get(&found.address).cloned(), ..found }))
-        }));
+        let mut containers = self.containers();
+        for (key, address, caller) in adopted {
+            let Some(found) = container(*address, caller) else { continue };
+            containers
+                .limits
+                .extend(saved.get(&found.address).map(|limit| (found.app.clone(), limit.clone())));
+            containers.running.insert(key.clone(), found);
+        }
     }
 
     /// Forgets a container that has ended. The next update, which precedes any reuse of its address,
     /// removes its limit.
     pub fn remove(&self, key: &str) {
-        self.containers().remove(key);
+        self.containers().running.remove(key);
     }
 
     /// Applies changes of the policy to running containers.
@@ -72,7 +83,7 @@ impl Egress {
                 let mut views = raft.subscribe();
                 self.update_until_done().await;
                 while let Ok((_, touched)) = views.changed().await {
-                    if !touched.apps.is_empty() {
+                    if !touched.apps.is_empty() || !touched.nodes.is_empty() {
                         self.update_until_done().await;
                     }
                 }
@@ -96,7 +107,7 @@ impl Egress {
 
     async fn update(&self) -> Result<(), network::Error> {
         let mut written = self.written.lock().await;
-        let limits = current_limits(&mut self.containers(), |app| self.limit_of(app));
+        let limits = self.containers().current_limits(|app| self.limit_of(app));
         if written.as_ref() == Some(&limits) {
             return Ok(());
         }
@@ -117,7 +128,7 @@ impl Egress {
         }
     }
 
-    fn containers(&self) -> MutexGuard<'_, BTreeMap<String, Container>> {
+    fn containers(&self) -> MutexGuard<'_, Containers> {
         self.containers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -125,21 +136,22 @@ impl Egress {
 fn container(address: IpAddr, caller: &Caller) -> Option<Container> {
     let IpAddr::V4(address) = address else { return None };
     let app = AppKey { tenant: caller.tenant.clone(), app: caller.app.clone()? };
-    Some(Container { address, app, limit: None })
+    Some(Container { address, app })
 }
 
-/// The containers of an unknown app, such as one that is being removed, keep their last limit.
-fn current_limits(
-    containers: &mut BTreeMap<String, Container>,
-    limit_of: impl Fn(&AppKey) -> Option<Limit>,
-) -> EgressLimits {
-    let mut by_app = BTreeMap::new();
-    for container in containers.values_mut() {
-        if let Some(limit) = by_app.entry(container.app.clone()).or_insert_with_key(&limit_of) {
-            container.limit.clone_from(limit);
+impl Containers {
+    /// An unknown app, such as one that is being removed, keeps its last limit.
+    fn current_limits(&mut self, limit_of: impl Fn(&AppKey) -> Option<Limit>) -> EgressLimits {
+        let apps: BTreeSet<&AppKey> = self.running.values().map(|container| &container.app).collect();
+        for app in apps {
+            match limit_of(app) {
+                Some(Some(limit)) => _ = self.limits.insert(app.clone(), limit),
+                Some(None) => _ = self.limits.remove(app),
+                None => {}
+            }
         }
+        self.running.values().filter_map(|it| Some((it.address, self.limits.get(&it.app)?.clone()))).collect()
     }
-    containers.values().filter_map(|container| Some((container.address, container.limit.clone()?))).collect()
 }
 
 #[cfg(test)]
@@ -148,13 +160,17 @@ mod tests {
     use crate::scheduler::tests::world::key;
 
     #[test]
-    fn a_container_keeps_its_limit_while_its_app_is_unknown() {
+    fn running_and_new_containers_keep_the_limit_of_an_unknown_app() {
         let address = Ipv4Addr::new(10, 209, 0, 2);
-        let container = Container { address, app: key("shop"), limit: None };
-        let containers = &mut BTreeMap::from([("1.1".to_owned(), container)]);
+        let only = |name: &str| [(name.to_owned(), Container { address, app: key("shop") })].into();
+        let mut containers = Containers { running: only("1.1"), ..Containers::default() };
         let limited = EgressLimits::from([(address, Vec::new())]);
-        assert_eq!(current_limits(containers, |_| Some(Some(Vec::new()))), limited);
-        assert_eq!(current_limits(containers, |_| None), limited);
-        assert_eq!(current_limits(containers, |_| Some(None)), EgressLimits::new());
+        assert_eq!(containers.current_limits(|_| Some(Some(Vec::new()))), limited);
+        assert_eq!(containers.current_limits(|_| None), limited);
+        containers.running.clear();
+        assert_eq!(containers.current_limits(|_| None), EgressLimits::new());
+        containers.running = only("1.2");
+        assert_eq!(containers.current_limits(|_| None), limited);
+        assert_eq!(containers.current_limits(|_| Some(None)), EgressLimits::new());
     }
 }

@@ -4,8 +4,9 @@
 //! node process. A packet of a limited container costs one hash lookup for each prefix length,
 //! however many containers and networks there are. Other containers pay for one lookup.
 
+use super::Proto;
 use super::nft::{Chain, Set};
-use super::rule::Rule;
+use super::rule::{ESTABLISHED, Rule};
 use super::rules::{IPV4_DESTINATION, IPV4_SOURCE};
 use ipnet::Ipv4Net;
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,7 +34,9 @@ pub(super) fn chain() -> Chain {
         let mask = u32::MAX.checked_shl(32 - prefix_len).unwrap_or(0).to_be_bytes();
         Rule::new().ipv4_only().network_in_set(IPV4_SOURCE, IPV4_DESTINATION, mask, ALLOWED).leave_chain()
     };
-    let rules = (0..=32).rev().map(allow).chain([Rule::new().reject()]).collect();
+    // An open connection treats an ICMP error as temporary, and would hang until it times out.
+    let reset = Rule::new().transport_is(Proto::Tcp.number()).connection_is(ESTABLISHED).reset();
+    let rules = (0..=32).rev().map(allow).chain([reset, Rule::new().reject()]).collect();
     Chain { name: CHAIN, base: None, rules }
 }
 

@@ -55,7 +55,7 @@ impl Api {
         prepared.task.limits = override_limits(prepared.task.limits, &start.limits.unwrap_or_default())?;
         prepared.requirements.memory_bytes = prepared.task.reserved_bytes();
         prepared.requirements.preferred.extend(self.node);
-        prepared.requirements.needs_server = prepared.task.kind == Kind::Build;
+        prepared.requirements.needs_server |= prepared.task.kind == Kind::Build;
         prepared.requirements.tolerates_cordon = true;
         Ok(prepared)
     }
@@ -107,8 +107,11 @@ impl Api {
             ..Task::default()
         };
         let platform = Some(self.host.image(&release.image).await?.platform);
-        let requirements =
-            Requirements { placement: Some(process.placement.clone()), platform, ..Requirements::default() };
+        // Workers learn egress limits from the routing table, which lists only deployed apps.
+        let is_deployed = !app.removing && app.serving.or(app.target).is_some();
+        let needs_server = !is_deployed && state.egress_groups(app).is_some();
+        let placement = Some(process.placement.clone());
+        let requirements = Requirements { placement, platform, needs_server, ..Requirements::default() };
         let work = Work::Run(Run { entrypoint: spec.entrypoint, ..Run::new(&release, name, process, exec) });
         Ok(Prepared { tenant, task, requirements, work, is_detached: spec.detach })
     }

@@ -16,6 +16,8 @@ const ALLOWANCES_MAX: usize = 1000;
 const GROUPS_MAX: usize = 100;
 /// In one group. The firewall holds each range once for every container that uses it.
 const RANGES_MAX: usize = 256;
+/// In all groups together, since one app can use them all.
+const TENANT_RANGES_MAX: usize = 1024;
 
 impl ClusterState {
     pub(crate) fn plan_allow(&self, callee: &AppKey, source: &Source) -> Result<SettingChange, Rejection> {
@@ -74,6 +76,13 @@ impl ClusterState {
         }
         if self.cidr_group(tenant, name).is_none() && self.cidr_group_names(tenant).len() >= GROUPS_MAX {
             return Err(Rejection::Invalid(format!("a tenant can have at most {GROUPS_MAX} CIDR groups")));
+        }
+        let others = self.cidr_group_names(tenant).into_iter().filter(|other| other != name);
+        let used: usize = others.filter_map(|other| Some(self.cidr_group(tenant, &other)?.len())).sum();
+        if used + ranges.len() > TENANT_RANGES_MAX {
+            return Err(Rejection::Invalid(format!(
+                "a tenant can have at most {TENANT_RANGES_MAX} CIDR ranges, and its other groups have {used}"
+            )));
         }
         let ranges: Vec<String> = ranges.iter().map(Ipv4Net::to_string).collect();
         Ok(SettingChange::set(group_key(tenant, name), ranges.join(" ")))

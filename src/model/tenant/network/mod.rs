@@ -18,8 +18,10 @@ use crate::model::ClusterState;
 use crate::model::app::network::NetworkSpec;
 use crate::model::app::{App, Release};
 use crate::model::apply::Effects;
+use crate::model::cluster::node::NodeStatus;
 use crate::model::cluster::settings::SettingChange;
 use crate::model::ids::{AppKey, AppName, TenantName};
+use crate::model::instance::Desired;
 use crate::model::project::common::differing;
 use crate::model::routes::policy::{Caller, CallerPolicy, Refusal, Source};
 use ipnet::Ipv4Net;
@@ -158,8 +160,12 @@ impl ClusterState {
 
     /// The releases of `app` that may have containers.
     pub(crate) fn live_releases<'a>(&'a self, app: &'a App) -> impl Iterator<Item = &'a Arc<Release>> {
-        let placed = self.instances_of(&app.key).map(|instance| instance.release);
-        let numbers: BTreeSet<_> = placed.chain(app.target).chain(app.serving).collect();
+        // A down node never confirms a stop, so its instances would keep an old limit in force everywhere.
+        let is_up = |id| self.nodes.get(id).is_some_and(|node| node.status == NodeStatus::Up);
+        let placed = self.instances_of(&app.key).filter(|it| it.desired != Desired::Stop || is_up(&it.node));
+        // After a failed first deploy, `nodectl run` uses the last release.
+        let current = app.serving.or(app.target).or_else(|| Some(self.releases_of(&app.key).last()?.number));
+        let numbers: BTreeSet<_> = placed.map(|it| it.release).chain(app.target).chain(current).collect();
         numbers.into_iter().filter_map(|number| self.release(&app.key, number))
     }
 

@@ -3,9 +3,10 @@
 use super::*;
 use crate::model::app::{AppSpec, ProcessSpec};
 use crate::model::command::{Action, Rejection};
-use crate::model::ids::{NodeId, ProcessName};
+use crate::model::ids::{NodeId, ProcessName, ReleaseNumber};
 use crate::model::project::routing_table;
 use crate::model::project::shared::Shared;
+use crate::model::resources::Resources;
 use crate::scheduler::tests::world::{World, key};
 
 fn default_tenant() -> TenantName {
@@ -63,6 +64,78 @@ fn the_routing_table_follows_groups_options_and_allowances() {
 
     change(&mut world, |state| state.plan_revoke(&key("db"), &source));
     assert!(look(&world, "db").callers.allowed.is_empty());
+}
+
+fn limited_to(groups: &str) -> NetworkSpec {
+    NetworkSpec { egress: Some(names(groups)), ..NetworkSpec::default() }
+}
+
+fn groups_of(world: &World, app: &str) -> Option<BTreeSet<String>> {
+    world.state.egress_groups(world.state.app(&key(app)).unwrap())
+}
+
+/// Runs the scheduler and the agents until nothing changes.
+fn settle(world: &mut World) {
+    loop {
+        let plan = world.plan();
+        world.apply(&plan);
+        if !(world.all_ready() | world.all_gone()) && plan.changes.is_empty() {
+            return;
+        }
+    }
+}
+
+fn add_node(world: &mut World, name: &str) -> NodeId {
+    world.add_node(name, "a", Resources { cpu_milli: 8000, memory_bytes: 1 << 33, disk_bytes: 0 })
+}
+
+#[test]
+fn the_limit_of_a_cancelled_first_deploy_still_applies() {
+    let mut world = World::new();
+    deploy(&mut world, "shop", limited_to(""));
+    assert_eq!(world.act(Action::CancelDeployment { app: key("shop") }).result, None);
+    assert_eq!(world.state.app(&key("shop")).unwrap().target, None);
+    assert_eq!(groups_of(&world, "shop"), Some(names("")));
+}
+
+#[test]
+fn an_old_instance_on_a_down_node_does_not_lift_a_new_limit() {
+    let mut world = World::new();
+    let node = add_node(&mut world, "lost");
+    deploy(&mut world, "shop", NetworkSpec::default());
+    settle(&mut world);
+    add_node(&mut world, "spare");
+    world.act(Action::SetNodeStatus { node, status: NodeStatus::Down });
+    deploy(&mut world, "shop", limited_to(""));
+    settle(&mut world);
+    assert_eq!(world.state.instances_on(node).count(), 1);
+    assert_eq!(groups_of(&world, "shop"), Some(names("")));
+}
+
+#[test]
+fn a_rollback_needs_the_groups_of_its_release() {
+    let mut world = World::new();
+    add_node(&mut world, "a1");
+    set_group(&mut world, "a", "192.0.2.0/24");
+    for groups in ["a", ""] {
+        deploy(&mut world, "shop", limited_to(groups));
+        settle(&mut world);
+    }
+    change(&mut world, |state| state.plan_remove_group(&default_tenant(), "a"));
+    let rollback = Action::Rollback { app: key("shop"), release: ReleaseNumber(1), force: false };
+    let error = world.act(rollback).result.unwrap().to_string();
+    assert!(error.contains("there is no CIDR group \"a\""), "{error}");
+}
+
+#[test]
+fn the_ranges_of_all_groups_are_limited_together() {
+    let mut world = World::new();
+    let full: String = (0..=255).map(|host| format!("192.0.2.{host} ")).collect();
+    for name in ["a", "b", "c", "d", "d"] {
+        set_group(&mut world, name, &full);
+    }
+    let error = world.state.plan_set_group(&default_tenant(), "e", &["192.0.2.1".into()]).unwrap_err();
+    assert!(error.to_string().contains("at most 1024 CIDR ranges"), "{error}");
 }
 
 #[test]

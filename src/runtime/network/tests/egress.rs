@@ -47,6 +47,21 @@ fn a_limited_container_reaches_only_its_networks() {
 }
 
 #[test]
+fn a_new_limit_resets_the_open_connections_that_it_excludes() {
+    if !is_root() {
+        return;
+    }
+    let scene = Scene::with_containers(1);
+    let address = SocketAddr::new(WORLD_ADDRESS.parse().unwrap(), 80);
+    let _listener = scene.host.world.run(move || TcpListener::bind(address)).unwrap();
+    let mut connection = scene.containers[0].0.run(move || TcpStream::connect(address)).unwrap();
+    connection.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+    scene.limit(Some(&[]));
+    connection.write_all(b"ping").unwrap();
+    assert_eq!(connection.read(&mut [0]).unwrap_err().kind(), io::ErrorKind::ConnectionReset);
+}
+
+#[test]
 fn a_limit_survives_a_restart_of_the_node() {
     if !is_root() {
         return;
