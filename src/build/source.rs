@@ -122,9 +122,11 @@ impl Context {
         Ok(context)
     }
 
-    /// Hashes the names, modes and contents of the files, but not their times or owners.
+    /// Hashes the names, modes and contents of the files, but not their times or owners, nor `.git`, which
+    /// differs between clones.
     pub fn content_hash(&self) -> io::Result<blake3::Hash> {
-        let mut entries: Vec<_> = self.entries.iter().collect();
+        let is_history = |name: &Path| name.iter().any(|part| part == ".git");
+        let mut entries: Vec<_> = self.entries.iter().filter(|(name, _)| !is_history(name)).collect();
         entries.sort_by(|one, other| one.0.cmp(&other.0));
         let mut hasher = blake3::Hasher::new();
         for (name, metadata) in entries {

@@ -131,10 +131,13 @@ fn read_arguments(matches: &clap::ArgMatches) -> Result<(Arguments, client::Clie
         let is_flag = matches.value_source(id) == Some(clap::parser::ValueSource::CommandLine);
         Some(client::address::Given { value, is_flag })
     };
-    let (address, context) = client::address::choose(
-        option("addr", &arguments.addr),
-        option(args::CONTEXT_ID, &arguments.context),
-    );
+    let context = option(args::CONTEXT_ID, &arguments.context);
+    if matches.subcommand_name() == Some("pipeline") && context.as_ref().is_some_and(|given| given.is_flag) {
+        let message = "--context does not apply to a pipeline, whose steps name their own contexts; \
+                       to deploy to one, use `nodectl deploy --context`\n";
+        return Err(clap::Error::raw(clap::error::ErrorKind::ArgumentConflict, message));
+    }
+    let (address, context) = client::address::choose(option("addr", &arguments.addr), context);
     let tenant = arguments.tenant.clone().filter(|tenant| !tenant.is_empty());
     Ok((arguments, client::Client::selecting(address, context, tenant)))
 }

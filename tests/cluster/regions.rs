@@ -110,9 +110,19 @@ fn a_pipeline_builds_once_waits_for_approval_and_copies_only_missing_blobs() {
         assert_contains(&eu.ok("plan first --environment staging"), "store-staging: a new app");
         assert_contains(&eu.fails("plan first --environment prod"), "the manifest has staging, us");
 
-        let waiting = Run::expect(&eu, "first", 3);
+        assert_contains(&eu.fails("pipeline run first --context eu"), "does not apply to a pipeline");
+        // A second name for one cluster, which keeps its tenant when it logs in again.
+        let login = || eu.ok(&format!("login 10.77.0.1 --context alias --token {}", eu.token("operator")));
+        login();
+        eu.ok("context set-tenant default --context alias");
+        assert_contains(&login(), "and tenant default");
+        write_source(lab, "aliased", &MANIFEST.replace("context = \"us\"", "context = \"alias\""));
+        assert_contains(&eu.fails("pipeline run aliased"), "steps eu and alias both deploy app store");
+        eu.ok("image inspect 10.77.0.1:7400/shop:1");
+
+        let waiting = Run::expect(&eu, "first --rebuild", 3);
         assert_eq!(waiting.outcomes(), ["deployed", "needs_approval"]);
-        assert_contains(&waiting.errors, "--approve production");
+        assert_contains(&waiting.errors, "--approve production to the command without --rebuild");
         assert_eq!(us.json("status -A")["apps"], json!([]));
 
         // Another checkout on another machine resumes without building.

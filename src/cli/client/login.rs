@@ -105,22 +105,31 @@ impl Contexts {
         let invalid = || format!("the saved login of context {name} is invalid: log in again");
         let credentials = Keyring::open(&dir)?.credentials().with_context(invalid)?;
         let text = std::fs::read_to_string(dir.join(SETTINGS_FILE)).unwrap_or_default();
-        let Settings { addresses, tenant } = toml::from_str(&text).unwrap_or_default();
+        let Settings { addresses, tenant } = match text.as_str() {
+            "" => Settings::default(),
+            text => toml::from_str(text).with_context(invalid)?,
+        };
         Ok(Some(Login { credentials, addresses, tenant, dir }))
     }
 
-    /// Saves a login in place of any other of that name, and makes it current.
+    /// Saves a login in place of any other of that name, and makes it current. Without `tenant`, a
+    /// login to the same cluster keeps the context's tenant. Returns the saved tenant.
     pub fn save(
         &self,
         name: &str,
         credentials: &Credentials,
         addresses: &[String],
         tenant: Option<&str>,
-    ) -> anyhow::Result<()> {
+    ) -> anyhow::Result<Option<String>> {
         let dir = self.dir(name)?;
+        let is_same_cluster =
+            |old: &Login| old.credentials.identity().cluster == credentials.identity().cluster;
+        let previous = self.read(name).ok().flatten().filter(is_same_cluster);
+        let tenant = tenant.map(str::to_owned).or_else(|| previous?.tenant);
         Keyring::open(&dir)?.put_credentials(credentials)?;
-        write_settings(&dir, addresses, tenant)?;
-        self.select(name)
+        write_settings(&dir, addresses, tenant.as_deref())?;
+        self.select(name)?;
+        Ok(tenant)
     }
 
     /// Makes a context current.

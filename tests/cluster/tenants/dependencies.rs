@@ -46,7 +46,12 @@ fn apply_deploys_in_dependency_order_and_then_changes_nothing() {
             "one hunter2\nhello from busybox\n"
         );
 
-        // Neither the build cache nor file times decide whether the source has changed.
+        // Neither the build cache, file times, `.git` nor a dry run decide whether the source has changed.
+        write("a-web/Dockerfile", "FROM base:1\nCOPY Dockerfile /tmp/\n");
+        assert_eq!(apply(&node, &[dir, "--dry-run"]), "api=unchanged web=pending");
+        write("a-web/Dockerfile", "FROM base:1\nCOPY Dockerfile /\n");
+        fs::create_dir(root.join("a-web/.git")).unwrap();
+        write("a-web/.git/index", "fetched");
         node.ok(&["build", "prune"]);
         write("a-web/nodectl.toml", WEB);
         let history = || {

@@ -75,7 +75,9 @@ impl v1::images_server::Images for Api {
         let request = request.into_inner();
         let scope = ImageScope::of_request(&request.tenant)?;
         let view = self.view(false).await?;
-        let (name, record) = self.find_own_image(&view.state, &scope, &request.image)?;
+        let find = |written: &str| self.find_own_image(&view.state, &scope, written);
+        let local_name = super::registry::in_own_registry(&view.state, &request.image);
+        let (name, record) = find(&request.image).or_else(|error| local_name.map_or(Err(error), find))?;
         let image = self.host.image(&record.digest).await.map_err(Fault::from)?;
         let layer = |layer: crate::api::host::Layer| v1::LayerInfo {
             digest: layer.digest.to_string(),

@@ -4,7 +4,7 @@ mod pull;
 mod save;
 mod upstreams;
 
-pub(in crate::api) use pull::{PullLocks, PullPolicy};
+pub(in crate::api) use pull::{PullLocks, PullPolicy, in_own_registry};
 
 use crate::api::stream::Reply;
 use crate::api::{Api, Fault, HostError, tenant};

@@ -223,7 +223,7 @@ impl Api {
 }
 
 /// `shop:1` for `10.0.0.1:7400/shop:1`, if that is the address of a node of this cluster.
-fn in_own_registry<'a>(state: &ClusterState, reference: &'a str) -> Option<&'a str> {
+pub(in crate::api) fn in_own_registry<'a>(state: &ClusterState, reference: &'a str) -> Option<&'a str> {
     let (host, name) = reference.split_once('/')?;
     state.nodes.values().flat_map(|node| &node.addresses).any(|address| address == host).then_some(name)
 }

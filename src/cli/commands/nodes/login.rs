@@ -67,13 +67,17 @@ pub async fn login(args: LoginArguments, options: Client) -> anyhow::Result<()> 
     addresses.extend(reply.servers.into_iter().flat_map(|server| server.addresses));
     let mut seen = std::collections::BTreeSet::new();
     addresses.retain(|address| seen.insert(address.clone()));
-    Contexts::of_user().save(context, &credentials, &addresses, options.given_tenant())?;
+    let tenant = Contexts::of_user().save(context, &credentials, &addresses, options.given_tenant())?;
     let cluster = format!("{:032x}", credentials.identity().cluster);
     if out.is_json() {
         return out.json(&views::LoggedIn { cluster_id: cluster, addresses });
     }
     let saved = if context == DEFAULT { String::new() } else { format!(" as context {context}") };
-    out.line(format!("logged in to cluster {}{saved}; commands now use this cluster", &cluster[..8]))?;
+    let tenant = tenant.map(|tenant| format!(" and tenant {tenant}")).unwrap_or_default();
+    out.line(format!(
+        "logged in to cluster {}{saved}; commands now use this cluster{tenant}",
+        &cluster[..8]
+    ))?;
     out.next("nodectl cluster status");
     Ok(())
 }

@@ -8,6 +8,7 @@ pub(super) mod order;
 mod step;
 
 use super::deploy_plan;
+use super::deploy_watch::INTERRUPTED;
 use crate::cli::client::Client;
 use crate::cli::failure::{self, Failure};
 use crate::cli::output::{Out, OutputArguments, Table, plain};
@@ -137,6 +138,8 @@ async fn deploy_in_order(
     out: &Out,
 ) -> ExitCode {
     let (mut code, mut has_deployed) = (ExitCode::SUCCESS, false);
+    // The first rollout installs a handler for Ctrl-C, which would swallow it between rollouts.
+    let mut interrupt = std::pin::pin!(tokio::signal::ctrl_c());
     for (step, entry) in steps.iter_mut().zip(results) {
         if code != ExitCode::SUCCESS {
             entry.result = if step.action == Action::Keep { "unchanged" } else { "skipped" };
@@ -152,9 +155,14 @@ async fn deploy_in_order(
             }
             step.execute(client, out).await
         };
-        code = deploy.await.unwrap_or_else(|error| failure::report(&error.context(entry.app.clone())));
+        code = tokio::select! {
+            // A rollout that is being followed reports the interruption itself.
+            biased;
+            result = deploy => result.unwrap_or_else(|error| failure::report(&error.context(entry.app.clone()))),
+            _ = &mut interrupt => ExitCode::from(INTERRUPTED),
+        };
         entry.result = match step.action {
-            _ if code == ExitCode::from(super::deploy_watch::INTERRUPTED) => "interrupted",
+            _ if code == ExitCode::from(INTERRUPTED) => "interrupted",
             _ if code != ExitCode::SUCCESS => "failed",
             Action::Keep => "unchanged",
             Action::Deploy | Action::Follow { .. } => "deployed",

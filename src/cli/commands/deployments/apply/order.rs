@@ -11,6 +11,8 @@ pub(in crate::cli) struct ManifestFile {
     pub manifest: Manifest,
     /// The environment whose overrides were applied.
     pub environment: Option<String>,
+    /// The app's name without those overrides.
+    base_app: String,
     text: String,
 }
 
@@ -29,7 +31,10 @@ impl ManifestFile {
     /// The manifest in `environment`. One that does not define the environment is the same in all.
     pub fn in_environment(&self, environment: Option<&str>) -> Result<Self, Vec<ManifestError>> {
         match environment.filter(|name| self.environments().iter().any(|known| known == name)) {
-            Some(name) => Self::parse(&self.path, self.text.clone(), Some(name)),
+            Some(name) => {
+                let overridden = Self::parse(&self.path, self.text.clone(), Some(name))?;
+                Ok(Self { base_app: self.base_app.clone(), ..overridden })
+            }
             None => Ok(self.clone()),
         }
     }
@@ -52,7 +57,8 @@ impl ManifestFile {
 
     fn parse(path: &Path, text: String, environment: Option<&str>) -> Result<Self, Vec<ManifestError>> {
         let manifest = manifest::parse_environment(&path.display().to_string(), &text, environment)?;
-        Ok(Self { path: path.to_owned(), manifest, environment: environment.map(str::to_owned), text })
+        let (environment, base_app) = (environment.map(str::to_owned), manifest.app.to_string());
+        Ok(Self { path: path.to_owned(), manifest, environment, base_app, text })
     }
 }
 
@@ -74,12 +80,13 @@ pub(in crate::cli) fn partition(
 /// Dependencies outside the set are left for the cluster to resolve.
 ///
 /// # Errors
-/// Every app that has two manifests, or else one cycle.
+/// Every app that has two manifests, every dependency on a renamed app, or else one cycle.
 pub(in crate::cli) fn by_dependencies(
     files: Vec<ManifestFile>,
     tenant: Option<&str>,
 ) -> Result<Vec<ManifestFile>, Vec<ManifestError>> {
     check_unique(&files)?;
+    check_renamed(&files)?;
     let (mut waiting, mut ordered) = (files, Vec::new());
     while !waiting.is_empty() {
         match waiting.iter().position(|file| first_dependency(file, &waiting, tenant).is_none()) {
@@ -97,6 +104,26 @@ fn check_unique(files: &[ManifestFile]) -> Result<(), Vec<ManifestError>> {
         if *first != file.path {
             let message = format!("app {} is also defined in {}: keep one", file.app(), first.display());
             errors.push(file_error(&file.path, "app", message));
+        }
+    }
+    if errors.is_empty() { Ok(()) } else { Err(errors) }
+}
+
+/// If staging renames `db`, a staging app that still depends on `db` would use production's database.
+fn check_renamed(files: &[ManifestFile]) -> Result<(), Vec<ManifestError>> {
+    let mut errors = Vec::new();
+    for file in files.iter().filter(|file| file.environment.is_some()) {
+        for entry in file.manifest.spec.network.depends_on.iter().filter(|entry| entry.tenant.is_none()) {
+            let old = entry.app.as_str();
+            let is_missing = files.iter().all(|other| other.app() != old);
+            if let Some(renamed) = files.iter().find(|other| is_missing && other.base_app == old) {
+                let message = format!(
+                    "this environment renames {old} to {}: override depends_on too, or write \"TENANT/{old}\" \
+                     to use the original",
+                    renamed.app()
+                );
+                errors.push(file.manifest.dependency_error(entry, message));
+            }
         }
     }
     if errors.is_empty() { Ok(()) } else { Err(errors) }
@@ -160,6 +187,23 @@ mod tests {
     fn a_cycle_is_reported_with_only_its_own_files() {
         let error = order(&[("web", &["a"]), ("a", &["b"]), ("b", &["a"])]).unwrap_err();
         assert_eq!(error, "1.toml:2: dependency cycle: a (1.toml) -> b (2.toml) -> a; remove one entry");
+    }
+
+    #[test]
+    fn an_environment_cannot_silently_depend_on_an_app_that_it_renames() {
+        let check = |web: &str| {
+            let files = ["app = 'db'\nenvironment.test.app = 'db-test'", web].map(|text| {
+                let file = ManifestFile::parse(Path::new(&text[7..9]), text.to_owned(), None).unwrap();
+                file.in_environment(Some("test")).unwrap()
+            });
+            by_dependencies(files.into(), None).err().map(|errors| errors[0].message.clone())
+        };
+        let web = "app = 'web'\ndepends_on = ['db']\n";
+        assert_eq!(check(web), None);
+        let web = format!("{web}[environment.test]\napp = 'web-test'\n");
+        assert!(check(&web).unwrap().starts_with("this environment renames db to db-test"));
+        assert_eq!(check(&format!("{web}depends_on = ['db-test']")), None);
+        assert_eq!(check(&format!("{web}depends_on = ['default/db']")), None);
     }
 
     #[test]

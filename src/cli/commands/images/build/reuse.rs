@@ -29,8 +29,10 @@ pub(super) async fn find_or_build(
     }
     let tags = [default_name(app), name.clone()];
     let digest = submit(client, project, options, &tags, LimitArguments::default()).await?.image;
-    // A name would keep its image from being collected. Releases keep the images that they need.
-    for old in listed.images.iter().filter(|image| image.name.starts_with(&prefix) && image.name != name) {
+    // A name would keep its image from being collected. Deployed source keeps its name, so that a dry
+    // run of a branch does not cause a rebuild.
+    let others = listed.images.iter().filter(|image| image.name.starts_with(&prefix) && image.name != name);
+    for old in others.filter(|image| image.used_by.is_empty()) {
         let message = v1::ImageRequest { image: old.name.clone(), ..v1::ImageRequest::default() };
         if let Err(status) = images.remove(request(message)).await {
             say(Tone::Dim, &format!("could not remove the image name {}: {}", old.name, status.message()));

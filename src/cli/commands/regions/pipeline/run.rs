@@ -13,6 +13,7 @@ use crate::cli::commands::images::image::short_digest;
 use crate::cli::failure::{Failure, from_status};
 use crate::cli::output::{Out, Tone, units};
 use serde::Serialize;
+use std::collections::BTreeMap;
 use std::io::{self, IsTerminal};
 use std::process::ExitCode;
 
@@ -36,12 +37,14 @@ pub async fn run(pipeline: &Pipeline, args: &RunArguments) -> anyhow::Result<Exi
     let (first, source) = (pipeline.first(), Source::of(pipeline)?);
     let image =
         first.while_reachable(args.cluster_timeout, source.obtain(pipeline, args.rebuild, &out)).await;
-    let image = image.map_err(|error| in_step(first, &error))?;
+    let image = image.map_err(|error| in_step(first, &error, "the same command"))?;
     let run = Run { pipeline, args, out, image };
     run.report(&Line::Image { digest: &run.image.digest }, format!("image {}", run.image.digest))?;
     for (position, step) in pipeline.steps.iter().enumerate() {
         let result = match step {
-            Step::Deploy(target) => run.deploy(target).await.map_err(|error| in_step(target, &error)),
+            Step::Deploy(target) => {
+                run.deploy(target).await.map_err(|error| in_step(target, &error, command_to_resume(args)))
+            }
             Step::Approval(name) => run.approve(position, name).await,
         };
         if let Err(error) = result {
@@ -73,7 +76,31 @@ fn check(pipeline: &Pipeline, approved: &[String]) -> anyhow::Result<()> {
     for target in pipeline.steps.iter().take_while(is_reached).filter_map(Step::target) {
         target.client.address()?;
     }
+    check_distinct(pipeline)
+}
+
+/// Different names in the manifest can still lead to one app: two contexts may be one cluster, and
+/// `--tenant` overrides their tenants. An earlier step would then bypass an approval.
+fn check_distinct(pipeline: &Pipeline) -> anyhow::Result<()> {
+    let mut steps = BTreeMap::new();
+    for target in pipeline.steps.iter().filter_map(Step::target) {
+        let Some(place) = target.cluster_and_tenant() else { continue };
+        if let Some(other) = steps.insert((place, target.app()), &target.name) {
+            let (name, app) = (&target.name, target.app());
+            let message =
+                format!("steps {other} and {name} both deploy app {app} to the same cluster and tenant");
+            let hint =
+                "check `nodectl context ls`, --tenant and NODECTL_TENANT, or set `tenant` in the steps";
+            return Err(Failure::usage(message).hint(hint).into());
+        }
+    }
     Ok(())
+}
+
+/// Repeating a run with these flags could produce another image than the one that was reviewed.
+fn command_to_resume(args: &RunArguments) -> &'static str {
+    let repeats_build = args.rebuild || args.source.build.pull;
+    if repeats_build { "the command without --rebuild and --pull" } else { "the same command" }
 }
 
 struct Run<'a> {
@@ -172,7 +199,7 @@ impl Run<'_> {
         }
         if !self.args.approve.iter().any(|approved| approved == name) && !self.ask(position, name)? {
             let failure = Failure::new(format!("step {name} needs to be approved"))
-                .hint(format!("to continue, run the same command with --approve {name}"));
+                .hint(format!("to continue, add --approve {name} to {}", command_to_resume(self.args)));
             return Err(Failure { code: NEEDS_APPROVAL, ..failure }.into());
         }
         holder.while_reachable(timeout, approval.record()).await?;
@@ -205,13 +232,13 @@ impl Run<'_> {
 }
 
 /// Adds the step and the way to resume to an error.
-fn in_step(target: &Target, error: &anyhow::Error) -> anyhow::Error {
+fn in_step(target: &Target, error: &anyhow::Error, command: &str) -> anyhow::Error {
     let advice =
         error.downcast_ref::<Failure>().and_then(|failure| failure.hint.as_deref()).unwrap_or_default();
     let tenant = target.client.given_tenant().map(|tenant| format!(" --tenant {tenant}")).unwrap_or_default();
     let hint = format!(
         "{}\nto address this step's cluster, add --context {}{tenant} to a command\n\
-         the pipeline has stopped; run it again to resume",
+         the pipeline has stopped; to resume, run {command}",
         advice.trim_end(),
         target.destination.context
     );

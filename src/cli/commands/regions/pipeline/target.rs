@@ -1,9 +1,11 @@
 //! One deploy step: its cluster, its progress, and the names of its images.
 
+use crate::cli::client::address::Address;
 use crate::cli::client::{Client, request};
 use crate::cli::commands::regions::{overview, promptly};
 use crate::cli::failure::{Failure, from_status};
 use crate::model::manifest::{self, Destination, Manifest};
+use crate::pki::{Identity, Role};
 use crate::proto::v1;
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -62,6 +64,19 @@ impl Target {
 
     pub fn app(&self) -> &str {
         self.manifest.app.as_str()
+    }
+
+    /// Identifies the namespace of the step's app. `None` if this machine has no login for the step.
+    pub fn cluster_and_tenant(&self) -> Option<(String, String)> {
+        let (cluster, default_tenant) = match self.client.address().ok()? {
+            Address::Socket { socket, .. } => (socket.display().to_string(), "default".to_owned()),
+            Address::Mesh { login, .. } => match login.credentials.identity() {
+                // Only the server knows a member's default tenant.
+                Identity { role: Role::User, id, .. } => (login.cluster_id(), format!("login {id}")),
+                _ => (login.cluster_id(), "default".to_owned()),
+            },
+        };
+        Some((cluster, self.client.tenant().ok()?.unwrap_or(default_tenant)))
     }
 
     /// The step's manifest without comments, other environments or the pipeline.
