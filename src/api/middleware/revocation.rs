@@ -102,6 +102,8 @@ impl http_body::Body for Guarded {
         let must_check = match &polled {
             // The first frame is exempt, so that a caller who revokes itself receives the reply.
             Poll::Ready(Some(Ok(frame))) if frame.is_data() => std::mem::replace(&mut self.has_data, true),
+            // A handler fails when its input is cut off, and the revocation is the cause to report.
+            Poll::Ready(Some(Ok(frame))) => frame.trailers_ref().is_some_and(reports_error),
             Poll::Ready(_) => false,
             Poll::Pending => self.is_check_due(cx),
         };
@@ -123,4 +125,8 @@ impl http_body::Body for Guarded {
     fn size_hint(&self) -> SizeHint {
         self.body.as_ref().map(http_body::Body::size_hint).unwrap_or_default()
     }
+}
+
+fn reports_error(trailers: &HeaderMap) -> bool {
+    Status::from_header_map(trailers).is_some_and(|status| status.code() != tonic::Code::Ok)
 }
