@@ -21,6 +21,7 @@ pub(super) async fn summary(context: &Context, app: &str) -> Markup {
     let body = html! { ul class="attention" { @for alert in alerts.iter().take(SUMMARY_MAX) {
         li {
             (widgets::word_badge(&alert.severity)) div {
+                @if let Some((tenant, _)) = alert.app.split_once('/') { (tenant) ": " }
                 (prose(&alert.summary)) " " span class="dim" { (time(alert.started_at_ms)) }
             }
         }
@@ -59,7 +60,7 @@ fn alerts(context: &Context, alerts: &[v1::AlertView]) -> Markup {
     let mut rows = matching.into_iter().map(|it| html! { tr id={ "alert-" (it.id) } {
         td { (widgets::word_badge(if it.status == "firing" { &it.severity } else { &it.status })) }
         td { (it.rule) }
-        td { @if it.app.is_empty() { (it.subject) } @else { a href={ "/ui/apps/" (it.app) } { (it.subject) } } }
+        td { @if it.app.is_empty() { (it.subject) } @else { a href=(app_url(&it.app)) { (it.subject) } } }
         td class="wrap wide" {
             (prose(&it.summary))
             div class="dim" {
@@ -107,4 +108,12 @@ fn receivers(receivers: &[v1::AlertReceiver]) -> Markup {
         "No receivers: alerts are shown here, but sent nowhere.",
         &mut rows,
     )
+}
+
+/// In an administrator's list, `app` starts with its tenant.
+fn app_url(app: &str) -> String {
+    match app.split_once('/') {
+        Some((tenant, app)) => crate::dashboard::scope::url(tenant, &format!("apps/{app}")),
+        None => format!("/ui/apps/{app}"),
+    }
 }

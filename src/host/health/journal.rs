@@ -96,7 +96,9 @@ fn log_events(store: &raft::Handle, after: u64) -> u64 {
             EventKind::NodeChanged | EventKind::VolumeChanged | EventKind::DeploymentEnded
         ) {
             // A failed deployment's further lines quote the app's output.
-            tracing::info!(subject = event.target, "{}", event.message.lines().next().unwrap_or_default());
+            let message = event.message.lines().next().unwrap_or_default();
+            let tenant = event.app.as_ref().map(|app| &app.tenant).filter(|tenant| !tenant.is_default());
+            tracing::info!(tenant = tenant.map(|it| it.as_str()), subject = event.target, "{message}");
         }
     }
     view.state.index

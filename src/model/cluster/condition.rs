@@ -205,8 +205,11 @@ impl ClusterState {
             if let Some(release) =
                 self.current_releases(app).find(|release| unavailable.contains(&release.image))
             {
-                let message =
-                    format!("image {} of app {} is only on nodes that are down", release.image_name, app.key);
+                let message = format!(
+                    "image {} of app {} is only on nodes that are down",
+                    release.image_name,
+                    app.key.qualified()
+                );
                 all.push(Condition::of_app(Kind::ImageUnavailable, &app.key, message));
             }
         }
