@@ -108,6 +108,7 @@ impl Authorizer {
         let name = match credential {
             Credential::Login(id) => state.operators.get(&id)?.label(),
             Credential::Token(id) => format!("token {id}"),
+            Credential::SshKey(fingerprint) => format!("key {fingerprint}"),
             Credential::Local | Credential::None => OPERATOR.to_owned(),
         };
         (!exceeds_certificate).then_some((name, rights))

@@ -12,13 +12,15 @@ pub(in crate::api) enum Credential {
     Local,
     Login(u128),
     Token(String),
+    /// The fingerprint of a `git push`'s key, whose rights depend on the tenant.
+    SshKey(String),
 }
 
 impl Credential {
     /// `None` once the credential is revoked or has expired.
     pub fn rights(&self, state: &ClusterState, now: Timestamp) -> Option<Rights> {
         match self {
-            Credential::None => None,
+            Credential::None | Credential::SshKey(_) => None,
             Credential::Local => Some(Rights::Administrator),
             Credential::Login(id) => {
                 Some(Rights::of_memberships(state.operators.get(id)?.memberships.as_deref()))

@@ -108,7 +108,7 @@ fn keys(context: &Context, mut keys: Vec<v1::SshKey>) -> Markup {
         html! { tr {
             td { (key.name) }
             td { code { (key.fingerprint) } }
-            td { (identity::describe(key.grant.as_ref())) }
+            td { @if key.is_inactive { "inactive" } @else { (identity::describe(key.grant.as_ref())) } }
             td class="end" { (button("Remove", "key-remove", &[("key", key.fingerprint.as_str())])) }
         } }
     });

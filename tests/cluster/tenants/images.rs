@@ -188,7 +188,8 @@ fn a_push_has_the_pushers_rights_and_ends_when_the_pusher_is_removed() {
         at.ok("git push nodectl main; as bob status shop");
         at.fails("git push ssh://git@127.0.0.1:7422/a/shop.git main", "needs the role deployer");
         at.ok("as ann key rm spare; ssh-keygen -q -t ed25519 -N '' -f ~/unused; as ann key add ~/unused.pub");
-        at.fails("git push ssh://git@127.0.0.1:7422/shop.git main", "/b/shop.git");
+        at.fails("git push ssh://git@127.0.0.1:7422/shop.git main", "/TENANT/shop.git");
+        at.prints("admin --tenant b audit -o json | grep Git/Push", "key SHA256:");
 
         let https = "git push https://git:$(token push --tenant a --app shop)@127.0.0.1:7400/git";
         at.ok(&format!("{https}/shop.git main; as ann status shop"));
@@ -208,6 +209,8 @@ fn a_push_has_the_pushers_rights_and_ends_when_the_pusher_is_removed() {
         assert!(!push.wait().unwrap().success());
         wait_for("the build to end", SOON, || at.run(&format!("! {running}")));
         at.fails("git push nodectl main", "Permission denied");
+        at.prints("admin --tenant b key ls", "inactive");
+        at.ok("admin --tenant b key rm laptop");
     });
 }
 

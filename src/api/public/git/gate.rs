@@ -2,7 +2,7 @@
 
 use super::keys;
 use crate::api::auth::authorizer::Principal;
-use crate::api::auth::{Call, Requirement, Rule};
+use crate::api::auth::{Call, Credential, Requirement, Rule};
 use crate::api::listen::{self, Origin};
 use crate::api::middleware::access::AccessLayer;
 use crate::api::middleware::panics::CatchLayer;
@@ -36,12 +36,21 @@ impl Gate for PushGate {
 
     async fn admit(&self, fingerprint: &str, app: AppKey, source: Option<IpAddr>) -> Result<Push, Error> {
         let known = keys::with_fingerprint(&*self.api.store, fingerprint);
-        let key = known.iter().find(|key| may_push(&key.rights(), &app)).or(known.first()).cloned();
-        let key = key.ok_or_else(|| Error::Denied("your key was revoked".into()))?;
-        let anonymous = Call::anonymous(Origin { caller: Caller::Stranger, source }, METHOD);
-        let call = Call { name: format!("key {}", key.name), rights: key.rights(), ..anonymous };
-        let is_valid =
-            move |store: &dyn Store| keys::with_fingerprint(store, &key.fingerprint).contains(&key);
+        if known.is_empty() {
+            return Err(Error::Denied("your key was revoked".into()));
+        }
+        // Anyone can add a public key to their own tenant, so a refusal must not use other tenants' records.
+        let permitted = known.iter().find(|key| may_push(&key.rights(), &app));
+        let key = permitted.or_else(|| known.iter().find(|key| key.is_in(&app.tenant))).cloned();
+        let call = Call {
+            credential: Credential::SshKey(fingerprint.to_owned()),
+            name: format!("key {}", key.as_ref().map_or(fingerprint, |key| &key.name)),
+            rights: key.as_ref().map_or(Rights::Member(Vec::new()), keys::Key::rights),
+            ..Call::anonymous(Origin { caller: Caller::Stranger, source }, METHOD)
+        };
+        let is_valid = move |store: &dyn Store| {
+            key.as_ref().is_some_and(|key| keys::with_fingerprint(store, &key.fingerprint).contains(key))
+        };
         self.authorize(call, app, Mode::Session, is_valid).await
     }
 }
@@ -95,7 +104,9 @@ fn may_push(rights: &Rights, key: &AppKey) -> bool {
 
 fn refusal_reason(call: &Call, key: &AppKey) -> String {
     let own = AppKey { tenant: call.rights.default_tenant(), app: key.app.clone() };
-    let hint = if may_push(&call.rights, &own) {
+    let hint = if matches!(call.credential, Credential::SshKey(_)) {
+        format!("; for another tenant, end the remote's URL in /TENANT/{}.git", key.app)
+    } else if may_push(&call.rights, &own) {
         format!("; for tenant {0}, end the remote's URL in /{0}/{1}.git", own.tenant, own.app)
     } else {
         String::new()

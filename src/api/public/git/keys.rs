@@ -46,7 +46,7 @@ impl Sponsor {
             _ if call.rights == Rights::Administrator => None,
             Credential::Login(id) => Some(Sponsor::Login(*id)),
             Credential::Token(id) => Some(Sponsor::Token(id.clone())),
-            Credential::Local | Credential::None => None,
+            Credential::Local | Credential::None | Credential::SshKey(_) => None,
         }
     }
 }
@@ -96,6 +96,10 @@ impl Key {
 
     pub fn rights(&self) -> Rights {
         Rights::of_grant(self.grant.as_ref())
+    }
+
+    pub fn is_in(&self, tenant: &TenantName) -> bool {
+        self.grant.as_ref().is_some_and(|grant| grant.tenant == *tenant)
     }
 
     fn is_valid(&self, state: &ClusterState, now: Timestamp) -> bool {
@@ -177,7 +181,8 @@ impl Api {
     async fn managed_keys(&self, call: &Call, tenant: &TenantName) -> Result<Vec<Key>, Fault> {
         let state = self.view(false).await?.state;
         let mut keys = of_tenant(&state, tenant);
-        keys.retain(|key| key.is_valid(&state, self.store.now()) && key.is_managed_by(call));
+        // An inactive key works again if its sponsor regains the role, so it must stay removable.
+        keys.retain(|key| key.is_managed_by(call));
         Ok(keys)
     }
 
@@ -207,9 +212,10 @@ impl Api {
     }
 
     fn key_list(&self, tenant: &TenantName, keys: Vec<Key>) -> Result<Response<v1::SshKeyList>, Status> {
-        let address =
-            self.node.and_then(|node| self.store.view().state.nodes.get(&node)?.addresses.first().cloned());
+        let state = self.store.view().state;
+        let address = self.node.and_then(|node| state.nodes.get(&node)?.addresses.first().cloned());
         let view = |key: Key| v1::SshKey {
+            is_inactive: !key.is_valid(&state, self.store.now()),
             grant: key.grant.as_ref().map(v1::Grant::from),
             name: key.name,
             fingerprint: key.fingerprint,

@@ -102,6 +102,7 @@ pub async fn key(verb: KeyVerb, client: Client) -> anyhow::Result<()> {
     let mut table = Table::new(&["NAME", "FINGERPRINT", "ACCESS"][..columns]);
     for key in list.keys {
         let access = match key.grant {
+            _ if key.is_inactive => "inactive".to_owned(),
             Some(v1::Grant { app: Some(app), .. }) => format!("app {app}"),
             Some(grant) => format!("tenant {}", grant.tenant),
             None => "cluster".to_owned(),
@@ -116,6 +117,7 @@ fn to_json(key: &v1::SshKey) -> serde_json::Value {
     if let Some(grant) = &key.grant {
         value["tenant"] = json!(grant.tenant);
         value["app"] = json!(grant.app);
+        value["inactive"] = json!(key.is_inactive);
     }
     value
 }
