@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Measures what tenants cost: on a write, on an internal request, and on `status`.
 
-The cases of each comparison take turns, and each figure is a median. --baseline names a build
+The cases of each comparison take turns in random order, and each figure is a median. --baseline names a build
 without roles and the audit log, whose writes are measured in the same run.
 
   cargo build --profile dist && bench/tenants.py [--binary FILE] [--baseline FILE] [--rounds 5]
@@ -14,6 +14,7 @@ import contextlib
 import http.client
 import itertools
 import json
+import random
 import re
 import signal
 import ssl
@@ -79,8 +80,11 @@ def cluster(binary: str, port: int) -> Iterator[Cluster]:
 
 
 def compare(title: str, cases: dict[str, Callable[[], float]], rounds: int) -> None:
-    results = [[measure() for measure in cases.values()] for _ in range(rounds)]
-    medians = [median(column) for column in zip(*results)]
+    results: dict[str, list[float]] = {name: [] for name in cases}
+    for _ in range(rounds):
+        for name in random.sample(list(cases), len(cases)):
+            results[name].append(cases[name]())
+    medians = [median(values) for values in results.values()]
     print(title)
     for name, value in zip(cases, medians):
         print(f"  {name}: {value:.1f} ({value / medians[0]:.2f}x)", flush=True)
@@ -96,11 +100,14 @@ def write_us(call: Callable[[str, object], None]) -> float:
     return elapsed_us(lambda: call("Config/Change", {"key": {"set": "bench"}, "set": {"N": str(next(SERIAL))}}))
 
 
-def compare_writes(node: Cluster, baseline: str | None, calls: int) -> None:
+def compare_writes(baseline: str | None, calls: int) -> None:
+    """Each case has a new node of its own, so that none finds its node warmed up by another."""
     with contextlib.ExitStack() as stack:
-        clients = {"administrator": node.client(), "deployer": node.client("--tenant=t0", "--role=deployer")}
-        if baseline:
-            clients = {"baseline": stack.enter_context(cluster(baseline, 7600)).client(), **clients}
+        clients = {"baseline": stack.enter_context(cluster(baseline, 7600)).client()} if baseline else {}
+        clients["administrator"] = stack.enter_context(cluster(common.NODECTL, 7700)).client()
+        node = stack.enter_context(cluster(common.NODECTL, 7800))
+        node.run("tenant", "create", "team")
+        clients["deployer"] = node.client("--tenant=team", "--role=deployer")
         compare("Write, µs", {name: partial(write_us, call) for name, call in clients.items()}, calls)
 
 
@@ -158,7 +165,7 @@ def main() -> None:
     with cluster(common.NODECTL, 7400) as small:
         with cluster(common.NODECTL, 7500) as large:
             compare_status(small, large, args.rounds * CALLS_PER_ROUND)
-        compare_writes(small, args.baseline, args.rounds * CALLS_PER_ROUND)
+        compare_writes(args.baseline, args.rounds * CALLS_PER_ROUND)
         compare_requests(small, args.rounds)
 
 
