@@ -1,8 +1,9 @@
 //! Implements the API's store for `raft::Handle` and translates its errors for API clients.
 
+use super::public::audit;
 use super::store::{Leader, Store, StoreError, Watch};
 use crate::model::cluster::condition::Condition;
-use crate::model::command::{Action, Reply};
+use crate::model::command::{Action, Command, Reply};
 use crate::model::ids::RaftId;
 use crate::model::resources::Bytes;
 use crate::model::time::Timestamp;
@@ -12,7 +13,11 @@ use crate::raft::{Handle, ProposeError, ReadError, Subscription, View};
 impl Store for Handle {
     async fn propose(&self, by: &str, action: Action) -> Result<Reply, StoreError> {
         let is_leaderless = |error: &ProposeError| matches!(error, ProposeError::NoLeader { .. });
-        let proposed = unless_lost(self, Handle::propose(self, by, action), is_leaderless).await;
+        let proposed = audit::with_entry(|audit| async move {
+            let command = Command { audit, ..Command::new(Handle::now(self), by, action) };
+            Ok(self.propose_command(command).await?.into_result()?)
+        });
+        let proposed = unless_lost(self, proposed, is_leaderless).await;
         let proposed = proposed.map_err(|missing| {
             let why = self.no_quorum(&missing);
             StoreError::NoLeader(format!("{why}. This change may still take effect when the quorum returns"))

@@ -5,7 +5,6 @@
 //! When the whole log is full, the largest partition loses its oldest entry.
 
 use super::ClusterState;
-use super::command::{Rejection, Reply};
 use super::ids::TenantName;
 use super::time::Timestamp;
 use imbl::OrdMap;
@@ -111,13 +110,12 @@ impl AuditQuery {
 }
 
 impl ClusterState {
-    pub(in crate::model) fn append_audit(&mut self, batch: &AuditBatch) -> Result<Reply, Rejection> {
+    pub(in crate::model) fn append_audit(&mut self, batch: &AuditBatch) {
         for entry in &batch.entries {
             // Otherwise every invented name would get partitions of its own.
             let is_in_tenant_log = entry.tenant.as_ref().is_some_and(|tenant| self.has_tenant(tenant));
             self.audit.put(entry, is_in_tenant_log);
         }
-        Ok(Reply::Done)
     }
 }
 
@@ -280,6 +278,16 @@ mod tests {
         assert_eq!(ids(&state.audit, &AuditQuery { before: Some(entries[2].position()), ..all }, 2), [2, 1]);
         assert_eq!(ids(&state.audit, &of_tenant("default"), 9), [3, 1]);
         assert!(ids(&state.audit, &of_tenant("future"), 9).is_empty());
+    }
+
+    #[test]
+    fn a_rejected_command_does_not_store_its_entry() {
+        let mut state = ClusterState::default();
+        let audit = Some(AuditBatch { entries: vec![entry(1, "default", AuditOutcome::Ok)] });
+        let command = Command::new(Timestamp::default(), "test", Action::RevokeToken { id: "none".into() });
+        let (outcome, _) = state.apply(1, &Command { audit, ..command });
+        assert!(outcome.result.is_some());
+        assert_eq!(state.audit, AuditLog::default());
     }
 
     #[test]

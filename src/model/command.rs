@@ -29,11 +29,13 @@ pub struct Command {
     /// `None`: whoever proposes it twice means it twice.
     pub call: Option<Call>,
     pub action: Action,
+    /// Added to the audit log unless the action is rejected.
+    pub audit: Option<super::audit::AuditBatch>,
 }
 
 impl Command {
     pub fn new(at: Timestamp, by: impl Into<String>, action: Action) -> Self {
-        Self { at, by: by.into(), call: None, action }
+        Self { at, by: by.into(), call: None, action, audit: None }
     }
 }
 

@@ -162,7 +162,8 @@ mod tests {
         schema.messages.get_mut(".nodectl.v1.InitCluster").unwrap().get_mut(&1).unwrap().level = 2;
         let init = v1::InitCluster { cluster_id: "7".into(), timing: v1::Timing::Wan.into() };
         let action = Some(v1::command::Action::InitCluster(init));
-        let bytes = v1::Command { at_ms: 300, by: "test".into(), call: None, action }.encode_to_vec();
+        let bytes =
+            v1::Command { at_ms: 300, by: "test".into(), action, ..Default::default() }.encode_to_vec();
         let found =
             |level| schema.first_above(".nodectl.v1.Command", &bytes, level).map(|member| &*member.name);
         assert_eq!([1, 2, 3].map(found), [Some("InitCluster.cluster_id"), Some("TIMING_WAN"), None]);

@@ -87,8 +87,13 @@ impl Handle {
     /// # Errors
     /// See [`ProposeError`]; `Rejected` only if the command needs a higher feature level.
     pub async fn propose_outcome(&self, by: &str, action: Action) -> Result<Outcome, ProposeError> {
+        self.propose_command(Command::new(self.now(), by, action)).await
+    }
+
+    /// Like [`Handle::propose_outcome`], for a command that is built already.
+    pub(crate) async fn propose_command(&self, command: Command) -> Result<Outcome, ProposeError> {
         let call = self.inner.calls.begin();
-        let command = self.encode(&call, by, action)?;
+        let command = self.encode(&call, command)?;
         let give_up = self.give_up();
         let known = |outcome: Outcome| match outcome.reply {
             Reply::Forgotten => Err(ProposeError::Unknown),
@@ -118,15 +123,14 @@ impl Handle {
     /// See [`ProposeError`]. Nothing is tried again.
     pub async fn propose_as_leader(&self, by: &str, action: Action) -> Result<Reply, ProposeError> {
         let call = self.inner.calls.begin();
-        let command = self.encode(&call, by, action)?;
+        let command = self.encode(&call, Command::new(self.now(), by, action))?;
         let proposed = self.propose_all_here(vec![command]).await.pop().unwrap_or(Err(ProposeError::Unknown));
         let (_, outcome) = proposed?;
         Ok(outcome.into_result()?)
     }
 
-    fn encode(&self, call: &PendingCall<'_>, by: &str, action: Action) -> Result<Encoded, ProposeError> {
-        let command = Command { call: Some(call.name), ..Command::new(self.now(), by, action) };
-        let command = Encoded::new(&command);
+    fn encode(&self, call: &PendingCall<'_>, command: Command) -> Result<Encoded, ProposeError> {
+        let command = Encoded::new(&Command { call: Some(call.name), ..command });
         if command.len() > COMMAND_BYTES_MAX {
             return Err(ProposeError::TooLarge {
                 size_bytes: command.len() as u64,

@@ -1,5 +1,6 @@
 //! The state in memory: one voter that is always there, unless it is told to be gone.
 
+use crate::api::public::audit;
 use crate::api::{Leader, Store, StoreError, Watch};
 use crate::model::ClusterState;
 use crate::model::command::{Action, Command, Rejection, Reply};
@@ -20,10 +21,14 @@ pub struct Memory {
 
 impl Memory {
     pub fn apply(&self, by: &str, action: Action) -> Result<Reply, Rejection> {
+        self.apply_command(Command::new(Timestamp::default(), by, action))
+    }
+
+    fn apply_command(&self, command: Command) -> Result<Reply, Rejection> {
         let mut result = None;
         self.view.send_modify(|view| {
             let index = view.state.index + 1;
-            let command = Command::new(Timestamp::from_unix_ms(index), by, action);
+            let command = Command { at: Timestamp::from_unix_ms(index), ..command };
             let (outcome, events) = view.state.apply(index, &command);
             for event in events {
                 view.events.push(event);
@@ -68,7 +73,8 @@ impl Store for Memory {
         {
             return Err(StoreError::Failed("the disk is full".into()));
         }
-        Ok(self.apply(by, action)?)
+        let command = Command::new(Timestamp::default(), by, action);
+        Ok(audit::with_entry(|audit| async { self.apply_command(Command { audit, ..command }) }).await?)
     }
     fn view(&self) -> View {
         self.lagging.lock().expect("sound").clone().unwrap_or_else(|| self.view.borrow().clone())

@@ -100,6 +100,9 @@ impl ClusterState {
                 return (outcome, Vec::new());
             }
         }
+        if let Some(batch) = &command.audit {
+            self.append_audit(batch);
+        }
         (outcome, effects.events)
     }
 
@@ -172,7 +175,10 @@ impl ClusterState {
                 self.record(fx, changes, notices).inspect(|_| self.touch_setting_users(fx, changes))
             }
             Action::ChangeTenant(change) => self.change_tenant(fx, change),
-            Action::Audit(batch) => self.append_audit(batch),
+            Action::Audit(batch) => {
+                self.append_audit(batch);
+                Ok(Reply::Done)
+            }
             Action::SetImage { tenant, name, image } => {
                 fx.event(
                     EventKind::ImageChanged,

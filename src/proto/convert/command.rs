@@ -24,6 +24,7 @@ impl From<&Command> for v1::Command {
             by: command.by.clone(),
             call: command.call.as_ref().map(Into::into),
             action: Some(action_to_wire(&command.action)),
+            audit_entries: command.audit.as_ref().map(Into::into),
         }
     }
 }
@@ -37,6 +38,7 @@ impl TryFrom<v1::Command> for Command {
             by: command.by,
             call: command.call.map(Into::into),
             action: action_from_wire(action)?,
+            audit: command.audit_entries.map(TryInto::try_into).transpose().within("audit_entries")?,
         })
     }
 }

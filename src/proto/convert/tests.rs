@@ -905,7 +905,7 @@ proptest! {
 
     #[test]
     fn commands_survive_the_wire(at in at(), by in text(), action in action(), call in call()) {
-        let command = Command { at, by, call, action };
+        let command = Command { call, ..Command::new(at, by, action) };
         prop_assert_eq!(there_and_back::<_, v1::Command>(&command), Ok(command));
     }
 

@@ -2,10 +2,12 @@
 //!
 //! ```text
 //!   call ─► recorder ─► subject (allowed request fields)
-//!              ├─ change ──────────────► writer ─► Action::Audit ─► model::audit ─► Audit/List
+//!              ├─ change ─► attach ─► the call's own command ──────────┐
+//!              ├─ other outcome ───────► writer ─► Action::Audit ─► model::audit ─► Audit/List
 //!              └─ refusal ─► refusals ─────┘
 //! ```
 
+mod attach;
 mod entry;
 mod recorder;
 mod refusals;
@@ -14,6 +16,7 @@ mod subject;
 mod tests;
 mod writer;
 
+pub(in crate::api) use attach::with_entry;
 pub(in crate::api) use recorder::Recorder;
 
 use crate::api::auth::{self, Requirement, Rule, Rules};

@@ -1,12 +1,13 @@
 //! Writes audit entries for calls.
 //!
-//! A change's entry is proposed while its handler runs, so that the two commit together instead of one
-//! after the other. The entry starts as successful, and is amended if the call fails.
+//! A change's entry is part of the change's own command. A call that commits no command gets a
+//! separate one. An entry starts as successful, and is amended if the call fails later.
 
+use super::attach;
 use super::entry::{self, with_error};
 use super::subject::{self, Subject};
 use super::writer::{Receipt, Writer};
-use crate::api::auth::Call;
+use crate::api::auth::{Call, Requirement};
 use crate::api::{MESSAGE_BYTES_MAX, Store};
 use crate::clock;
 use crate::model::audit::{AuditEntry, AuditOutcome};
@@ -34,13 +35,16 @@ const SHORT_WAIT_MAX: Duration = Duration::from_secs(1);
 /// is that of their start.
 const SESSIONS: [&str; 5] =
     ["Cluster/Backup", "Instances/Exec", "Registry/Save", "Tasks/Start", "VolumeData/Export"];
-/// These are not read-only, but change nothing of interest.
-const UNRECORDED: [&str; 2] = ["Access/Renew", "Apps/Plan"];
+/// Not read-only, but changes nothing of interest.
+const UNRECORDED: &str = "Access/Renew";
+/// Recorded only if it changes something, which it does by pulling an image.
+const PLAN: &str = "Apps/Plan";
 
 /// A compression flag and the message's length.
 const GRPC_HEADER_BYTES: usize = 5;
 
-type Handler = Box<dyn FnOnce(Request<Body>) -> BoxFuture<'static, Response<Body>> + Send>;
+type Pending = BoxFuture<'static, Response<Body>>;
+type Handler = Box<dyn FnOnce(Request<Body>) -> Pending + Send>;
 
 #[derive(Clone)]
 pub(in crate::api) struct Recorder {
@@ -66,12 +70,7 @@ impl Recorder {
             return handle(request).await;
         }
         if !is_recorded(&call.method, call.rule.is_read_only) {
-            let response = handle(request).await;
-            if let Some(error) = error_in(response.headers()).filter(|it| it.code() == Code::PermissionDenied)
-            {
-                self.record_refusal(call, "", error.message());
-            }
-            return response;
+            return self.record_if_denied(call, handle(request).await);
         }
         let (parts, body) = request.into_parts();
         let (message, body) = peek(body).await;
@@ -79,10 +78,15 @@ impl Recorder {
             subject::of_request(&call.method, &message, &self.store.view().state).unwrap_or_default();
         drop(message);
         let response = handle(Request::from_parts(parts, body));
-        if entry::is_admitted(call, &subject) && call.check_rule().is_ok() {
-            self.observe_change(self.entry(call, &subject), response).await
-        } else {
+        let has_role = call.rule.requires != Requirement::Authenticated
+            && entry::is_admitted(call, &subject)
+            && call.check_rule().is_ok();
+        if !has_role {
             self.observe_unauthorized(call, subject, response).await
+        } else if call.method == PLAN {
+            self.record_if_denied(call, self.offer(&self.entry(call, &subject), response).await.0)
+        } else {
+            self.observe_change(self.entry(call, &subject), response).await
         }
     }
 
@@ -99,14 +103,28 @@ impl Recorder {
         self.writer.count_refusal(with_error(entry, &Status::permission_denied(reason)));
     }
 
-    async fn observe_change(
-        &self,
-        entry: AuditEntry,
-        response: BoxFuture<'static, Response<Body>>,
-    ) -> Response<Body> {
-        let receipt = self.writer.submit(entry.clone());
+    fn record_if_denied(&self, call: &Call, response: Response<Body>) -> Response<Body> {
+        if let Some(error) = error_in(response.headers()).filter(|it| it.code() == Code::PermissionDenied) {
+            self.record_refusal(call, "", error.message());
+        }
+        response
+    }
+
+    /// Returns the response, and whether the call stored `entry` with a command of its own.
+    async fn offer(&self, entry: &AuditEntry, response: Pending) -> (Response<Body>, bool) {
+        if self.has_audit_log() {
+            attach::offer(entry.clone(), response).await
+        } else {
+            (response.await, false)
+        }
+    }
+
+    async fn observe_change(&self, entry: AuditEntry, response: Pending) -> Response<Body> {
         let mut guard = InterruptionGuard { writer: &self.writer, entry: Some(&entry) };
-        let response = response.await;
+        // These take effect outside the Raft log, so their entry must not wait for the handler.
+        let receipt = works_without_quorum(&entry.method).then(|| self.writer.submit(entry.clone()));
+        let (response, is_stored) =
+            if receipt.is_none() { self.offer(&entry, response).await } else { (response.await, false) };
         guard.entry = None;
         drop(guard);
         if let Some(error) = error_in(response.headers()) {
@@ -116,7 +134,10 @@ impl Recorder {
             }
             return response;
         }
-        self.wait(receipt, wait_limit(&entry.method)).await;
+        if !is_stored {
+            let receipt = receipt.unwrap_or_else(|| self.writer.submit(entry.clone()));
+            self.wait(receipt, wait_limit(&entry.method)).await;
+        }
         if SESSIONS.contains(&entry.method.as_str()) {
             return response;
         }
@@ -132,23 +153,21 @@ impl Recorder {
         })
     }
 
-    /// For a caller without the required role. Nothing is proposed before the call has succeeded, as
-    /// it does if it redeems a valid token.
-    async fn observe_unauthorized(
-        &self,
-        call: &Call,
-        subject: Subject,
-        response: BoxFuture<'static, Response<Body>>,
-    ) -> Response<Body> {
+    /// For a call that no role permits, which succeeds only if it redeems a valid token. Its failures
+    /// count as refusals, so that they cannot displace a tenant's changes.
+    async fn observe_unauthorized(&self, call: &Call, subject: Subject, response: Pending) -> Response<Body> {
         let mut entry = self.entry(call, &subject);
-        let response = response.await;
-        if let Some(error) = error_in(response.headers()) {
-            self.writer
-                .count_refusal(AuditEntry { outcome: AuditOutcome::Refused, ..with_error(entry, &error) });
-            return response;
-        }
         if subject.token.is_some() {
             entry.tenant = TenantName::new(&subject.tenant).ok();
+        }
+        let (response, is_stored) = self.offer(&entry, response).await;
+        if let Some(error) = error_in(response.headers()) {
+            let failure = with_error(self.entry(call, &subject), &error);
+            self.writer.count_refusal(AuditEntry { outcome: AuditOutcome::Refused, ..failure });
+            return response;
+        }
+        if is_stored {
+            return response;
         }
         self.observe_change(entry, Box::pin(std::future::ready(response))).await
     }
@@ -159,21 +178,26 @@ impl Recorder {
     }
 
     async fn wait(&self, receipt: Receipt, limit: Duration) {
-        let level = self.store.view().state.feature_level;
-        if level >= LEVEL_2 {
+        if self.has_audit_log() {
             let _ = tokio::time::timeout(limit, receipt).await;
         }
+    }
+
+    fn has_audit_log(&self) -> bool {
+        self.store.view().state.feature_level >= LEVEL_2
     }
 }
 
 pub(super) fn is_recorded(method: &str, is_read_only: bool) -> bool {
-    SESSIONS.contains(&method) || !(is_read_only || UNRECORDED.contains(&method))
+    SESSIONS.contains(&method) || !(is_read_only || method == UNRECORDED)
 }
 
 fn wait_limit(method: &str) -> Duration {
-    let works_without_quorum =
-        SESSIONS.contains(&method) || method.starts_with("Upgrades/") || method.starts_with("Dashboard/");
-    if works_without_quorum { SHORT_WAIT_MAX } else { WAIT_MAX }
+    if works_without_quorum(method) { SHORT_WAIT_MAX } else { WAIT_MAX }
+}
+
+fn works_without_quorum(method: &str) -> bool {
+    SESSIONS.contains(&method) || method.starts_with("Upgrades/") || method.starts_with("Dashboard/")
 }
 
 fn error_in(headers: &HeaderMap) -> Option<Status> {

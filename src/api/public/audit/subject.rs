@@ -61,7 +61,7 @@ pub(super) fn of_push(target: &str) -> Subject {
 
 fn of_apps(method: &str, message: &Bytes) -> Option<Subject> {
     Some(match method {
-        "Apps/Deploy" => of_deploy(decode(message)?),
+        "Apps/Deploy" | "Apps/Plan" => of_deploy(decode(message)?),
         "Apps/CancelDeployment"
         | "Apps/Promote"
         | "Apps/Pause"
@@ -101,7 +101,11 @@ fn of_deploy(request: v1::DeployRequest) -> Subject {
     }
     let (app, image) = match request.source {
         Some(Source::Manifest(source)) => {
-            let manifest: Manifest = toml::from_str(&source.text).unwrap_or_default();
+            let text = match request.environment.as_str() {
+                "" => source.text,
+                name => crate::model::manifest::flatten(&source.text, Some(name)),
+            };
+            let manifest: Manifest = toml::from_str(&text).unwrap_or_default();
             (manifest.app, request.image_override.unwrap_or(manifest.image))
         }
         Some(Source::Image(source)) => {
@@ -242,12 +246,14 @@ fn of_access(method: &str, message: &Bytes, state: &ClusterState) -> Option<Subj
         }
         "SshKeys/Add" => {
             let it: v1::AddSshKeysRequest = decode(message)?;
+            let keys = crate::git::keys::parse(&it.public_keys).unwrap_or_default();
             Subject {
                 defaults_to_cluster: it.app.is_empty(),
                 app: it.app,
                 target: it.name,
                 ..Subject::default()
             }
+            .with_all(keys.iter().map(|(fingerprint, _)| fingerprint))
         }
         "SshKeys/Remove" => named(String::new(), decode::<Name>(message)?.name).or_cluster(),
         "Tenants/Create" | "Tenants/SetQuota" => {

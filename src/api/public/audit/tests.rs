@@ -88,6 +88,17 @@ fn values_arguments_and_tokens_are_left_out() {
     }
 }
 
+#[test]
+fn a_deploy_is_recorded_under_the_app_of_its_environment() {
+    let text = "app = 'shop'\nimage = 'a:1'\n[environment.test]\napp = 'shop-test'\nimage = 'b:2'".to_owned();
+    let source =
+        Some(v1::deploy_request::Source::Manifest(v1::ManifestSource { text, ..Default::default() }));
+    let message =
+        v1::DeployRequest { source, environment: "test".into(), ..Default::default() }.encode_to_vec();
+    let subject = subject::of_request("Apps/Deploy", &message.into(), &ClusterState::default()).unwrap();
+    assert_eq!((subject.app.as_str(), subject.detail.as_str()), ("shop-test", "b:2"));
+}
+
 #[tokio::test]
 async fn a_reply_follows_its_entry_and_a_failure_amends_it() {
     let world = World::new().await;
@@ -121,6 +132,17 @@ async fn a_reply_follows_its_entry_and_a_failure_amends_it() {
     assert_eq!(oldest.entries[0].outcome(), v1::AuditOutcome::Ok);
     let damaged = v1::ListAuditRequest { page_token: "x".into(), ..request };
     assert_eq!(audit.list(damaged).await.unwrap_err().code(), Code::InvalidArgument);
+}
+
+#[tokio::test]
+async fn a_change_and_its_entry_are_one_command() {
+    let world = World::new().await;
+    world.store.change(|state| state.feature_level = LEVEL_2);
+    world.deploy(MANIFEST).await.unwrap();
+    let before = world.store.state().index;
+    world.apps().stop(stop("shop")).await.unwrap();
+    assert_eq!(world.store.state().index, before + 1);
+    assert_eq!(lines(&world), ["Apps/Deploy shop shop Ok", "Apps/Stop shop  Ok"]);
 }
 
 #[tokio::test]

@@ -1,11 +1,13 @@
 //! Removes from replies what a member of a tenant may not see: the details of nodes and, for
-//! viewers, the values of variables, which often hold credentials.
+//! viewers, the values of variables and route options, which often hold credentials.
 
 use crate::api::auth;
 use crate::model::cluster::node::Node;
 use crate::model::ids::{AppName, TenantName};
+use crate::model::routes::options::RouteOptions;
 use crate::model::tenant::rights::Role;
 use crate::proto::v1;
+use std::sync::Arc;
 
 pub(super) const HIDDEN: &str = "(hidden)";
 
@@ -22,6 +24,17 @@ pub(super) fn hide_values(spec: &mut v1::AppSpec) {
     for variables in own.chain([&mut spec.env]).chain(manifest).chain(published) {
         variables.values_mut().for_each(|value| *value = HIDDEN.to_owned());
     }
+    for route in spec.routes.iter_mut().filter(|route| !route.options_json.is_empty()) {
+        route.options_json = without_credentials(&route.options_json);
+    }
+}
+
+fn without_credentials(options_json: &str) -> String {
+    let mut options = Arc::unwrap_or_clone(RouteOptions::decode(options_json).unwrap_or_default());
+    let headers = options.request_headers.values_mut().flatten();
+    headers.chain(options.basic_auth.values_mut()).for_each(|value| *value = HIDDEN.to_owned());
+    // A wildcard host needs options, even empty ones.
+    if options.is_default() { "{}".to_owned() } else { options.encode() }
 }
 
 /// A node as the caller may see it.

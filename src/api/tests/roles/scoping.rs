@@ -72,6 +72,44 @@ async fn a_viewer_sees_the_names_of_variables_but_not_their_values() {
 }
 
 #[tokio::test]
+async fn a_viewer_does_not_see_the_credentials_in_routes() {
+    let world = two_tenants().await;
+    let deployer = world.user(grant("billing", Role::Deployer, None)).await;
+    let viewer = world.user(grant("billing", Role::Viewer, None)).await;
+    let hash = bcrypt::hash("password", 4).unwrap();
+    let manifest = format!(
+        "app = 'shop'\n[[route]]\nhost = 'a.test'\nrequest_headers.x-key = 'hunter2'\nbasic_auth = ['ann:{hash}']"
+    );
+    deployer.ok("Apps/Deploy", deploying(&manifest)).await;
+    let reply = deployer.ok("Apps/Status", json!({"target": "shop"})).await;
+    assert!(reply.contains("hunter2") && reply.contains(&hash), "{reply}");
+    for method in ["Apps/List", "Apps/Status", "Routing/List"] {
+        let reply = viewer.ok(method, json!({})).await;
+        assert!(reply.contains("x-key") && !reply.contains("hunter2") && !reply.contains(&hash), "{reply}");
+    }
+}
+
+#[tokio::test]
+async fn failed_joins_are_aggregated_as_refusals() {
+    let world = two_tenants().await;
+    let viewer = world.user(grant("billing", Role::Viewer, None)).await;
+    for _ in 0..5 {
+        viewer.call("Tenants/Join", json!({})).await.unwrap_err();
+    }
+    let entries = || {
+        let state = world.store.state();
+        state.audit.records().map(|(entry, _)| (entry.outcome, entry.count)).collect::<Vec<_>>()
+    };
+    let mut views = crate::api::Store::watch(&*world.store);
+    crate::api::tests::soon("one entry", async {
+        while entries() != [(crate::model::audit::AuditOutcome::Refused, 5)] {
+            views.changed().await;
+        }
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn a_member_keeps_but_cannot_add_or_restore_access_to_the_host() {
     let world = two_tenants().await;
     let administrator = world.user(None).await.within("billing");
