@@ -34,10 +34,11 @@ mod traffic;
 mod world;
 
 use coverage::Coverage;
-use run::{Failure, run};
+use run::{Failure, Report, run};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 
-/// What CI runs: a minute of one core, unoptimised.
+/// What CI runs: about 80 CPU-seconds, unoptimised.
 const DEFAULT_SEEDS: u64 = 200;
 
 fn kept_seeds() -> Vec<u64> {
@@ -62,6 +63,22 @@ fn tell(seed: u64, failure: &Failure) -> String {
     )
 }
 
+/// Runs `seeds` on every core, and returns the results in order of seed.
+fn run_in_parallel(seeds: &[u64]) -> Vec<(u64, Result<Report, Failure>)> {
+    let next = AtomicUsize::new(0);
+    let work = || {
+        let taken = std::iter::from_fn(|| seeds.get(next.fetch_add(1, Ordering::Relaxed)));
+        taken.map(|&seed| (seed, run(seed, false))).collect::<Vec<_>>()
+    };
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    let mut results: Vec<_> = std::thread::scope(|scope| {
+        let workers: Vec<_> = (0..cores).map(|_| scope.spawn(work)).collect();
+        workers.into_iter().flat_map(|worker| worker.join().unwrap()).collect()
+    });
+    results.sort_by_key(|(seed, _)| *seed);
+    results
+}
+
 #[test]
 fn every_seed_keeps_the_invariants_and_converges() {
     if let Some(seed) = number_from_environment("NODECTL_SIM_SEED") {
@@ -76,8 +93,9 @@ fn every_seed_keeps_the_invariants_and_converges() {
     let mut coverage = Coverage::default();
     let mut events = 0;
     let mut failed = Vec::new();
-    for seed in kept_seeds().into_iter().chain(first..first + count) {
-        match run(seed, false) {
+    let seeds: Vec<u64> = kept_seeds().into_iter().chain(first..first + count).collect();
+    for (seed, result) in run_in_parallel(&seeds) {
+        match result {
             Ok(report) => {
                 coverage.merge(&report.coverage);
                 events += report.events;
