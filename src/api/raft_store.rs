@@ -13,8 +13,8 @@ use crate::raft::{Handle, ProposeError, ReadError, Subscription, View};
 impl Store for Handle {
     async fn propose(&self, by: &str, action: Action) -> Result<Reply, StoreError> {
         let is_leaderless = |error: &ProposeError| matches!(error, ProposeError::NoLeader { .. });
-        let proposed = audit::with_entry(|audit| async move {
-            let command = Command { audit, ..Command::new(Handle::now(self), by, action) };
+        let command = Command::new(Handle::now(self), by, action);
+        let proposed = audit::with_entry(command, |command| async move {
             Ok(self.propose_command(command).await?.into_result()?)
         });
         let proposed = unless_lost(self, proposed, is_leaderless).await;

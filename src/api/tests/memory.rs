@@ -74,7 +74,7 @@ impl Store for Memory {
             return Err(StoreError::Failed("the disk is full".into()));
         }
         let command = Command::new(Timestamp::default(), by, action);
-        Ok(audit::with_entry(|audit| async { self.apply_command(Command { audit, ..command }) }).await?)
+        Ok(audit::with_entry(command, |command| async { self.apply_command(command) }).await?)
     }
     fn view(&self) -> View {
         self.lagging.lock().expect("sound").clone().unwrap_or_else(|| self.view.borrow().clone())

@@ -1,7 +1,8 @@
-//! Puts a call's audit entry into the first command that the call proposes, so that a change and its
+//! Puts a call's audit entry into the command that the call proposes, so that a change and its
 //! entry are one log entry.
 
 use crate::model::audit::{AuditBatch, AuditEntry};
+use crate::model::command::{Action, Command};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
@@ -22,15 +23,30 @@ pub(super) async fn offer<F: Future>(entry: AuditEntry, handler: F) -> (F::Outpu
     (output, pending.is_stored.load(Relaxed))
 }
 
-/// Calls `propose` with the entry of the current call, unless there is none or it is stored already.
-pub(in crate::api) async fn with_entry<T, E, F>(propose: impl FnOnce(Option<AuditBatch>) -> F) -> Result<T, E>
+/// Calls `propose` with `command`, which carries the current call's entry if that is not stored yet.
+pub(in crate::api) async fn with_entry<T, E, F>(
+    command: Command,
+    propose: impl FnOnce(Command) -> F,
+) -> Result<T, E>
 where
     F: Future<Output = Result<T, E>>,
 {
-    let pending = PENDING.try_with(Arc::clone).ok().filter(|pending| !pending.is_stored.load(Relaxed));
-    let reply = propose(pending.as_ref().map(|it| AuditBatch { entries: vec![it.entry.clone()] })).await?;
+    let pending = PENDING.try_with(Arc::clone).ok().filter(|pending| {
+        !pending.is_stored.load(Relaxed) && !is_preparation(&pending.entry.method, &command.action)
+    });
+    let audit = pending.as_ref().map(|pending| AuditBatch { entries: vec![pending.entry.clone()] });
+    let reply = propose(Command { audit, ..command }).await?;
     if let Some(pending) = pending {
         pending.is_stored.store(true, Relaxed);
     }
     Ok(reply)
+}
+
+/// With one of these, the entry would report a change that a crash could still prevent.
+fn is_preparation(method: &str, action: &Action) -> bool {
+    match action {
+        Action::Deploy { .. } => false,
+        Action::AddDataKey { .. } => method != "Secrets/RotateKey",
+        _ => method == "Apps/Deploy",
+    }
 }

@@ -35,6 +35,8 @@ const SHORT_WAIT_MAX: Duration = Duration::from_secs(1);
 /// is that of their start.
 const SESSIONS: [&str; 5] =
     ["Cluster/Backup", "Instances/Exec", "Registry/Save", "Tasks/Start", "VolumeData/Export"];
+/// Like sessions and upgrades, these take effect outside the Raft log.
+const ON_NODES: [&str; 4] = ["Images/Gc", "Tasks/Cancel", "Tasks/PruneCache", "VolumeData/Import"];
 /// Not read-only, but changes nothing of interest.
 const UNRECORDED: &str = "Access/Renew";
 /// Recorded only if it changes something, which it does by pulling an image.
@@ -84,7 +86,7 @@ impl Recorder {
         if !has_role {
             self.observe_unauthorized(call, subject, response).await
         } else if call.method == PLAN {
-            self.record_if_denied(call, self.offer(&self.entry(call, &subject), response).await.0)
+            self.observe_plan(call, self.entry(call, &subject), response).await
         } else {
             self.observe_change(self.entry(call, &subject), response).await
         }
@@ -119,10 +121,26 @@ impl Recorder {
         }
     }
 
+    async fn observe_plan(&self, call: &Call, entry: AuditEntry, response: Pending) -> Response<Body> {
+        match self.offer(&entry, response).await {
+            (response, true) => self.observe_stored(entry, response),
+            (response, false) => self.record_if_denied(call, response),
+        }
+    }
+
+    /// Amends a stored entry if its call failed afterwards.
+    fn observe_stored(&self, entry: AuditEntry, response: Response<Body>) -> Response<Body> {
+        if let Some(error) = error_in(response.headers()) {
+            drop(self.writer.submit(with_error(entry, &error)));
+        }
+        response
+    }
+
     async fn observe_change(&self, entry: AuditEntry, response: Pending) -> Response<Body> {
         let mut guard = InterruptionGuard { writer: &self.writer, entry: Some(&entry) };
-        // These take effect outside the Raft log, so their entry must not wait for the handler.
-        let receipt = works_without_quorum(&entry.method).then(|| self.writer.submit(entry.clone()));
+        // An entry that no command will carry must not wait for the handler.
+        let has_no_command = works_without_quorum(&entry.method) || ON_NODES.contains(&entry.method.as_str());
+        let receipt = has_no_command.then(|| self.writer.submit(entry.clone()));
         let (response, is_stored) =
             if receipt.is_none() { self.offer(&entry, response).await } else { (response.await, false) };
         guard.entry = None;
@@ -161,12 +179,15 @@ impl Recorder {
             entry.tenant = TenantName::new(&subject.tenant).ok();
         }
         let (response, is_stored) = self.offer(&entry, response).await;
-        if let Some(error) = error_in(response.headers()) {
-            let failure = with_error(self.entry(call, &subject), &error);
-            self.writer.count_refusal(AuditEntry { outcome: AuditOutcome::Refused, ..failure });
-            return response;
-        }
         if is_stored {
+            return self.observe_stored(entry, response);
+        }
+        if let Some(error) = error_in(response.headers()) {
+            let mut failure = with_error(self.entry(call, &subject), &error);
+            if failure.outcome == AuditOutcome::Failed {
+                failure.outcome = AuditOutcome::Refused;
+            }
+            self.writer.count_refusal(failure);
             return response;
         }
         self.observe_change(entry, Box::pin(std::future::ready(response))).await
