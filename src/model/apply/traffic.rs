@@ -157,7 +157,7 @@ impl ClusterState {
             )));
         }
         self.check_routes(key, &release.spec)?;
-        self.check_egress(&key.tenant, &release.spec.network).map_err(Rejection::Conflict)?;
+        self.check_groups_exist(&key.tenant, &release.spec.network).map_err(Rejection::Conflict)?;
         Ok(release)
     }
 }

@@ -96,21 +96,22 @@ impl ClusterState {
 
     /// Checks that the egress groups of `spec` exist and are within the tenant's limit.
     pub(crate) fn check_egress(&self, tenant: &TenantName, spec: &NetworkSpec) -> Result<(), String> {
+        self.check_groups_exist(tenant, spec)?;
         let limit = self.network_options(tenant).egress;
-        for name in spec.egress.iter().flatten() {
-            if self.cidr_group(tenant, name).is_none() {
-                return Err(format!(
-                    "there is no CIDR group {name:?}; an owner can create it with \
-                     `nodectl network group set {name} CIDR`"
-                ));
-            }
-            if limit.as_ref().is_some_and(|limit| !limit.contains(name)) {
-                return Err(format!(
-                    "CIDR group {name:?} is outside the tenant's egress limit; see `nodectl network ls`"
-                ));
-            }
-        }
-        Ok(())
+        let is_outside = |name: &&String| limit.as_ref().is_some_and(|limit| !limit.contains(*name));
+        spec.egress.iter().flatten().find(is_outside).map_or(Ok(()), |name| {
+            Err(format!("CIDR group {name:?} is outside the tenant's egress limit; see `nodectl network ls`"))
+        })
+    }
+
+    pub(crate) fn check_groups_exist(&self, tenant: &TenantName, spec: &NetworkSpec) -> Result<(), String> {
+        let missing = spec.egress.iter().flatten().find(|name| self.cidr_group(tenant, name).is_none());
+        missing.map_or(Ok(()), |name| {
+            Err(format!(
+                "there is no CIDR group {name:?}; an owner can create it with \
+                 `nodectl network group set {name} CIDR`"
+            ))
+        })
     }
 
     /// The callers that an app accepts. During a deployment the stricter release decides.

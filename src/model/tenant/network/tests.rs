@@ -123,8 +123,15 @@ fn a_rollback_needs_the_groups_of_its_release() {
     }
     change(&mut world, |state| state.plan_remove_group(&default_tenant(), "a"));
     let rollback = Action::Rollback { app: key("shop"), release: ReleaseNumber(1), force: false };
-    let error = world.act(rollback).result.unwrap().to_string();
+    let error = world.act(rollback.clone()).result.unwrap().to_string();
     assert!(error.contains("there is no CIDR group \"a\""), "{error}");
+
+    // The tenant's limit applies anyway, so it need not block a rollback.
+    set_group(&mut world, "a", "192.0.2.0/24");
+    let options = TenantOptions { egress: Some(names("")), ..TenantOptions::default() };
+    change(&mut world, |state| state.plan_network_options(&default_tenant(), &options));
+    assert_eq!(world.act(rollback).result, None);
+    assert_eq!(groups_of(&world, "shop"), Some(names("")));
 }
 
 #[test]
