@@ -112,8 +112,9 @@ impl Contexts {
         Ok(Some(Login { credentials, addresses, tenant, dir }))
     }
 
-    /// Saves a login in place of any other of that name, and makes it current. Without `tenant`, a
-    /// login to the same cluster keeps the context's tenant. Returns the saved tenant.
+    /// Saves a login in place of any other of that name, and makes it current. Without `tenant`, an
+    /// administrator's login to the same cluster keeps the context's tenant; a member's starts in the
+    /// tenant of its token. Returns the saved tenant.
     pub fn save(
         &self,
         name: &str,
@@ -122,9 +123,10 @@ impl Contexts {
         tenant: Option<&str>,
     ) -> anyhow::Result<Option<String>> {
         let dir = self.dir(name)?;
-        let is_same_cluster =
-            |old: &Login| old.credentials.identity().cluster == credentials.identity().cluster;
-        let previous = self.read(name).ok().flatten().filter(is_same_cluster);
+        let new = credentials.identity();
+        let previous = self.read(name).ok().flatten().filter(|old| {
+            new.role == crate::pki::Role::Operator && old.credentials.identity().cluster == new.cluster
+        });
         let tenant = tenant.map(str::to_owned).or_else(|| previous?.tenant);
         Keyring::open(&dir)?.put_credentials(credentials)?;
         write_settings(&dir, addresses, tenant.as_deref())?;

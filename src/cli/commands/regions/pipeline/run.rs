@@ -13,7 +13,6 @@ use crate::cli::commands::images::image::short_digest;
 use crate::cli::failure::{Failure, from_status};
 use crate::cli::output::{Out, Tone, units};
 use serde::Serialize;
-use std::collections::BTreeMap;
 use std::io::{self, IsTerminal};
 use std::process::ExitCode;
 
@@ -82,15 +81,12 @@ fn check(pipeline: &Pipeline, approved: &[String]) -> anyhow::Result<()> {
 /// Different names in the manifest can still lead to one app: two contexts may be one cluster, and
 /// `--tenant` overrides their tenants. An earlier step would then bypass an approval.
 fn check_distinct(pipeline: &Pipeline) -> anyhow::Result<()> {
-    let mut steps = BTreeMap::new();
-    for target in pipeline.steps.iter().filter_map(Step::target) {
-        let Some(place) = target.cluster_and_tenant() else { continue };
-        if let Some(other) = steps.insert((place, target.app()), &target.name) {
-            let (name, app) = (&target.name, target.app());
-            let message =
-                format!("steps {other} and {name} both deploy app {app} to the same cluster and tenant");
-            let hint =
-                "check `nodectl context ls`, --tenant and NODECTL_TENANT, or set `tenant` in the steps";
+    let targets: Vec<&Target> = pipeline.steps.iter().filter_map(Step::target).collect();
+    for (position, target) in targets.iter().enumerate() {
+        if let Some(earlier) = targets[..position].iter().find(|earlier| earlier.may_overlap(target)) {
+            let (first, second, app) = (&earlier.name, &target.name, target.app());
+            let message = format!("steps {first} and {second} both deploy app {app} to the same cluster");
+            let hint = "give each step its own `tenant` or app name, or check `nodectl context ls`";
             return Err(Failure::usage(message).hint(hint).into());
         }
     }

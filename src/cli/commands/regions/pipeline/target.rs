@@ -5,7 +5,7 @@ use crate::cli::client::{Client, request};
 use crate::cli::commands::regions::{overview, promptly};
 use crate::cli::failure::{Failure, from_status};
 use crate::model::manifest::{self, Destination, Manifest};
-use crate::pki::{Identity, Role};
+use crate::pki::Role;
 use crate::proto::v1;
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -66,17 +66,28 @@ impl Target {
         self.manifest.app.as_str()
     }
 
-    /// Identifies the namespace of the step's app. `None` if this machine has no login for the step.
-    pub fn cluster_and_tenant(&self) -> Option<(String, String)> {
-        let (cluster, default_tenant) = match self.client.address().ok()? {
-            Address::Socket { socket, .. } => (socket.display().to_string(), "default".to_owned()),
-            Address::Mesh { login, .. } => match login.credentials.identity() {
-                // Only the server knows a member's default tenant.
-                Identity { role: Role::User, id, .. } => (login.cluster_id(), format!("login {id}")),
-                _ => (login.cluster_id(), "default".to_owned()),
-            },
+    /// Whether both steps could change one app. False if this machine lacks a login for either.
+    pub fn may_overlap(&self, other: &Target) -> bool {
+        let Some(((cluster, tenant), (other_cluster, other_tenant))) =
+            self.cluster_and_tenant().zip(other.cluster_and_tenant())
+        else {
+            return false;
         };
-        Some((cluster, self.client.tenant().ok()?.unwrap_or(default_tenant)))
+        self.app() == other.app()
+            && cluster == other_cluster
+            && tenant.zip(other_tenant).is_none_or(|(one, other)| one == other)
+    }
+
+    /// The tenant is `None` for a member's default, which only the server knows.
+    fn cluster_and_tenant(&self) -> Option<(String, Option<String>)> {
+        let (cluster, is_member) = match self.client.address().ok()? {
+            Address::Socket { socket, .. } => (socket.display().to_string(), false),
+            Address::Mesh { login, .. } => {
+                (login.cluster_id(), login.credentials.identity().role == Role::User)
+            }
+        };
+        let tenant = self.client.tenant().ok()?.or_else(|| (!is_member).then(|| "default".to_owned()));
+        Some((cluster, tenant))
     }
 
     /// The step's manifest without comments, other environments or the pipeline.
