@@ -1,5 +1,5 @@
-//! The commands that change the state. A command is a value: whoever makes it has read the clock,
-//! checked the caller and resolved the names; `apply` only decides.
+//! The commands that change the state. A command is a value: its proposer has read the clock, authorized the
+//! caller and resolved the names; `apply` only decides.
 
 use super::app::canary::{Judgement, Weights};
 use super::app::config::ConfigKey;
@@ -24,9 +24,9 @@ use std::sync::Arc;
 pub struct Command {
     /// Cluster time, stamped by the leader.
     pub at: Timestamp,
-    /// Who asked, for events: `operator`, `node-1`, `controller`.
+    /// The initiator, for events: `operator`, `node-1`, `controller`.
     pub by: String,
-    /// `None`: whoever proposes it twice means it twice.
+    /// The idempotency key. With `None`, a command proposed twice is applied twice.
     pub call: Option<Call>,
     pub action: Action,
     /// Added to the audit log unless the action is rejected.
@@ -41,7 +41,7 @@ impl Command {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Once, by the first node.
+    /// Proposed once, by the first node.
     InitCluster {
         cluster_id: u128,
         timing: Timing,
@@ -55,16 +55,16 @@ pub enum Action {
     RevokeToken {
         id: String,
     },
-    /// A node that presents a token. Its RaftId, if it becomes a server, is given by `apply`.
+    /// Admits a node that presents a token. If it becomes a server, `apply` assigns its `RaftId`.
     Join {
         token: String,
         secret_hash: [u8; 32],
         wish: RequestedRole,
         facts: NodeFacts,
-        /// Its name was not chosen by a person: another will do.
+        /// The user did not choose the name, so it may be changed.
         may_rename: bool,
     },
-    /// A person who presents a token.
+    /// Admits an operator who presents a token.
     Login {
         token: String,
         secret_hash: [u8; 32],
@@ -77,28 +77,28 @@ pub enum Action {
     },
     RemoveNode {
         node: NodeId,
-        /// It asks itself.
+        /// The node requested its own removal.
         leaving: bool,
     },
-    /// Whom backups are sealed to from now on: the public half of a recovery key.
+    /// Sets the public recovery key that later backups are encrypted to.
     SetRecoveryKey {
         key: [u8; 32],
     },
-    /// The state goes on as another incarnation of the cluster, with none of its former servers but
-    /// the survivor. Never proposed: `restore` and `recover` make their first state with it.
+    /// Starts a new incarnation of the cluster, dropping all former servers except the survivor. Never
+    /// proposed: `restore` and `recover` build their initial state with it.
     Reincarnate {
-        /// The server that goes on; `None`: a machine that is none of the nodes.
+        /// The server to keep; `None` on a machine that is not one of the nodes.
         survivor: Option<NodeId>,
     },
-    /// A node as it is now; makes it or refreshes what may change.
+    /// Creates a node's record or updates its mutable fields.
     RegisterNode(NodeFacts),
     SetNodeMode {
         node: NodeId,
         cordoned: Option<bool>,
         draining: Option<bool>,
-        /// Of a drain that starts: what is still there then is stopped. `None`: nothing is forced.
+        /// When starting a drain: instances that remain at this time are stopped. `None` forces nothing.
         drain_deadline: Option<Timestamp>,
-        /// Of a drain that starts: how many leave at a time.
+        /// When starting a drain: how many instances move at a time.
         drain_parallel: Option<u32>,
     },
     SetNodeStatus {
@@ -123,11 +123,11 @@ pub enum Action {
         force: bool,
         /// Forget live `scale` overrides.
         reset_scale: bool,
-        /// What its environment was merged of, each by the log index of its last change: refused if
-        /// one has moved.
+        /// The configs merged into the environment, each with the log index of its last change. The command
+        /// is rejected if one has changed since.
         reads: BTreeMap<ConfigKey, u64>,
     },
-    /// Starts a deployment of a release that there is.
+    /// Starts a deployment of an existing release.
     Rollback {
         app: AppKey,
         release: ReleaseNumber,
@@ -138,7 +138,7 @@ pub enum Action {
         app: AppKey,
         counts: BTreeMap<ProcessName, u32>,
     },
-    /// Changes autoscaled counts. Each decision stands or falls alone.
+    /// Changes autoscaled counts. Each decision is applied or skipped independently.
     Autoscale(Vec<super::app::autoscale::ScalingDecision>),
     /// Removes the counts that `Scale` set on autoscaled processes.
     ResumeAutoscaling {
@@ -157,22 +157,22 @@ pub enum Action {
     },
     RemoveApp {
         app: AppKey,
-        /// Its volumes go with it; otherwise a later app of the name finds them.
+        /// Also delete its volumes; otherwise a later app with the same name reuses them.
         volumes: bool,
     },
     CancelDeployment {
         app: AppKey,
     },
-    /// What is on trial takes the place of what served, as soon as all of it is ready.
+    /// Promotes the canary or blue-green release once all its instances are ready.
     Promote {
         app: AppKey,
     },
-    /// Holds the app's deployment as it is, or lets it go on.
+    /// Pauses or resumes the app's deployment.
     SetPaused {
         app: AppKey,
         paused: bool,
     },
-    /// How requests are divided between releases; 0 is no part.
+    /// Splits traffic between releases; a weight of 0 gets no traffic.
     SetTraffic {
         app: AppKey,
         weights: Weights,
@@ -188,10 +188,10 @@ pub enum Action {
         set: ConfigSetName,
     },
 
-    /// A new key for the values of secrets.
+    /// Adds a key for encrypting secret values.
     AddDataKey {
         key: DataKey,
-        /// The one that is to be the current one until then; 0 is none.
+        /// The id of the expected current key; 0 for none.
         replaces: u64,
     },
     SetSecret {
@@ -202,7 +202,7 @@ pub enum Action {
     RemoveSecret {
         id: SecretId,
     },
-    /// The same values, under the current key.
+    /// Replaces secret values with copies re-encrypted under the current key.
     Reseal {
         items: Vec<(SecretId, u64, Sealed)>,
     },
@@ -225,31 +225,31 @@ pub enum Action {
         tenant: TenantName,
         name: String,
     },
-    /// Which nodes hold an image now, and which do not any more.
+    /// Adds and removes nodes that hold an image.
     SetHolders {
         changes: Vec<HolderChange>,
     },
-    /// Forgets volumes of which nothing is in use: their node deletes the data.
+    /// Removes the records of unused volumes; their nodes then delete the data.
     RemoveVolume {
         app: AppKey,
         name: String,
-        /// `None`: of every slot.
+        /// `None` means every slot.
         slot: Option<u32>,
     },
 
-    /// What the leader's controller decided. Each change stands or falls alone.
+    /// Changes planned by the leader's controller. Each is applied or rejected independently.
     Apply {
         term: u64,
         changes: Vec<Change>,
     },
-    /// What a node's agent saw.
+    /// Instance reports from a node's agent.
     Observe {
         node: NodeId,
         reports: Vec<Report>,
     },
 }
 
-/// What a node says of itself when it comes up.
+/// The facts that a node reports about itself at startup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeFacts {
     pub id: NodeId,
@@ -268,7 +268,7 @@ pub struct NodeFacts {
 
 #[cfg(test)]
 impl NodeFacts {
-    /// A worker in zone `a` of which nothing more is known.
+    /// A worker in zone `a` with all other facts empty.
     pub fn plain(id: NodeId, name: &str) -> Self {
         Self {
             id,
@@ -293,7 +293,7 @@ pub struct Report {
     pub observed: Observed,
 }
 
-/// A name's meaning in the cluster.
+/// The image that a name refers to in the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ImageRecord {
     pub digest: Digest,
@@ -309,8 +309,8 @@ pub struct HolderChange {
     pub remove: BTreeSet<NodeId>,
 }
 
-/// A change that `plan` made from a snapshot. `expects` are the versions (log index of the
-/// last change) of what it read; one that moved since refuses this change alone.
+/// A change that `plan` made from a snapshot. `expects` holds the versions (log index of the last change) of
+/// the records it read; if one has changed since, only this change is rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Change {
     pub expects: Vec<Expect>,
@@ -360,32 +360,32 @@ pub enum ChangeKind {
     ForgetApp {
         app: AppKey,
     },
-    /// A deployment's next stage.
+    /// Moves a deployment to its next stage.
     Advance {
         app: AppKey,
         deployment: DeploymentId,
         stage: Stage,
     },
-    /// What the judge says of a release on trial.
+    /// The result of canary analysis.
     Judged {
         app: AppKey,
         deployment: DeploymentId,
         /// Boxed, since it is much larger than any other change.
         judgement: Box<Judgement>,
     },
-    /// The app's split takes effect.
+    /// Makes the app's desired traffic split live.
     ShareRequests {
         app: AppKey,
     },
 }
 
-/// What became of a command.
+/// The result of applying a command.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Outcome {
     pub result: Option<Rejection>,
     pub reply: Reply,
     pub touched: Touched,
-    /// For `Apply`: how many of the changes were refused because what they read had moved.
+    /// For `Apply`: the number of changes rejected because their inputs had changed.
     pub refused: u32,
 }
 
@@ -402,7 +402,7 @@ impl Outcome {
     }
 }
 
-/// What the caller wants to know of a change that was made.
+/// The response to a successful command.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Reply {
     #[default]
@@ -412,26 +412,27 @@ pub enum Reply {
         deployment: DeploymentId,
         reused: bool,
     },
-    /// A node was let in.
+    /// A node was admitted.
     Joined {
         node: NodeId,
-        /// Of a server.
+        /// Set if the node is a server.
         raft_id: Option<RaftId>,
     },
     /// Nothing was different: no deployment was needed.
     Unchanged,
-    /// The call had ended before, or its caller had given it up: how is no longer known. Never an
-    /// outcome of its own.
+    /// The call completed earlier or its caller abandoned it, and its outcome is no longer stored. Only
+    /// returned for a duplicate.
     Forgotten,
 }
 
-/// What a command touched: the scheduler plans these apps, projections redo these parts.
+/// The records that a command affected: the scheduler plans these apps, and projections recompute these
+/// parts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Touched {
     pub apps: std::collections::BTreeSet<AppKey>,
     pub nodes: std::collections::BTreeSet<NodeId>,
     pub images: bool,
-    /// Who may take part.
+    /// Cluster membership changed.
     pub members: bool,
 }
 
@@ -447,7 +448,7 @@ impl Touched {
     }
 }
 
-/// Why a command changed nothing. The text is for people; the variant is for status codes.
+/// Why a command changed nothing. The text is for users; the variant selects the status code.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Rejection {
     #[error("{0}")]

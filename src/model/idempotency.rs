@@ -1,48 +1,47 @@
 //! Idempotency: a command that reaches the log more than once is applied once.
 //!
-//! Whoever forwards a command to a leader that dies does not learn what became of it. It asks the
-//! next leader with the same call, and gets the outcome of the first time, if there was one
-//! (RIFL, Lee et al. 2015; Raft's dissertation, 6.3). What must be remembered is small: a caller
-//! says with each command up to which number its calls have ended, and those are forgotten.
+//! A server that forwards a command to a leader that then dies does not learn the outcome. It retries the
+//! same call on the next leader and gets the original outcome, if there was one (RIFL, Lee et al. 2015; the
+//! Raft dissertation, 6.3). Little must be stored: with each command a caller reports the number below which
+//! its calls have completed, and those outcomes are discarded.
 
 use super::command::{Outcome, Rejection, Reply};
 use super::state::ClusterState;
 use imbl::OrdMap;
 use std::sync::Arc;
 
-/// Servers that are up are nine at most, and each start of one is another caller. Who is forgotten
-/// has not been heard while so many others were.
+/// At most nine servers are up, and each restart creates a new caller. Beyond this limit, the least recently
+/// active caller is evicted.
 const CALLERS_KEPT: usize = 64;
-/// Outcomes of one caller: while one of its calls hangs, those after it are remembered. What is
-/// forgotten before its time can't be told, and is not carried out again.
+/// The outcomes kept per caller; they accumulate while an earlier call hangs. A call whose outcome is evicted
+/// early cannot report it, but is still not applied again.
 const ENDED_KEPT: usize = 16_384;
-/// Bytes of a refusal: it may quote what it refuses, which may be as long as a command.
+/// The bytes kept of a rejection message, which may quote input as long as a command.
 const TEXT_KEPT: usize = 1024;
 
-/// Names one call: the same however often it is proposed.
+/// Identifies a call across retries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Call {
-    /// One life of one server's process; random.
+    /// A random id for one run of a server process.
     pub caller: u64,
     /// Counts up from one.
     pub number: u64,
-    /// All calls below have ended for their caller: nobody asks for their outcome again.
+    /// All calls below this number have completed, and their outcomes will not be requested again.
     pub settled: u64,
 }
 
-/// What the state remembers of a caller.
+/// The stored state of a caller.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Caller {
-    /// Of the last command of this caller.
+    /// The log index of this caller's last command.
     pub last_index: u64,
     pub settled: u64,
-    /// The outcomes of those that are not settled, by number; without what they touched.
+    /// The outcomes of unsettled calls by number, with `touched` cleared.
     pub ended: OrdMap<u64, Arc<Outcome>>,
 }
 
 impl ClusterState {
-    /// What became of this call, if it needs no carrying out: it was before, or nobody waits for
-    /// it any more.
+    /// The outcome of a call that must not be applied, because it already was or its caller abandoned it.
     pub(super) fn outcome_of(&self, call: &Call) -> Option<Outcome> {
         let caller = self.callers.get(&call.caller)?;
         if let Some(outcome) = caller.ended.get(&call.number) {

@@ -58,8 +58,7 @@ pub enum Desired {
     Stop,
 }
 
-/// What the agent last said. It only rises in (attempt, step), so that late and repeated
-/// reports are harmless.
+/// The agent's latest report. (attempt, step) only increases, so late and duplicate reports are harmless.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Observed {
     /// 0: nothing was reported yet. Each start in place is a new attempt.
@@ -72,13 +71,13 @@ pub struct Observed {
     pub address: Option<SocketAddr>,
     /// How the previous attempt ended.
     pub last_exit: Option<Exit>,
-    /// What a person should know now: the failing probe, the reason of a backoff.
+    /// The current status for users, such as the failing probe or the reason for a backoff.
     pub message: String,
     /// When this attempt began to run.
     pub started_at: Option<Timestamp>,
     /// In backoff: when the next attempt is due.
     pub retry_at: Option<Timestamp>,
-    /// Attempts in a row that ended without a healthy while in between.
+    /// Consecutive attempts that ended without a healthy period in between.
     pub failures: u32,
     /// Last lines of the log, kept when an attempt failed.
     pub log_tail: Vec<String>,
@@ -86,7 +85,7 @@ pub struct Observed {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Phase {
-    /// Assigned; its node has not said anything.
+    /// Assigned; its node has not reported yet.
     #[default]
     Pending,
     /// Layers are fetched and unpacked, the container is made.
@@ -103,7 +102,7 @@ pub enum Phase {
 }
 
 impl Phase {
-    /// Each with its name, as metrics and JSON spell it.
+    /// Each phase with its name in metrics and JSON.
     pub const NAMES: [(Phase, &'static str); 7] = [
         (Phase::Pending, "pending"),
         (Phase::Preparing, "preparing"),
@@ -125,7 +124,7 @@ pub enum Exit {
     },
     /// The container never ran.
     StartFailed(String),
-    /// Its shim vanished: it was killed for that, or went with its machine.
+    /// Its shim vanished: the container was killed as a result, or was lost with its machine.
     ShimLost,
     /// Killed by the agent because its health checks failed.
     Unhealthy(String),

@@ -2,9 +2,9 @@
 //! (persistent maps), so the scheduler, the API and the projections each read a snapshot
 //! that does not change under them.
 //!
-//! Many small records, tenant in every key. The indexes (`by_app`, `by_node`, `used`) are
-//! derived from `instances` and are kept by the few functions at the end of this file;
-//! `check_indexes` says whether they still agree, and the tests ask it.
+//! The state consists of many small records, with the tenant in every key. The indexes (`by_app`, `by_node`,
+//! `used`) are derived from `instances` and maintained by the functions at the end of this file. Tests verify
+//! them with `check_indexes`.
 
 use super::app::config::{ConfigKey, ConfigRecord};
 use super::app::secret::{DataKey, Secret, SecretId};
@@ -28,53 +28,53 @@ use std::sync::Arc;
 pub struct ClusterState {
     /// Log index of the last applied command.
     pub index: u64,
-    /// Zero until the cluster is made.
+    /// Zero until the cluster is initialized.
     pub cluster_id: u128,
     /// Raised by `restore`: orders views across a restored cluster.
     pub incarnation: u64,
-    /// What every server understands; gates changes of what `apply` does.
+    /// The level that every server supports; gates changes to the behaviour of `apply`.
     pub feature_level: u32,
     /// Cluster time: never goes back.
     pub now: Timestamp,
     pub next_instance: u64,
     pub next_deployment: u64,
-    /// The highest that was ever given out; at least the highest of the nodes.
+    /// The highest Raft id ever assigned; at least that of any node.
     pub last_raft_id: u64,
-    /// Of the cluster's network; what its members wait by.
+    /// The timing profile of the cluster's network, which sets the members' timeouts.
     pub timing: Timing,
-    /// Whom backups are sealed to.
+    /// The public key that backups are encrypted to.
     pub recovery_key: Option<[u8; 32]>,
 
     pub nodes: OrdMap<NodeId, Arc<Node>>,
     pub apps: OrdMap<AppKey, Arc<App>>,
     pub releases: OrdMap<(AppKey, ReleaseNumber), Arc<Release>>,
     pub deployments: OrdMap<(AppKey, DeploymentId), Arc<Deployment>>,
-    /// A server that is neither here nor among the nodes has joined later than what this copy of the state
-    /// knows: one that lags must let it in, to hear of it. Who is here is told so, and stops.
+    /// A removed node is notified and stops. A server that is neither here nor in `nodes` joined after this
+    /// copy of the state, so a lagging server must accept it in order to catch up.
     pub removed_nodes: OrdSet<NodeId>,
     /// By id.
     pub tokens: OrdMap<String, Arc<Token>>,
     pub operators: OrdMap<u128, Arc<Operator>>,
-    /// Of apps, and of what they share.
+    /// App configs and shared config sets.
     pub configs: OrdMap<ConfigKey, Arc<ConfigRecord>>,
-    /// Sealed.
+    /// The values are encrypted.
     pub secrets: OrdMap<SecretId, Arc<Secret>>,
-    /// What they are sealed under, by id; sealed as well.
+    /// The wrapped keys that encrypt the secrets, by id.
     pub data_keys: OrdMap<u64, Arc<DataKey>>,
-    /// The one for new values; 0 until there is a secret.
+    /// The id of the key for new values; 0 until there is a secret.
     pub data_key: u64,
-    /// The highest version of those that were removed: later ones go on from there.
+    /// The highest version of any removed secret; later secrets continue from it.
     pub secret_floor: u64,
     /// Cluster-wide records by key; see `cluster/settings.rs`.
     pub settings: OrdMap<String, Arc<Setting>>,
     pub images: OrdMap<(TenantName, String), Arc<ImageRecord>>,
     /// Nodes that hold an image durably; see `apply/holders.rs`. No entry is empty.
     pub holders: OrdMap<Digest, OrdSet<NodeId>>,
-    /// Where the data of each slot lies.
+    /// The location of each slot's data.
     pub volumes: OrdMap<VolumeKey, Arc<VolumeRecord>>,
-    /// Until when a copy of an exclusive process may still run that the cluster no longer sees.
+    /// The time until which a lost copy of an exclusive process may still be running.
     pub fences: OrdMap<ProcessKey, Timestamp>,
-    /// Whose commands were carried out of late: see `idempotency.rs`.
+    /// Recent callers and their outcomes; see `idempotency.rs`.
     pub callers: OrdMap<u64, Caller>,
     pub(crate) audit: AuditLog,
 
@@ -94,7 +94,7 @@ impl ClusterState {
         self.releases.get(&(app.clone(), number))
     }
 
-    /// What serves and what is being deployed, where there is such a one: the same may be both.
+    /// The target and serving releases, where set. They may be the same release.
     pub fn current_releases<'a>(&'a self, app: &'a App) -> impl Iterator<Item = &'a Arc<Release>> {
         [app.target, app.serving].into_iter().flatten().filter_map(|number| self.release(&app.key, number))
     }
@@ -121,13 +121,13 @@ impl ClusterState {
         self.instances.values()
     }
 
-    /// Whether it takes requests, as far as is known: what was ready on a node that is down is not.
+    /// Whether the instance is ready and its node is up.
     pub fn serves(&self, instance: &Instance) -> bool {
         instance.is_ready()
             && self.nodes.get(&instance.node).is_some_and(|node| node.status == NodeStatus::Up)
     }
 
-    /// Those that are not the same in both states; of one that changed, both.
+    /// The instances that differ between the two states. A changed instance yields both versions.
     pub fn instances_differing<'a>(
         &'a self,
         newer: &'a ClusterState,
@@ -145,12 +145,12 @@ impl ClusterState {
         self.by_node.get(&node).into_iter().flatten().filter_map(|id| self.instances.get(id))
     }
 
-    /// What the instances on `node` reserve together.
+    /// The total resources reserved by the instances on `node`.
     pub fn used_on(&self, node: NodeId) -> Resources {
         self.used.get(&node).copied().unwrap_or_default()
     }
 
-    /// What an instance takes of its node: its process's need, until nothing of it is left there.
+    /// The resources that an instance reserves on its node; zero once it has stopped.
     pub fn need_of(&self, instance: &Instance) -> Resources {
         if instance.observed.phase == Phase::Stopped {
             return Resources::default();
@@ -189,7 +189,7 @@ impl ClusterState {
         Some(old)
     }
 
-    /// Nothing used is no record: a state that was rebuilt equals the one that it was taken from.
+    /// Stores zero usage as no entry, so that a rebuilt state equals the original.
     fn set_used(&mut self, node: NodeId, used: Resources) {
         if used == Resources::default() {
             self.used.remove(&node);

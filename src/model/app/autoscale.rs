@@ -18,9 +18,9 @@ const TOLERANCE_PERCENT: u64 = 10;
 pub struct AutoscaleSpec {
     pub min: u32,
     pub max: u32,
-    /// Of the reserved CPU.
+    /// A percentage of the reserved CPU.
     pub cpu_percent: Option<u32>,
-    /// Of the memory limit.
+    /// A percentage of the memory limit.
     pub memory_percent: Option<u32>,
     /// Open requests and TCP connections.
     pub concurrency: Option<u32>,

@@ -10,17 +10,17 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
-/// Parts of a whole, by release; none is 0.
+/// Relative weights by release; never 0.
 pub type Weights = BTreeMap<ReleaseNumber, u32>;
 
 /// How an app's requests are divided between its releases.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Split {
-    /// What was asked for.
+    /// The desired weights.
     pub wanted: Weights,
-    /// What proxies go by. It becomes `wanted` at once, when all instances are ready that this takes.
+    /// The weights that proxies use. Switches to `wanted` in one step, once the required instances are ready.
     pub live: Weights,
-    /// When more than one release first had a part.
+    /// When more than one release first had a share.
     pub since: Option<Timestamp>,
 }
 
@@ -29,7 +29,7 @@ impl Split {
         self.live == self.wanted
     }
 
-    /// Whether the release is to have a larger part than it has: its instances come first, then that.
+    /// Whether the release's share is to increase. Its instances start before the traffic shifts.
     pub fn grows(&self, release: ReleaseNumber) -> bool {
         let part = |weights: &Weights| {
             let sum = weights.values().map(|weight| u128::from(*weight)).sum::<u128>().max(1);
@@ -39,15 +39,15 @@ impl Split {
         wanted * live_sum > live * wanted_sum
     }
 
-    /// How many of `count` instances the release has: enough for what is and for what is to be.
+    /// The release's share of `count` instances: enough for both the live and the desired weights.
     pub fn slots(&self, release: ReleaseNumber, count: u32) -> u32 {
         let of = |weights| slots(count, weights).get(&release).copied().unwrap_or(0);
         of(&self.live).max(of(&self.wanted))
     }
 }
 
-/// Divides `count` instances by largest remainder, and gives each release one at least; so there may be
-/// more than `count` where there are more releases.
+/// Divides `count` instances by largest remainder, giving each release at least one. The total exceeds
+/// `count` if there are more releases than that.
 pub fn slots(count: u32, weights: &Weights) -> Weights {
     let sum: u64 = weights.values().map(|weight| u64::from(*weight)).sum();
     if count == 0 || sum == 0 {
@@ -63,7 +63,7 @@ pub fn slots(count: u32, weights: &Weights) -> Weights {
     }
     let without: Vec<ReleaseNumber> = slots.iter().filter(|(_, n)| **n == 0).map(|(r, _)| *r).collect();
     for release in without {
-        // From who has most; among equals from the older one.
+        // Take from the release with the most instances; on a tie, from the older one.
         let most = slots.iter().max_by_key(|(release, n)| (**n, Reverse(**release))).map(|(r, n)| (*r, *n));
         if let Some((most, n)) = most.filter(|(_, n)| *n > 1) {
             slots.insert(most, n - 1);
@@ -76,15 +76,15 @@ pub fn slots(count: u32, weights: &Weights) -> Weights {
 /// `[deploy] canary`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Canary {
-    /// Of a hundred requests, 1 to 99.
+    /// The percentage of requests, 1 to 99.
     pub weight: u32,
     /// All must hold.
     pub judge: Vec<Condition>,
-    /// How long it is looked at, from when it is ready.
+    /// How long the canary is observed once it is ready.
     pub window: Duration,
-    /// With fewer answers of the new release there is no verdict.
+    /// The minimum number of responses from the new release for a verdict.
     pub min_requests: u64,
-    /// People stay with the version that they got.
+    /// Clients stay with the release that first served them.
     pub sticky: bool,
 }
 
@@ -102,9 +102,9 @@ impl Default for Canary {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Condition {
-    /// `errors < 1%`: answers of 5xx and none at all, in millionths of all.
+    /// `errors < 1%`: 5xx responses and unanswered requests, in parts per million.
     Errors { below_ppm: u32 },
-    /// `p95 < 500ms`: the time to the head of the answer.
+    /// `p95 < 500ms`: the time to the response headers.
     Latency { percentile: u32, below: Duration },
 }
 
@@ -121,13 +121,13 @@ impl fmt::Display for Condition {
     }
 }
 
-/// What the judge said, and on what grounds.
+/// The verdict of canary analysis, with its evidence.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Judgement {
     pub passed: bool,
-    /// In words, for people.
+    /// A human-readable explanation.
     pub reason: String,
-    /// Of the same time and all nodes.
+    /// `old` and `new` cover the same period, summed over all nodes.
     pub old: Counted,
     pub new: Counted,
 }

@@ -9,20 +9,20 @@ use crate::model::time::Timestamp;
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 
-/// More variables than any program reads; a file is the place for more.
+/// More variables than any program reads; larger configurations belong in a file.
 const VARIABLES_MAX: usize = 500;
-/// A release holds a copy of all that it is merged of.
+/// Limited because each release holds a copy of the merged values.
 const VALUES_BYTES_MAX: usize = 256 * 1024;
-/// The last changes that are kept of each.
+/// The number of history entries kept per config.
 const CHANGES_KEPT: usize = 50;
-/// Of the changes that are kept; the record must fit in a snapshot's.
+/// Limits the history's size, so that the config fits in a snapshot record.
 const HISTORY_BYTES_MAX: usize = 1 << 20;
-/// Nobody's variable is longer; a paste accident is.
+/// A longer name is almost certainly pasted by accident.
 const NAME_BYTES_MAX: usize = 256;
-/// The kernel's MAX_ARG_STRLEN: of `KEY=value` and its end.
+/// The kernel's `MAX_ARG_STRLEN`, which covers `KEY=value` and the terminating NUL.
 const ENTRY_BYTES_MAX: usize = 131_072;
 
-/// Whose config it is.
+/// Identifies a config by its owner.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ConfigKey {
     pub tenant: TenantName,
@@ -36,7 +36,7 @@ pub enum Owner {
 }
 
 impl ConfigKey {
-    /// The app whose own it is.
+    /// The owning app; `None` for a config set.
     pub fn app(&self) -> Option<AppKey> {
         match &self.owner {
             Owner::App(app) => Some(AppKey { tenant: self.tenant.clone(), app: app.clone() }),
@@ -69,9 +69,9 @@ pub struct ConfigRecord {
     pub values: BTreeMap<String, String>,
     /// Oldest first; bounded.
     pub history: VecDeque<ConfigChange>,
-    /// How often it was changed.
+    /// The number of changes so far.
     pub number: u64,
-    /// Log index of the last change: what a deploy compares.
+    /// Log index of the last change, which a deploy uses to detect conflicts.
     pub modified: u64,
 }
 
@@ -95,7 +95,7 @@ impl ConfigRecord {
         Self { key, values: BTreeMap::new(), history: VecDeque::new(), number: 0, modified: 0 }
     }
 
-    /// What would be different.
+    /// The entries of `wanted` that differ from the current values.
     pub fn difference(&self, wanted: &BTreeMap<String, Option<String>>) -> BTreeMap<String, Changed> {
         let changed = wanted.iter().filter(|(name, after)| self.values.get(*name) != after.as_ref());
         changed
@@ -105,10 +105,10 @@ impl ConfigRecord {
             .collect()
     }
 
-    /// Makes the changes, and remembers them.
+    /// Applies the changes and records them in the history.
     ///
     /// # Errors
-    /// It would be too large, for people.
+    /// A user-facing message if the config would be too large.
     pub(in crate::model) fn change(
         &mut self,
         at: Timestamp,
@@ -150,10 +150,10 @@ impl ConfigRecord {
     }
 }
 
-/// Whether it can be a variable's name, to follow it in a sentence.
+/// Validates a variable name.
 ///
 /// # Errors
-/// What is wrong with it.
+/// The problem, phrased to follow the name in a sentence.
 pub fn check_name(name: &str) -> Result<(), String> {
     if name.is_empty() || name.len() > NAME_BYTES_MAX {
         return Err(format!("must have a name of 1 to {NAME_BYTES_MAX} characters"));
@@ -164,10 +164,10 @@ pub fn check_name(name: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// Whether it can be the variable's value, to follow its name in a sentence.
+/// Validates a variable's value.
 ///
 /// # Errors
-/// What is wrong with it.
+/// The problem, phrased to follow the name in a sentence.
 pub fn check_value(name: &str, value: &str) -> Result<(), String> {
     if value.contains('\0') {
         return Err("has a NUL character, which no variable can hold".into());
@@ -178,10 +178,10 @@ pub fn check_value(name: &str, value: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// Whether a config may have the variable: what nodectl sets itself would not be heeded.
+/// Validates a config variable. Names that nodectl sets itself are rejected, as they would be ignored.
 ///
 /// # Errors
-/// What is wrong with it, for people.
+/// A user-facing description of the problem.
 pub fn check_variable(name: &str, value: &str) -> Result<(), String> {
     let wrong = |problem: String| format!("{name:?} {problem}");
     check_name(name).map_err(wrong)?;
@@ -200,7 +200,7 @@ pub fn check_variable(name: &str, value: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// Where a variable of a release came from.
+/// The source of a variable in a release.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Origin {
     Set(ConfigSetName),
@@ -223,16 +223,16 @@ impl fmt::Display for Origin {
     }
 }
 
-/// What a release's environment was merged of, where that was more than its manifest.
+/// The sources of a release's environment, if the manifest is not the only one.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Config {
     /// In the manifest's order: a later one wins.
     pub sets: Vec<ConfigSetName>,
-    /// What `[env]` says alone.
+    /// The manifest's `[env]` before merging.
     pub manifest: BTreeMap<String, String>,
     /// The secrets of `[env]`.
     pub manifest_secrets: BTreeMap<String, SecretName>,
-    /// Of each variable of the result.
+    /// The origin of each merged variable.
     pub origins: BTreeMap<String, Origin>,
 }
 
@@ -241,7 +241,7 @@ impl AppSpec {
         self.config.as_ref().map_or(&[], |config| &config.sets)
     }
 
-    /// What `[env]` says alone.
+    /// The manifest's `[env]` before merging.
     pub fn manifest_env(&self) -> &BTreeMap<String, String> {
         self.config.as_ref().map_or(&self.env, |config| &config.manifest)
     }
@@ -260,7 +260,7 @@ impl AppSpec {
     }
 }
 
-/// A variable that was said more than once.
+/// A variable that more than one source defines.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Override {
     pub variable: String,
@@ -275,11 +275,11 @@ impl fmt::Display for Override {
     }
 }
 
-/// Layers laid over each other, the first lowest.
+/// The result of merging layers of variables; later layers win.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Merged {
     pub values: BTreeMap<String, String>,
-    /// Variables whose values are secrets; none of them is among the others.
+    /// Variables whose values are secrets; disjoint from `values`.
     pub secrets: BTreeMap<String, SecretName>,
     pub origins: BTreeMap<String, Origin>,
     /// In the order in which they happened.

@@ -28,25 +28,25 @@ use std::sync::Arc;
 use std::time::Duration;
 use volume::{Mount, Source};
 
-/// The changing part of an app; everything that is fixed is in its [`Release`]s.
+/// The mutable part of an app; the immutable parts are in its [`Release`]s.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct App {
     pub key: AppKey,
     pub created_at: Timestamp,
-    /// Log index of the last change: what preconditions compare.
+    /// Log index of the last change, for preconditions.
     pub modified: u64,
-    /// What the scheduler works towards; `None` after a first deployment failed.
+    /// The release that the scheduler converges on; `None` after a first deployment failed.
     pub target: Option<ReleaseNumber>,
-    /// The last release whose deployment was done: what a failed deployment goes back to.
+    /// The last successfully deployed release. A failed deployment reverts to it.
     pub serving: Option<ReleaseNumber>,
     /// The number that the next new release gets.
     pub next_release: u64,
     /// The deployment that holds the app's lock.
     pub deployment: Option<DeploymentId>,
     pub stopped: bool,
-    /// `app rm` was said: instances are stopped, then the app is forgotten.
+    /// Set by `app rm`: the instances are stopped, then the app is deleted.
     pub removing: bool,
-    /// `app rm --volumes`: its data goes with it.
+    /// Set by `app rm --volumes`: the app's data is deleted too.
     pub discard: bool,
     /// A live `scale` wins over the manifest's count.
     pub scale: BTreeMap<ProcessName, u32>,
@@ -54,17 +54,17 @@ pub struct App {
     pub autoscaled: BTreeMap<ProcessName, autoscale::Autoscaled>,
     /// Raised by `restart`: instances of a lower generation are replaced, one by one.
     pub generation: u64,
-    /// What its address inside is made of (`routes::internal`): its own for as long as it is there.
+    /// Determines the app's internal address (`routes::internal`); stable for the app's lifetime.
     pub number: u16,
-    /// Ports that TCP services were given, since their manifest left them out: kept through releases.
+    /// Ports assigned to TCP services whose manifest specifies none. Kept across releases.
     pub tcp_ports: BTreeMap<ProcessName, u16>,
-    /// While releases have shares of their own: on trial, or by `traffic`.
+    /// Set while traffic is split between releases, by a deployment's trial stage or by `traffic`.
     pub split: Option<Split>,
 }
 
 impl App {
-    /// How many instances of `process` are wanted at `release`, were the app running; what
-    /// follows the nodes is for the scheduler to count.
+    /// The desired number of instances of `process`, ignoring whether the app is stopped. The scheduler
+    /// computes counts that depend on the nodes.
     pub fn count(&self, process: &ProcessName, spec: &ProcessSpec) -> u32 {
         if spec.once {
             return 0;
@@ -90,14 +90,14 @@ pub struct Release {
     pub hash: String,
     /// The image's manifest, as this cluster stores it.
     pub image: Digest,
-    /// The name that was asked for: what people read.
+    /// The image name as requested, for display.
     pub image_name: String,
     pub spec: Arc<AppSpec>,
     pub created_at: Timestamp,
     pub created_by: String,
 }
 
-/// What a release runs. Complete: every default has been filled in when it is made.
+/// The specification of a release, with every default filled in at creation.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AppSpec {
     pub processes: BTreeMap<ProcessName, ProcessSpec>,
@@ -107,10 +107,10 @@ pub struct AppSpec {
     pub env: BTreeMap<String, String>,
     /// Variables with secrets as their values; none of them is in `env`.
     pub secrets: BTreeMap<String, SecretRef>,
-    /// What these were merged of; `None`: of the manifest alone.
+    /// The sources of `env` and `secrets`; `None` if the manifest is the only one.
     pub config: Option<Config>,
     pub deploy: DeployPolicy,
-    /// Byte streams at the app's address inside; at most one for each process.
+    /// TCP services at the app's internal address; at most one per process.
     pub tcp: Vec<TcpSpec>,
     pub jobs: Vec<job::JobSpec>,
     pub alerts: Option<alert::AlertSpec>,
@@ -136,12 +136,12 @@ pub struct ProcessSpec {
     /// Reserved and limit.
     pub memory_bytes: u64,
     pub pids_max: u64,
-    /// What the process listens on, given to it as `$PORT`; `None`: it serves nothing.
+    /// The listening port, passed as `$PORT`; `None` if the process serves nothing.
     pub port: Option<u16>,
     pub health: Health,
-    /// Whether it still works, asked beside `health` from its first good answer to that; spent, it is ended
-    /// and started anew. Without one, so is an instance that does not answer `health` at all. Its `grace` and
-    /// `healthy` say nothing.
+    /// The liveness check, which runs alongside `health` once that has first passed. An instance that reaches
+    /// the failure threshold is restarted. Without a liveness check, an instance that does not respond to
+    /// `health` at all is restarted. Its `grace` and `healthy` are ignored.
     pub liveness: Option<Health>,
     pub stop: StopPolicy,
     pub env: BTreeMap<String, String>,
@@ -149,11 +149,11 @@ pub struct ProcessSpec {
     pub read_only_root: bool,
     pub placement: Placement,
     pub mounts: Vec<Mount>,
-    /// Variables of its own with secrets as their values.
+    /// The process's own variables whose values are secrets.
     pub secrets: BTreeMap<String, SecretRef>,
     pub secret_files: Vec<SecretFile>,
-    /// It runs to its end and is not started again. Such a process has no count: each instance is
-    /// placed for a reason of its own.
+    /// The process runs to completion and is not restarted. It has no count: each instance is placed
+    /// individually.
     pub once: bool,
     pub container: ContainerOptions,
     pub uptests: Option<uptest::UptestSpec>,
@@ -168,7 +168,7 @@ impl Default for ProcessSpec {
             cpu_milli: 100,
             cpu_max_milli: None,
             memory_bytes: 256_000_000,
-            // Docker sets none; a fork bomb should meet one. Systemd's default for a service is of this order.
+            // Docker sets no limit, but a fork bomb should hit one. Systemd's default is of this order.
             pids_max: 4096,
             port: None,
             health: Health::default(),
@@ -190,7 +190,7 @@ impl Default for ProcessSpec {
 }
 
 impl ProcessSpec {
-    /// What one instance takes of its node.
+    /// The resources that one instance reserves on its node.
     pub fn need(&self) -> Resources {
         let disk = self.mounts.iter().map(|mount| match mount.source {
             Source::Volume { size_bytes, .. } => size_bytes.unwrap_or(0),
@@ -200,13 +200,13 @@ impl ProcessSpec {
         Resources { cpu_milli: self.cpu_milli, memory_bytes: self.memory_bytes, disk_bytes }
     }
 
-    /// Names of its volumes that are kept.
+    /// The names of its persistent volumes.
     pub fn volumes(&self) -> impl Iterator<Item = &str> {
         self.mounts.iter().filter_map(Mount::volume)
     }
 
-    /// An instance is stopped, and gone, before the next one of its slot starts: its data or
-    /// its work bears no second one.
+    /// Whether an instance must be gone before the next one in its slot starts, because the process is
+    /// exclusive or has volumes.
     pub fn stops_first(&self) -> bool {
         self.placement.exclusive || self.volumes().next().is_some()
     }
@@ -214,9 +214,9 @@ impl ProcessSpec {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum UserNamespace {
-    /// Ids of its own on the host: root inside is nobody outside.
+    /// The container has its own id range: its root user is unprivileged on the host.
     Private,
-    /// The process opted out, by name, in its manifest.
+    /// The manifest explicitly opts the process out of a user namespace.
     Host,
 }
 
@@ -228,7 +228,7 @@ pub struct Health {
     pub timeout: Duration,
     /// Failures in a row until a ready instance is not ready.
     pub unhealthy: u32,
-    /// Good answers in a row until it gets requests again. Its very first one is enough.
+    /// Consecutive successes before an unready instance gets requests again. At startup, one is enough.
     pub healthy: u32,
     /// How long a started instance may take until its first success.
     pub grace: Duration,
@@ -282,11 +282,11 @@ pub struct RouteSpec {
     pub options: std::sync::Arc<super::routes::options::RouteOptions>,
 }
 
-/// `[[tcp]]`: a port of the app's address inside that leads to a process's port.
+/// `[[tcp]]`: forwards a port of the app's internal address to a process's port.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TcpSpec {
     pub process: ProcessName,
-    /// `None`: the cluster gives one, which the process keeps (`App::tcp_ports`).
+    /// With `None`, the cluster assigns a port, which the process keeps (`App::tcp_ports`).
     pub port: Option<u16>,
     /// Also served at this port of every node, to anyone.
     pub public_port: Option<u16>,
@@ -299,9 +299,9 @@ pub struct DeployPolicy {
     pub max_unavailable: Share,
     pub deadline: Duration,
     pub auto_revert: bool,
-    /// A trial that went well leads on by itself; else `promote` is waited for.
+    /// Promote automatically after a successful trial; otherwise wait for `promote`.
     pub auto_promote: bool,
-    /// With the strategy canary, and no other.
+    /// Set only with the canary strategy.
     pub canary: Option<Canary>,
 }
 
@@ -325,15 +325,15 @@ pub enum Strategy {
     Rolling,
     /// Stop all, then start all.
     Recreate,
-    /// Start all new ones beside the old, then turn all requests over at once.
+    /// Start all new instances alongside the old ones, then switch all traffic at once.
     BlueGreen,
     /// Try some new ones on a share of the requests first.
     Canary,
 }
 
 impl Strategy {
-    /// The release runs beside the one before, for a while, before it takes its place. So each of its
-    /// processes has to bear a second copy.
+    /// Whether the new release runs alongside the previous one before replacing it. Each process must then
+    /// tolerate a second copy.
     pub fn tries_first(self) -> bool {
         matches!(self, Strategy::BlueGreen | Strategy::Canary)
     }
@@ -369,39 +369,39 @@ pub struct Deployment {
     pub id: DeploymentId,
     pub app: AppKey,
     pub release: ReleaseNumber,
-    /// What served before, and is gone back to.
+    /// The previously serving release, which a revert restores.
     pub previous: Option<ReleaseNumber>,
     pub status: DeploymentStatus,
     pub stage: Stage,
     /// When that stage began.
     pub stage_since: Timestamp,
-    /// `pause` was said then: nothing moves, and the deadline does with the time.
+    /// When `pause` was run. A paused deployment makes no progress, and its deadline is extended.
     pub paused_at: Option<Timestamp>,
-    /// Of a canary, once the judge has spoken.
+    /// The result of canary analysis, once available.
     pub judgement: Option<Judgement>,
     /// The instance that runs the release command. There is never a second one, also when this is lost.
     pub command: Option<InstanceId>,
-    /// `promote` was said: the trial is over as soon as all of it is ready, whatever a judge says.
+    /// Set by `promote`: the trial ends once all its instances are ready, regardless of canary analysis.
     pub promoted: bool,
-    /// How requests were divided before it, if they were: unless it is done, they are so again.
+    /// The previous traffic split, if any. It is restored unless the deployment succeeds.
     pub shared: Weights,
     pub started_at: Timestamp,
     pub deadline_at: Timestamp,
     pub finished_at: Option<Timestamp>,
-    /// Why it ended, for people; empty while it runs.
+    /// A human-readable reason why it ended; empty while it runs.
     pub message: String,
     pub by: String,
     pub modified: u64,
 }
 
-/// How far a deployment is; docs/design/0009 says what runs in each.
+/// The stage of a deployment; docs/design/0009 describes what runs in each.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Stage {
     /// The release command runs; nothing else of the release does.
     Preparing,
-    /// New ones beside all the old ones.
+    /// New instances run alongside all the old ones.
     Trial,
-    /// The new take the place of the old.
+    /// New instances replace the old ones.
     #[default]
     Rollout,
 }

@@ -8,25 +8,25 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// From when its node is seen to vanish until an instance is replaced elsewhere: longer than a
-/// node's restart or a switch's hiccup, shorter than users' patience.
+/// The delay between detecting a lost node and replacing its instances: longer than a node restart or a brief
+/// network outage, but short enough for users.
 pub const RESCHEDULE_DELAY: Duration = Duration::from_secs(10);
 
-/// How long the shim of an `exclusive` process lets it live after its node last asked the servers
-/// and was told that it may.
+/// How long the shim lets an `exclusive` process run after its node sent the last confirmation request that
+/// the servers granted.
 pub const EXCLUSIVE_LIFE: Duration = Duration::from_secs(15);
 
-/// How old such a word may be for something to be started on it: a start takes a moment, and what
-/// is confirmed no more should not even begin.
+/// The maximum age of a confirmation for starting an instance. Starting takes time, and should not begin once
+/// confirmations have stopped.
 pub const EXCLUSIVE_FRESH: Duration = Duration::from_secs(5);
 
-/// After so long without its node, no copy of an `exclusive` process can still run there. No node
-/// that is down is confirmed, so the last word was asked for before, and its shim has killed it by
-/// [`EXCLUSIVE_LIFE`]. The rest is for the kill itself and for clocks that drift apart: see
+/// After a node has been down this long, no `exclusive` process can still run on it. A down node gets no
+/// confirmations, so its last one was requested earlier, and the shim kills the process within
+/// [`EXCLUSIVE_LIFE`]. The remainder allows for the kill itself and for clock drift: see
 /// docs/design/0005-volumes-and-exclusive.md.
 pub const EXCLUSIVE_DEADLINE: Duration = Duration::from_secs(20);
 
-/// The pool of nodes that name none.
+/// The pool of nodes that do not specify one.
 pub const DEFAULT_POOL: &str = "default";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,21 +34,21 @@ pub struct Placement {
     pub pool: Pools,
     /// All must hold, when an instance is placed.
     pub constraints: Vec<Constraint>,
-    /// At most so many instances on nodes of one value. What a rollout replaces is not counted:
-    /// an instance and its successor may share a place for a while.
+    /// The maximum number of instances per attribute value. Instances that a rollout is replacing do not
+    /// count, so an instance and its replacement may briefly share a value.
     pub max_per: BTreeMap<Attribute, u32>,
-    /// What instances are kept even over, in place of zones.
+    /// The attribute to spread instances over, instead of zones.
     pub group_by: Option<Attribute>,
     pub prefer: Vec<Preference>,
-    /// To other apps, or away from them.
+    /// Affinity and anti-affinity to other apps.
     pub affinities: Vec<Affinity>,
     pub packing: Packing,
     pub extent: Extent,
-    /// A deployment starts nothing unless each zone has room for its part.
+    /// A deployment starts nothing unless each zone has capacity for its share.
     pub all_zones: bool,
-    /// One copy, never two: the old one is surely gone before another starts.
+    /// At most one copy runs: the old one is guaranteed to be gone before another starts.
     pub exclusive: bool,
-    /// How long a node may be away until its instances are replaced.
+    /// How long a node may be down before its instances are replaced.
     pub reschedule: Duration,
 }
 
@@ -70,19 +70,19 @@ impl Default for Placement {
     }
 }
 
-/// How many instances there are.
+/// Determines the number of instances.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Extent {
     /// The process's count.
     Count,
-    /// So many in each zone that has nodes for it.
+    /// This many in each zone that has eligible nodes.
     PerZone(u32),
-    /// One on each node that takes it.
+    /// One on each eligible node.
     Everywhere,
 }
 
 impl Extent {
-    /// Whether how many are wanted depends on the nodes.
+    /// Whether the desired count depends on the nodes.
     pub fn follows_nodes(self) -> bool {
         self != Extent::Count
     }
@@ -110,13 +110,13 @@ pub fn pool_of(node: &Node) -> &str {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Packing {
-    /// Even over nodes, then where the most is free.
+    /// Spread evenly over nodes, then prefer the node with the most free capacity.
     Spread,
-    /// Where the least is free.
+    /// Prefer the node with the least free capacity.
     Binpack,
 }
 
-/// What nodes differ in.
+/// A node property that placement rules can refer to.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Attribute {
     /// The node's name.
@@ -132,7 +132,7 @@ pub enum Attribute {
 
 impl Attribute {
     /// # Errors
-    /// The end of a sentence that starts with the name.
+    /// The problem, phrased to follow the name in a sentence.
     pub fn parse(name: &str) -> Result<Self, String> {
         Ok(match name {
             "node" => Attribute::Node,
@@ -162,7 +162,7 @@ impl Attribute {
         }
     }
 
-    /// What `node` has of it; `None`: it has no such label.
+    /// The attribute's value on `node`; `None` if the node lacks the label.
     pub fn of<'n>(&self, node: &'n Node) -> Option<&'n str> {
         let part = |at| node.platform.split('/').nth(at);
         match self {
@@ -188,8 +188,8 @@ pub struct Constraint {
     pub test: Test,
 }
 
-/// What is asked of an attribute's value. The meaning is Marathon's: a pattern is of the whole
-/// value, and a node without the attribute fails all tests but `Not`, `Unlike` and `Exists(false)`.
+/// A test of an attribute's value, with Marathon's semantics: a pattern matches the whole value, and a node
+/// without the attribute fails all tests except `Not`, `Unlike` and `Exists(false)`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Test {
     Equals(String),
@@ -229,8 +229,8 @@ impl fmt::Display for Constraint {
     }
 }
 
-/// A regular expression of a whole value, over bytes and ASCII classes, so that what it costs
-/// is bounded and its meaning depends on no table of Unicode.
+/// A regular expression that matches a whole value. It uses bytes and ASCII classes, so its cost is bounded
+/// and its meaning does not depend on Unicode tables.
 #[derive(Clone)]
 pub struct Pattern(Arc<Compiled>);
 
@@ -245,7 +245,7 @@ const PATTERN_COMPILED_BYTES_MAX: usize = 256 * 1024;
 
 impl Pattern {
     /// # Errors
-    /// The end of a sentence that starts with the key's name.
+    /// The problem, phrased to follow the key's name in a sentence.
     pub fn new(text: &str) -> Result<Self, String> {
         if text.len() > PATTERN_BYTES_MAX {
             return Err(format!("is longer than {PATTERN_BYTES_MAX} characters"));
@@ -257,12 +257,12 @@ impl Pattern {
                 .dfa_size_limit(PATTERN_COMPILED_BYTES_MAX)
                 .build()
         };
-        // Alone first: a parenthesis of its own must not close ours.
+        // Compile it unwrapped first, so that an unbalanced parenthesis cannot close the wrapping group.
         match compile(text).and_then(|_| compile(&format!("^(?:{text})$"))) {
             Ok(regex) => Ok(Self(Arc::new(Compiled { text: text.to_owned(), regex }))),
             Err(regex::Error::CompiledTooBig(_)) => Err(format!("is too large a pattern: {text:?}")),
             Err(error) => {
-                // Its last line says what; those before point into the text with white space.
+                // The last line is the message; earlier lines only point at the position.
                 let why = error.to_string();
                 let why = why.lines().last().unwrap_or_default().trim_start_matches("error: ");
                 Err(format!("must be a regular expression, such as \"ssd|nvme\"; {text:?} is not: {why}"))
@@ -305,17 +305,17 @@ pub struct Preference {
     pub weight: u32,
 }
 
-/// The weight of what names none: the middle.
+/// The default weight: the middle of the range.
 pub const DEFAULT_WEIGHT: u32 = 50;
 
-/// Near another app, or away from it. One-sided: the other app knows nothing of it.
+/// Affinity or anti-affinity to another app. One-sided: it does not affect the other app's placement.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Affinity {
     pub app: AppName,
     /// `None`: any process of the app.
     pub process: Option<ProcessName>,
     pub away: bool,
-    /// Nodes of one value are near each other.
+    /// Nodes with the same value of this attribute count as near each other.
     pub per: Attribute,
     /// A constraint, and not only a preference.
     pub required: bool,

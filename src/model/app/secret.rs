@@ -9,10 +9,10 @@ use std::fmt;
 use std::sync::Arc;
 use zeroize::Zeroize;
 
-/// A key, a certificate chain, a password. Half of what the kernel takes as one variable.
+/// Enough for a key, a certificate chain or a password. Half of the kernel's limit for one variable.
 pub const VALUE_BYTES_MAX: usize = 64 * 1024;
 
-/// Whose secret it is.
+/// Identifies a secret within the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SecretId {
     pub tenant: TenantName,
@@ -25,7 +25,7 @@ impl fmt::Display for SecretId {
     }
 }
 
-/// A secret as a spec names it. In a manifest that was only read, the version is 0: none is chosen yet.
+/// A spec's reference to a secret. In a freshly parsed manifest the version is 0: not yet pinned.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SecretRef {
     pub name: SecretName,
@@ -57,26 +57,26 @@ impl SecretFile {
     }
 }
 
-/// Where containers have their secrets as files.
+/// The directory of secret files inside a container.
 pub const SECRETS_DIR: &str = "/run/secrets";
 
-/// Sealed by XChaCha20-Poly1305.
+/// Encrypted with XChaCha20-Poly1305.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ciphertext {
     pub nonce: [u8; 24],
-    /// With its tag.
+    /// Includes the authentication tag.
     pub bytes: Arc<[u8]>,
 }
 
-/// A value under a data key.
+/// A value encrypted with a data key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Sealed {
-    /// Of its [`DataKey`].
+    /// The id of its [`DataKey`].
     pub data_key: u64,
     pub text: Ciphertext,
 }
 
-/// What values are sealed under, sealed itself under the cluster's key, which is nowhere in the state.
+/// A key that encrypts values. It is wrapped with the cluster key, which is never stored in the state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DataKey {
     /// Random; never 0.
@@ -106,8 +106,8 @@ impl Secret {
     }
 }
 
-/// In the clear: only in memory, on its way from one sealing to the next or into a container. Printed as
-/// its length, and overwritten when it is let go of.
+/// A plaintext secret, held only in memory while it is re-encrypted or passed to a container. `Debug` prints
+/// only its length, and it is zeroed on drop.
 #[derive(Clone, PartialEq, Eq)]
 pub struct SecretValue(Vec<u8>);
 
@@ -120,7 +120,7 @@ impl SecretValue {
         &self.0
     }
 
-    /// As a variable's value; `None` if it can't be one.
+    /// The value as an environment variable; `None` if it is not UTF-8 or contains NUL.
     pub fn as_variable(&self) -> Option<&str> {
         std::str::from_utf8(&self.0).ok().filter(|text| !text.contains('\0'))
     }
@@ -147,7 +147,7 @@ impl AppSpec {
         self.secrets.values().chain(own).collect()
     }
 
-    /// Those that an instance of the process is given.
+    /// The secrets that an instance of the process receives.
     pub fn secrets_of(&self, process: &ProcessName) -> BTreeSet<&SecretRef> {
         let Some(process) = self.processes.get(process) else { return BTreeSet::new() };
         let is_hidden = |name: &String| process.env.contains_key(name) || process.secrets.contains_key(name);
@@ -156,7 +156,7 @@ impl AppSpec {
         shared.chain(process.secrets.values()).chain(files).collect()
     }
 
-    /// Each, to be changed.
+    /// Mutable references to every secret that the spec names.
     pub(in crate::model) fn secrets_mut(&mut self) -> impl Iterator<Item = &mut SecretRef> {
         let jobs = self.jobs.iter_mut().map(|job| &mut job.process);
         let own = self.processes.values_mut().chain(jobs).flat_map(|process| {
@@ -166,7 +166,7 @@ impl AppSpec {
     }
 }
 
-/// Names of apps, for people.
+/// Formats app names as a comma-separated list.
 pub fn named(apps: &[AppKey]) -> String {
     apps.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }

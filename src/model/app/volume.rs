@@ -17,20 +17,20 @@ pub struct Mount {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Source {
-    /// A folder on the node's disk, one for each slot, kept.
+    /// A persistent directory on the node's disk, one per slot.
     Volume {
         name: String,
-        /// What it takes of the node's disk; `None`: nothing is reserved.
+        /// The disk space reserved on the node; `None` reserves nothing.
         size_bytes: Option<u64>,
     },
-    /// Memory of the instance, gone with it.
+    /// Backed by the instance's memory, and lost when it stops.
     Tmpfs { size_bytes: u64 },
     /// A path on the node, which must be on that node's allow-list.
     Host { path: String },
 }
 
 impl Mount {
-    /// The name, of what is kept.
+    /// The volume's name, if the mount is a persistent volume.
     pub fn volume(&self) -> Option<&str> {
         match &self.source {
             Source::Volume { name, .. } => Some(name),
@@ -53,7 +53,7 @@ impl fmt::Display for VolumeKey {
     }
 }
 
-/// Where a volume's data lies.
+/// The location of a volume's data.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VolumeRecord {
     pub key: VolumeKey,

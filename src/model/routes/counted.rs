@@ -12,21 +12,21 @@ pub const LATENCY_BOUNDS_US: [u64; 14] = [
 ];
 pub const LATENCY_BUCKETS: usize = LATENCY_BOUNDS_US.len() + 1;
 
-/// From when on somebody who waits is counted as such.
+/// How long a request must be in flight to count as waiting.
 pub const LATE_AFTER: Duration = Duration::from_secs(5);
 
-/// Of apps' releases, all their processes together.
+/// Counters by app and release, summed over all processes.
 pub type Sums = BTreeMap<(AppKey, ReleaseNumber), Counted>;
 
-/// Requests and how they ended. Only rises while its proxy lives, but for who waits.
+/// Request counts and outcomes. All but `waiting` only increase during a proxy's lifetime.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counted {
     pub requests: u64,
-    /// Answers of 5xx, and none at all.
+    /// 5xx responses and unanswered requests.
     pub errors: u64,
-    /// By the time to the head of the answer, in the buckets of [`LATENCY_BOUNDS_US`].
+    /// A histogram of the time to the response headers, in the buckets of [`LATENCY_BOUNDS_US`].
     pub latency: [u64; LATENCY_BUCKETS],
-    /// Those who have waited for [`LATE_AFTER`] by now, and have no answer. They are not among `requests` yet.
+    /// Requests in flight for at least [`LATE_AFTER`] without a response. Not yet included in `requests`.
     pub waiting: u64,
 }
 
@@ -38,7 +38,7 @@ impl Counted {
         self.waiting += more.waiting;
     }
 
-    /// As if those who wait had had no answer.
+    /// The counters with waiting requests treated as failed.
     pub fn without_patience(&self) -> Counted {
         let waiting = self.waiting;
         let mut counted = Counted { waiting: 0, ..*self };

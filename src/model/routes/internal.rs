@@ -8,29 +8,29 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
-/// Where apps have their addresses: 240.209.0.0/16. Of 240/4 (RFC 1112's class E), as Istio's
-/// are: no network uses it, while 198.18.0.0/15 is where other programs put made-up addresses
-/// (Clash and Surge, which a developer's machine may run; OrbStack). Linux has routed it since
-/// 2.6.25, and nothing but this host's and its containers' kernels ever sees it.
+/// The range of app addresses: 240.209.0.0/16. Like Istio's, it is in 240/4 (RFC 1112's class E), which no
+/// network uses. 198.18.0.0/15 would collide with the fake addresses of Clash, Surge and OrbStack, which a
+/// developer's machine may run. Linux has routed 240/4 since 2.6.25, and only the kernels of this host and
+/// its containers see these addresses.
 const RANGE: Ipv4Addr = Ipv4Addr::new(240, 209, 0, 0);
 pub const RANGE_PREFIX_LEN: u8 = 16;
-/// Numbers are from 1 to this: neither the network's own address nor its broadcast.
+/// App numbers range from 1 to this, which excludes the network and broadcast addresses.
 pub const NUMBER_MAX: u16 = u16::MAX - 1;
-/// At an app's address: HTTP, whatever port the process listens on.
+/// The HTTP port at an app's address, regardless of the port that the process listens on.
 pub const HTTP_PORT: u16 = 80;
 /// The last label of every name.
 pub const DOMAIN: &str = "internal";
 /// The label below [`DOMAIN`] for names that include a tenant.
 pub(crate) const TENANT_ZONE: &str = "tenant";
 
-/// What an app's address leads to.
+/// The services at an app's internal address.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Internal {
-    /// What its address is made of; never 0.
+    /// The host part of the address; never 0.
     pub number: u16,
-    /// Whom `APP.internal` means.
+    /// The process that `APP.internal` refers to.
     pub main: Option<ProcessName>,
-    /// Byte streams, by their port.
+    /// TCP services by port.
     pub tcp: BTreeMap<u16, ProcessName>,
     /// The containers that may connect to the address.
     #[serde(default)]
@@ -45,7 +45,7 @@ impl Internal {
         address_of(self.number)
     }
 
-    /// Ports that something is served at.
+    /// The ports that have a service.
     pub fn ports(&self) -> impl Iterator<Item = u16> {
         self.main.iter().map(|_| HTTP_PORT).chain(self.tcp.keys().copied())
     }
@@ -60,13 +60,13 @@ pub fn address_of(number: u16) -> Ipv4Addr {
     Ipv4Addr::from(u32::from(RANGE) | u32::from(number))
 }
 
-/// The number in an address; `None` when it is none of an app's.
+/// The app number in an address; `None` if the address is outside the app range.
 pub fn number_of(address: Ipv4Addr) -> Option<u16> {
     let number = u32::from(address) ^ u32::from(RANGE);
     u16::try_from(number).ok().filter(|number| (1..=NUMBER_MAX).contains(number))
 }
 
-/// Whether a host, as [`super::normal_host`] gives it, is one for containers alone.
+/// Whether a host, as returned by [`super::normal_host`], is in the containers' internal domain.
 pub fn is_internal(host: &str) -> bool {
     host.strip_suffix(DOMAIN).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
 }

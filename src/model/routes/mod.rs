@@ -26,14 +26,13 @@ pub struct RoutingTable {
     /// In order; the first rule that matches wins. `model::project::routing` defines the order.
     pub rules: Vec<Rule>,
     pub services: BTreeMap<ProcessKey, Service>,
-    /// Whose table it is: backends that are here are this node's. `None` in one without a state.
+    /// The node that owns the table and its local backends. `None` in a table built without a state.
     pub node: Option<NodeId>,
-    /// That node's; `None` prefers no zone.
+    /// That node's zone; `None` prefers no zone.
     pub zone: Option<Zone>,
-    /// The other nodes. Who is not among them is no member of the cluster: its proxy is not
-    /// spoken to.
+    /// The other nodes. A node that is not listed is not a cluster member, and its proxy is never contacted.
     pub peers: BTreeMap<NodeId, Peer>,
-    /// What containers reach by name.
+    /// The apps that containers can reach by name.
     pub internal: BTreeMap<AppKey, Internal>,
 }
 
@@ -43,11 +42,11 @@ pub struct Peer {
     /// Where its proxy takes hops, `ADDRESS:PORT`; tried in order. Hints, never identity.
     pub hops: Vec<String>,
     pub zone: Zone,
-    /// `false`: the cluster takes it for lost.
+    /// `false` if the cluster considers the node down.
     pub up: bool,
 }
 
-/// `host` and `path` to a process.
+/// Routes `host` and `path` to a process.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Rule {
     /// Lower case, without port and trailing dot, possibly starting with `*.`; `None` matches every host.
@@ -59,18 +58,18 @@ pub struct Rule {
     pub options: Arc<RouteOptions>,
 }
 
-/// What stands behind a process.
+/// The backends of a process and how to balance over them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Service {
     pub backends: Vec<Backend>,
-    /// An instance is being started, or wanted where none is: a connection may be worth holding.
+    /// An instance is starting, or is desired but missing, so holding a connection may be worthwhile.
     pub expected: bool,
-    /// None is ready, and one of before still finishes what it has: the next may have to wait for that.
+    /// No instance is ready and an old one is still draining; its replacement may have to wait for it.
     pub leaving: bool,
-    /// Of every so many requests, how many go to which release, wherever its instances are; those of
-    /// a release without a ready one go to the others. Empty: all instances alike.
+    /// Traffic weights by release, regardless of where its instances run. The share of a release with no
+    /// ready instance goes to the others. If empty, all instances are treated equally.
     pub shares: BTreeMap<ReleaseNumber, u32>,
-    /// People stay with the release that they got.
+    /// Clients stay with the release that first served them.
     pub sticky: bool,
     /// It scales to zero: a waiting request starts it, and may wait longer than usual.
     #[serde(default)]
@@ -84,11 +83,11 @@ pub struct Backend {
     pub instance: InstanceId,
     pub attempt: u32,
     pub place: BackendLocation,
-    /// What it is an instance of: requests may have been shared out between releases.
+    /// The instance's release, for traffic splits.
     pub release: ReleaseNumber,
 }
 
-/// Where an instance is reached.
+/// The location of a backend.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum BackendLocation {
     /// On the table's own node, at this address.
@@ -97,8 +96,8 @@ pub enum BackendLocation {
     On(NodeId),
 }
 
-/// What turns one table into a newer one: only the services that differ travel, and the
-/// rules only when they changed.
+/// The difference between a table and a newer one. It holds only the services that differ, and the rules only
+/// if they changed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TableDelta {
     /// The version that this delta was made against.
@@ -119,7 +118,7 @@ pub struct TableDelta {
 /// Why a delta was not applied; the caller acts differently on each.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DeltaRefused {
-    /// What is held is as new or newer: nothing to do.
+    /// The current table is at least as new: nothing to do.
     #[error("the table {offered:?} is not newer than {held:?}")]
     Stale { held: ViewVersion, offered: ViewVersion },
     /// Made against another base: ask for the whole table.
@@ -128,7 +127,7 @@ pub enum DeltaRefused {
 }
 
 impl RoutingTable {
-    /// Where a backend is; `None` when its node is unknown.
+    /// The backend's zone; `None` if its node is unknown.
     pub fn zone_of(&self, backend: &Backend) -> Option<&Zone> {
         match backend.place {
             BackendLocation::Here(_) => self.zone.as_ref(),
@@ -136,13 +135,13 @@ impl RoutingTable {
         }
     }
 
-    /// The first rule that matches, by looking at each in order. The proxy uses an index
-    /// that is tested to give the same answer.
+    /// The first matching rule, by linear search. The proxy uses an index that is tested to give the same
+    /// result.
     pub fn find(&self, host: &str, path: &str) -> Option<&Rule> {
         self.rules.iter().find(|rule| rule.matches(host, path))
     }
 
-    /// What `newer` has that this one has not.
+    /// The delta from this table to `newer`.
     pub fn difference(&self, newer: &RoutingTable) -> TableDelta {
         TableDelta {
             base: self.version,
@@ -161,7 +160,7 @@ impl RoutingTable {
         }
     }
 
-    /// Makes this table the one that `delta` leads to.
+    /// Applies `delta` to this table.
     ///
     /// # Errors
     /// The delta is stale, or made against a table other than this; nothing was changed.
@@ -212,7 +211,7 @@ impl Rule {
     }
 }
 
-/// Whether `path` is `rule` or lies below it, by whole segments.
+/// Whether `path` equals `rule` or is below it, by whole segments.
 pub fn path_matches(rule: &str, path: &str) -> bool {
     path::strip_segments(rule, path.as_bytes()).is_some()
 }
@@ -232,7 +231,7 @@ pub fn normal_host(authority: &str) -> Option<Cow<'_, str>> {
         let (host, port) = authority.split_at(end);
         check_port(port)?;
         let host = host.strip_suffix('.').unwrap_or(host);
-        // Underscores are no host name but occur in practice, and lead nowhere else.
+        // Underscores are invalid in host names, but occur in practice and are harmless.
         let fits = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'.' | b'_');
         if !host.bytes().all(fits) || (host.is_empty() && !authority.is_empty()) {
             return None;
