@@ -9,35 +9,35 @@ use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, oneshot};
 
-/// Bytes of commands in a batch, if it is not one command alone.
+/// Maximum total size of a batch. A single larger command is sent alone.
 const BATCH_BYTES: usize = 1 << 20;
-/// While so many commands are under way, what comes goes with the next batch: beside a lone one others need not wait.
+/// With this many commands in flight, new commands wait for the next batch. A lone command delays no others.
 const MANY: usize = 2;
-/// After a batch of many: those who were answered ask again within it, and share the next one with those who wait
-/// already. Otherwise the two would take turns, and each batch costs much the same whatever is in it. At most so long,
-/// a millisecond for each of them, and [`LINGER_TIMES`] as long as they took: on a busy machine an answer, and what is
-/// asked then, take longer than the disks.
+/// Maximum wait after a multi-command batch, so that its callers' next commands can join those already
+/// queued. Otherwise the two groups would alternate, and a batch costs about the same at any size. The wait
+/// is also capped at 1 ms per command and at [`LINGER_TIMES`] times the batch's duration: on a busy machine,
+/// a response and the next request take longer than the disk writes.
 const LINGER: Duration = Duration::from_millis(20);
 const LINGER_TIMES: u32 = 3;
-/// How long what the leader has carried out may take to be applied here.
+/// How long to wait for a command that the leader committed to be applied locally.
 const APPLY_PATIENCE: Duration = Duration::from_secs(5);
 
 pub(super) type ProposalResult = Result<(u64, Outcome), ProposeError>;
 
-/// What waits to be carried, and how much is under way.
+/// The queued commands and the number in flight.
 #[derive(Default)]
 pub(super) struct Batches {
     queue: Mutex<Queue>,
-    /// As many wait as [`Queue::awaited`].
+    /// Notified when the queue length reaches [`Queue::awaited`].
     gathered: Notify,
 }
 
 #[derive(Default)]
 struct Queue {
     waiting: VecDeque<Waiting>,
-    /// Commands.
+    /// Number of commands in flight.
     under_way: usize,
-    /// For how many the next batch lingers.
+    /// The queue length that the next batch is waiting for.
     awaited: Option<usize>,
 }
 
@@ -59,7 +59,7 @@ impl Queue {
     }
 
     fn take(&mut self) -> Vec<Waiting> {
-        // Whoever has gone does not care any more.
+        // Drop commands whose caller has cancelled.
         self.waiting.retain(|waiting| !waiting.answer.is_closed());
         let (mut batch, mut bytes) = (Vec::new(), 0);
         while let Some(next) = self.waiting.front()
@@ -78,7 +78,7 @@ impl Batches {
         self.queue.lock().expect("no panic while it is locked")
     }
 
-    /// The batch to begin with these commands, if one is due.
+    /// Queues the commands and returns the batch to start, which is empty if none is due.
     fn join(&self, waiting: impl IntoIterator<Item = Waiting>) -> Vec<Waiting> {
         let mut queue = self.queue();
         queue.waiting.extend(waiting);
@@ -88,7 +88,7 @@ impl Batches {
         if queue.is_due() { queue.take() } else { Vec::new() }
     }
 
-    /// Until as many have come, from now on, as were carried, or for as long as that is worth.
+    /// Waits until `many` more commands are queued, counting from this call, or until the [`LINGER`] limit.
     fn linger(&self, many: usize, took: Duration) -> impl Future<Output = ()> {
         let most = (took * LINGER_TIMES).min(Duration::from_millis(many as u64)).min(LINGER);
         let gathered = self.gathered.notified();
@@ -102,7 +102,7 @@ impl Batches {
         }
     }
 
-    /// So many were carried: the batch to begin then, if one is due.
+    /// Records that `count` commands finished and returns the next batch, which is empty if none is due.
     fn carried(&self, count: usize) -> Vec<Waiting> {
         let mut queue = self.queue();
         queue.under_way -= count;
@@ -110,14 +110,14 @@ impl Batches {
     }
 }
 
-/// Where `command` lies in the log, and what became of it, once it is applied here too.
+/// Proposes `command` in a batch. Returns its log index and outcome once it is applied locally.
 pub(super) async fn carry(store: &Handle, command: &Encoded) -> ProposalResult {
     let (waiting, answered) = Waiting::new(command.clone());
     begin(store, store.inner.batches.join([waiting]));
     answered.await.unwrap_or(Err(ProposeError::Unknown))
 }
 
-/// Like [`carry`] for commands that come together, in their order.
+/// Like [`carry`] for several commands, preserving their order.
 pub(super) async fn carry_all(store: &Handle, commands: Vec<Encoded>) -> Vec<ProposalResult> {
     let (waiting, answered): (Vec<_>, Vec<_>) = commands.into_iter().map(Waiting::new).unzip();
     begin(store, store.inner.batches.join(waiting));
@@ -130,21 +130,21 @@ pub(super) async fn carry_all(store: &Handle, commands: Vec<Encoded>) -> Vec<Pro
 
 fn begin(store: &Handle, batch: Vec<Waiting>) {
     if !batch.is_empty() {
-        // Of its own: whoever asked may go away, the others still wait.
+        // A separate task, so that cancelling this caller does not affect the others.
         tokio::spawn(carry_on(store.clone(), batch));
     }
 }
 
-/// Carries `batch`, and what is due after it.
+/// Proposes `batch`, then each batch that becomes due after it.
 async fn carry_on(store: Handle, mut batch: Vec<Waiting>) {
     while !batch.is_empty() {
         let commands = batch.iter().map(|waiting| waiting.command.clone()).collect();
         let began = Instant::now();
         let answers = store.propose_all(commands).await;
         let (count, took) = (batch.len(), began.elapsed());
-        // Before they are answered: they may ask again at once.
+        // Start counting before responding: callers may propose again immediately.
         let lingering = (count >= MANY).then(|| store.inner.batches.linger(count, took));
-        // Of its own: should this server lag, those who come next need not wait for it.
+        // A separate task, so that later batches do not wait if this server is slow to apply.
         tokio::spawn(answer(store.clone(), batch, answers));
         if let Some(lingering) = lingering {
             lingering.await;
@@ -153,7 +153,7 @@ async fn carry_on(store: Handle, mut batch: Vec<Waiting>) {
     }
 }
 
-/// Tells each of `batch` what became of his, once it is applied here: waiting for it one by one, each would wake twice.
+/// Responds to each caller once the batch is applied locally. Waiting separately would wake each twice.
 async fn answer(store: Handle, batch: Vec<Waiting>, answers: Vec<ProposalResult>) {
     let done = answer_failed(batch, answers);
     if let Some(last) = done.iter().flat_map(|(_, answer)| answer).map(|(index, _)| *index).max() {
@@ -162,7 +162,7 @@ async fn answer(store: Handle, batch: Vec<Waiting>, answers: Vec<ProposalResult>
     done.into_iter().for_each(tell);
 }
 
-/// Tells those whose command came to nothing, who have nothing to wait for; the others are left.
+/// Responds to the failed commands, which have nothing to wait for, and returns the rest.
 fn answer_failed(batch: Vec<Waiting>, answers: Vec<ProposalResult>) -> Vec<(Waiting, ProposalResult)> {
     let answers = answers.into_iter().chain(std::iter::repeat(Err(ProposeError::Unknown)));
     let (done, failed) = batch.into_iter().zip(answers).partition::<Vec<_>, _>(|(_, answer)| answer.is_ok());
@@ -171,7 +171,7 @@ fn answer_failed(batch: Vec<Waiting>, answers: Vec<ProposalResult>) -> Vec<(Wait
 }
 
 fn tell((waiting, answer): (Waiting, ProposalResult)) {
-    // Whoever asked may have gone.
+    // The caller may have cancelled.
     let _ = waiting.answer.send(answer);
 }
 
@@ -267,7 +267,7 @@ mod tests {
         batches.queue().under_way = MANY;
         come(3);
         batches.linger(2, Duration::from_millis(1)).await;
-        // Whoever came late, when nobody lingered, ends no later wait.
+        // A late notification, sent while no batch is lingering, must not end a later wait.
         batches.gathered.notify_waiters();
         assert_eq!(batches.queue().awaited, None, "nobody came");
         let began = Instant::now();

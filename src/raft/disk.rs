@@ -1,7 +1,7 @@
 //! The storage trait behind the log, implemented in `parts.rs`.
 //!
-//! A disk keeps sealed records and understands none of them: log entries by their index, and a
-//! handful of named ones. One thread writes (`writer.rs`), in order; any thread may read.
+//! A disk stores sealed records as opaque bytes: log entries by index, and a few named records. One thread
+//! writes (`writer.rs`), in order; any thread may read.
 
 use bytes::Bytes;
 use std::io;
@@ -38,11 +38,11 @@ pub(super) enum Op {
 }
 
 pub(super) trait Disk: Send + Sync + 'static {
-    /// Takes the changes, in order. They are visible to readers when this returns, and durable
-    /// after the next [`Disk::sync`]: of what was written before a crash, a prefix survives.
+    /// Writes the changes in order. They are visible to readers when this returns, and durable after the next
+    /// [`Disk::sync`]. After a crash, a prefix of the writes survives.
     ///
     /// # Errors
-    /// The disk refused; nothing may be assumed of these changes, and no more may be written.
+    /// The write failed. The state of these changes is unknown, and no further writes are allowed.
     fn write(&self, ops: &[Op]) -> io::Result<()>;
 
     /// Makes everything written so far survive a power cut.
@@ -50,8 +50,8 @@ pub(super) trait Disk: Send + Sync + 'static {
 
     fn get(&self, name: Name) -> io::Result<Option<Bytes>>;
 
-    /// Entries of `range` that are there, in order, with their index: at least one if there is
-    /// any, and then as many as fit into `limit_bytes`.
+    /// The stored entries in `range` with their indexes, in order: as many as fit in `limit_bytes`, but at
+    /// least one if any exists.
     fn entries(&self, range: Range<u64>, limit_bytes: usize) -> io::Result<Vec<(u64, Bytes)>>;
 
     fn size_bytes(&self) -> u64;

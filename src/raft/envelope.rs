@@ -6,18 +6,18 @@
 //!           u16 LE   u16    u32 LE   16 bytes of BLAKE3 over the place, the 12 bytes, the payload
 //! ```
 //!
-//! The place (a log index, a file's name) is part of the checksum and not of the record: a
-//! sound record in the wrong place is damage too.
+//! The place (a log index or a file name) is covered by the checksum but not stored in the record, so an
+//! intact record in the wrong place is also detected as corruption.
 
 use bytes::Bytes;
 use prost::Message;
 
 const MAGIC: [u8; 4] = *b"nctl";
-/// Raised when a record can no longer be read by what reads this one.
+/// Incremented when older readers can no longer read a record.
 pub(super) const FORMAT: u16 = 1;
 pub(super) const HEADER_BYTES: usize = 28;
 
-/// What a record is. Numbers are never used again.
+/// The record type. Numbers are never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u16)]
 pub(super) enum Kind {
@@ -33,12 +33,12 @@ pub(super) enum Kind {
     SnapshotEnd = 10,
 }
 
-/// Why a record was not taken.
+/// Why a record was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Fault {
     #[error("{0}")]
     Damaged(String),
-    /// Sound, but of a format or kind that this version doesn't know.
+    /// Intact, but in a format or of a kind that this version does not know.
     #[error("{0}")]
     Newer(String),
 }
@@ -58,7 +58,7 @@ impl From<Fault> for std::io::Error {
     }
 }
 
-/// The message in its envelope, for `place`.
+/// Wraps `message` in an envelope whose checksum covers `place`.
 pub(super) fn seal(kind: Kind, place: &[u8], message: &impl Message) -> Vec<u8> {
     let mut record = Vec::with_capacity(HEADER_BYTES + message.encoded_len());
     record.extend_from_slice(&MAGIC);
@@ -73,7 +73,7 @@ pub(super) fn seal(kind: Kind, place: &[u8], message: &impl Message) -> Vec<u8> 
     record
 }
 
-/// The payload's length, where a header says it; the record may still prove damaged.
+/// The payload length declared in `header`. The record may still be corrupt.
 pub(super) fn payload_length(header: &[u8]) -> Option<usize> {
     if header.len() < HEADER_BYTES || header[..4] != MAGIC {
         return None;
@@ -84,8 +84,7 @@ pub(super) fn payload_length(header: &[u8]) -> Option<usize> {
 /// The message in `record`, which must be exactly one whole envelope.
 pub(super) fn open<M: Message + Default>(kind: Kind, place: &[u8], record: &Bytes) -> Result<M, Fault> {
     let payload = open_bytes(kind, place, record)?;
-    // The checksum holds, so these are the bytes that were written: what does not decode is
-    // of a version that wrote something else there.
+    // The checksum matches, so a decoding failure means that another version wrote a different layout.
     M::decode(payload).map_err(|e| Fault::Newer(format!("has a layout that is not known here ({e})")))
 }
 
@@ -118,7 +117,7 @@ fn open_bytes(kind: Kind, place: &[u8], record: &Bytes) -> Result<Bytes, Fault> 
 
 fn checksum(place: &[u8], header: &[u8], payload: &[u8]) -> [u8; 16] {
     let mut hasher = blake3::Hasher::new();
-    // The length keeps (place, payload) apart from any other pair with equal bytes.
+    // The length prefix distinguishes (place, payload) pairs that concatenate to the same bytes.
     hasher.update(&(place.len() as u64).to_le_bytes());
     hasher.update(place);
     hasher.update(header);

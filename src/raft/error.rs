@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 /// Why the store could not be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// Something that was written did not come back as it was written. Nothing was changed.
+    /// Stored data is corrupt or missing. Nothing was changed.
     #[error(
         "the store in {} is damaged: {what}. nothing was changed. restore the data \
          directory from a backup; if this server has peers, move the directory away and join again as a \
@@ -14,14 +14,14 @@ pub enum Error {
         .dir.display()
     )]
     Damaged { dir: PathBuf, what: String },
-    /// A newer version wrote it, in a way that this one can't read.
+    /// A newer version wrote the store in a format that this one cannot read.
     #[error(
         "the store in {} was last written by nodectl {written_by}, and this is {}: {what}. \
          start nodectl {written_by} or newer with this data directory",
         .dir.display(), env!("CARGO_PKG_VERSION")
     )]
     Newer { dir: PathBuf, what: String, written_by: String },
-    /// Its layout was given up before the first release that promises to read it.
+    /// The store's layout was dropped before the first release that guarantees compatibility.
     #[error(
         "the store in {} was last written by nodectl {written_by}: {what}. start that \
          version with this data directory, or choose an empty one with --data-dir and deploy there",
@@ -33,7 +33,7 @@ pub enum Error {
         .dir.display()
     )]
     Locked { dir: PathBuf },
-    /// It would vote in another's name.
+    /// The store belongs to another server; using it would cast votes under that server's id.
     #[error(
         "the store in {} belongs to another server (id {found}; this is {wanted}). restore \
          this node's own store, or move this one away and restart to rejoin with an empty store",
@@ -51,7 +51,7 @@ pub enum Error {
         #[source]
         source: std::io::Error,
     },
-    /// The store is sound, the consensus engine did not start.
+    /// The store is intact, but the consensus engine did not start.
     #[error("could not start the replicated store: {0}")]
     Start(String),
 }
@@ -62,7 +62,7 @@ impl Error {
         move |source| Error::Io { what, source }
     }
 
-    /// The same, told as a full disk if that is what it is.
+    /// Converts the error to [`Error::Full`] if a full disk caused it.
     pub(super) fn or_full(self, dir: &Path) -> Error {
         let what = match &self {
             Error::Io { what, source } if is_full(&format!("{source:?} {source}")) => what.clone(),
@@ -73,42 +73,42 @@ impl Error {
     }
 }
 
-/// Whether the text of a failure of the store speaks of a lack of room.
+/// Whether a storage error's text indicates a full disk or an exceeded quota.
 pub fn is_full(cause: &str) -> bool {
     ["StorageFull", "QuotaExceeded", "No space left", "quota exceeded"]
         .iter()
         .any(|sign| cause.contains(sign))
 }
 
-/// Why a proposed command was not carried out.
+/// Why a proposed command failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
     /// It was committed, and `apply` refused it: nothing changed.
     #[error("{0}")]
     Rejected(#[from] Rejection),
-    /// This server is not the leader. Ask `leader`, or again in a moment if there is none.
-    /// Nothing was written by this call.
+    /// This server is not the leader. Retry at `leader`, or shortly if there is none. This call wrote
+    /// nothing.
     #[error("this server is not the leader{}", .leader.map(|id| format!(": server {id} is")).unwrap_or_default())]
     NoLeader {
-        /// Its RaftId, where known.
+        /// The leader's RaftId, if known.
         leader: Option<u64>,
     },
-    /// Leadership moved while the command was under way: it may or may not be carried out.
+    /// Leadership changed while the command was in flight: it may or may not be applied.
     #[error(
         "the leader changed while the command was in progress: check whether it was applied, and try again"
     )]
     Unknown,
-    /// Nothing was written: most of the servers do not answer the leader.
+    /// Nothing was written: the leader cannot reach a majority of the servers.
     #[error("a majority of the servers is unreachable")]
     NoQuorum {
-        /// RaftIds.
+        /// RaftIds of the unreachable servers.
         missing: Vec<u64>,
     },
     #[error("the change is {size_bytes} bytes; the limit is {limit_bytes}")]
     TooLarge { size_bytes: u64, limit_bytes: u64 },
     #[error("the node is shutting down")]
     ShuttingDown,
-    /// The store failed, and this node has stopped taking part.
+    /// The store failed, and this node no longer participates in Raft.
     #[error("the store failed: {0}")]
     Storage(String),
 }
@@ -121,7 +121,7 @@ pub enum ReadError {
     /// A quorum did not confirm that this server still leads.
     #[error("a majority of the servers is unreachable: cannot serve a consistent read")]
     NoQuorum {
-        /// RaftIds, where known.
+        /// RaftIds of the unreachable servers, if known.
         missing: Vec<u64>,
     },
     #[error("the node is shutting down")]

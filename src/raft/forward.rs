@@ -12,26 +12,25 @@ use std::error::Error;
 use std::time::Duration;
 use tonic::Status;
 
-/// How long the leader may take for one change; longer than any sync of a disk that works.
+/// Timeout for a forwarded request; longer than any sync on a healthy disk.
 const PATIENCE: Duration = Duration::from_secs(10);
 
 type ForwardResult = Result<(u64, Outcome), Forwarded>;
 
-/// Why the leader did not carry out what was forwarded.
+/// Why a forwarded command failed.
 #[derive(Clone)]
 pub(super) enum Forwarded {
-    /// Nothing was written; who leads may be known better now.
+    /// Nothing was written. The current leader may be known by now.
     NotLeader,
-    /// It may have been written. The same call may be made again: it is carried out once.
+    /// The command may have been written. Retrying is safe: it is applied only once.
     Unknown,
     Failed(ProposeError),
 }
 
-/// Asks the leader to propose `commands`: for each, in their order, where it lies in the log and
-/// what became of it.
+/// Asks the leader to propose `commands`. Returns each command's log index and outcome, in order.
 ///
 /// # Errors
-/// What is so for all of them.
+/// A failure that applies to all the commands.
 pub(super) async fn propose(
     store: &Handle,
     leader: &Leader,
@@ -51,17 +50,17 @@ fn answer(reply: v1::ProposeReply) -> ForwardResult {
     match reply.result {
         Some(Wire::Outcome(outcome)) => match Outcome::try_from(outcome) {
             Ok(outcome) => Ok((reply.index, outcome)),
-            // Of a newer version.
+            // The outcome comes from a newer version.
             Err(_) => Err(Forwarded::Unknown),
         },
         Some(Wire::NotLeader(_)) => Err(Forwarded::NotLeader),
         Some(Wire::NoQuorum(no)) => Err(Forwarded::Failed(ProposeError::NoQuorum { missing: no.missing })),
-        // A leader whose disk fails may have sent the change to the others before.
+        // A leader whose disk failed may already have replicated the change.
         Some(Wire::Storage(_) | Wire::Unknown(_)) | None => Err(Forwarded::Unknown),
     }
 }
 
-/// Asks the leader up to where this server must have applied.
+/// Asks the leader for the index that this server must apply before serving a read.
 pub(super) async fn read_index(store: &Handle, leader: &Leader) -> Result<Option<u64>, ReadError> {
     use v1::read_index_reply::Result as Wire;
     let Some(channel) = store.channel_of(leader) else { return Ok(None) };
@@ -75,7 +74,7 @@ pub(super) async fn read_index(store: &Handle, leader: &Leader) -> Result<Option
     }
 }
 
-/// Whether a call failed before anything of it left this machine.
+/// Whether a request failed before any of it was sent.
 fn was_not_sent(status: &Status) -> bool {
     let mut cause: Option<&(dyn Error + 'static)> = status.source();
     while let Some(error) = cause {

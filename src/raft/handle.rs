@@ -25,13 +25,13 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, oneshot, watch};
 
-/// How many elections a caller waits for there to be a leader. After one that has waited in vain, one: whoever asks
-/// again, or something else, hears soon that nothing has changed.
+/// How many election periods a caller waits for a leader. After a caller times out, later callers wait only
+/// one, so they fail fast while the outage lasts.
 const ELECTIONS_WAITED: u32 = 5;
-/// How often Raft's figures are looked at while they change all the time.
+/// Minimum interval between polls of Raft's metrics.
 const FIGURES_EVERY: Duration = Duration::from_millis(1);
 
-/// Who leads, as this server knows it.
+/// This server's view of leadership.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Leadership {
     pub term: u64,
@@ -39,7 +39,7 @@ pub struct Leadership {
     pub is_leader: bool,
 }
 
-/// Figures for operators.
+/// Metrics for operators.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Metrics {
     pub raft_id: u64,
@@ -52,15 +52,15 @@ pub struct Metrics {
     pub purged_index: Option<u64>,
     pub voters: Vec<u64>,
     pub learners: Vec<u64>,
-    /// Whether the newest membership is committed and not joint: another change may be made.
+    /// Whether the newest membership is committed and not joint, so another change is allowed.
     pub membership_settled: bool,
-    /// On the leader: up to where each other server's log is known to match.
+    /// On the leader: the highest log index known to match on each other server.
     pub matched: BTreeMap<u64, u64>,
-    /// On the leader: when each other server was last heard.
+    /// On the leader: when each other server last responded.
     pub heard: BTreeMap<u64, Instant>,
-    /// The log's file on disk.
+    /// Size of the log on disk.
     pub log_bytes: u64,
-    /// Why this server has stopped taking part.
+    /// The fatal error that stopped Raft on this server, if any.
     pub failure: Option<String>,
 }
 
@@ -72,39 +72,39 @@ pub struct Handle {
     pub(super) inner: Arc<Inner>,
 }
 
-/// Who leads, in which term.
+/// A leader and its term.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Leader {
     pub raft_id: u64,
     pub term: u64,
 }
 
-/// What a store is run with.
+/// Runtime settings of a store.
 pub(super) struct Setting {
     pub raft_id: u64,
     pub dialer: Option<Dialer>,
     pub snapshot_dir: PathBuf,
-    /// The most an election takes in the ordinary way; a leader that no quorum has answered for
-    /// longer does not lead.
+    /// The longest a normal election takes. A leader that no quorum has acknowledged for longer has lost
+    /// leadership.
     pub election: Duration,
 }
 
 pub(super) struct Inner {
     raft: Engine,
     setting: Setting,
-    /// The leader's connection to this server broke.
+    /// Notified when the leader's connection to this server breaks.
     broken: Arc<Notify>,
     pub(super) calls: Calls,
     pub(super) batches: Batches,
     pub(super) rounds: Rounds,
-    /// The servers that did not answer when it was last looked, for all who wait.
+    /// The time of the last probe and the servers it found unreachable, shared by all waiting callers.
     silent: tokio::sync::Mutex<Option<(Instant, Vec<u64>)>>,
-    /// Who leads, as this server last knew: told only when it is another.
+    /// The last known leader. Receivers are notified only when it changes.
     pub(super) leader: watch::Receiver<Option<Leader>>,
-    /// Whether the last caller who waited did so in vain.
+    /// Whether the last caller that waited for a leader timed out.
     in_vain: AtomicBool,
-    /// Cluster time, as the servers' clocks together had it, and when: it goes on by the steady
-    /// clock, which nobody sets.
+    /// The cluster time agreed from the servers' clocks, and when it was set. It advances with the monotonic
+    /// clock, which cannot be adjusted.
     agreed: Mutex<Option<(Timestamp, Instant)>>,
     hub: Hub,
     leadership: watch::Receiver<Leadership>,
@@ -128,7 +128,7 @@ pub(super) struct StoreResources {
 
 impl Drop for Open {
     fn drop(&mut self) {
-        // It holds Raft, which would otherwise outlive the last handle.
+        // The task holds Raft, which would otherwise outlive the last handle.
         self.caretaker.abort();
     }
 }
@@ -171,8 +171,8 @@ impl Handle {
         Handle { inner }
     }
 
-    /// Waits until everything that was in the log is applied, if this server can know that by
-    /// itself: a member among several must not wait for the others.
+    /// Waits until the whole log is applied, if this server is the only voter. With several voters it returns
+    /// at once: startup must not wait for the others.
     pub(super) async fn caught_up(&self, timeout: Duration) -> Result<(), String> {
         let raft = &self.inner.raft;
         let raft_id = self.raft_id();
@@ -185,7 +185,7 @@ impl Handle {
         }
         let mut metrics = raft.metrics();
         if metrics.borrow_watched().state != ServerState::Leader {
-            // Nobody else can win: no need to sit out the election timeout.
+            // No other server can win, so skip the election timeout.
             let _ = raft.trigger().elect(false).await;
         }
         let arrived = async {
@@ -234,12 +234,12 @@ impl Handle {
         &self.inner.setting.snapshot_dir
     }
 
-    /// For the streams of a leader to this server.
+    /// The signal that the leader's append streams to this server raise when they break.
     pub(super) fn broken(&self) -> Arc<Notify> {
         self.inner.broken.clone()
     }
 
-    /// The machine of a server of the membership.
+    /// The node id of a Raft member.
     pub fn node_of(&self, raft_id: u64) -> Option<NodeId> {
         self.members().get(&raft_id).and_then(|member| member.node_id.parse().ok())
     }
@@ -251,7 +251,7 @@ impl Handle {
         network::channel(self.dialer()?, member)
     }
 
-    /// Who leads another server's way; `None` while nobody is known to.
+    /// The leader, if one is known and it is another server.
     pub(super) fn other_leader(&self) -> Option<Leader> {
         let metrics = self.inner.raft.metrics();
         let now = metrics.borrow_watched();
@@ -259,42 +259,41 @@ impl Handle {
         Some(Leader { raft_id, term: now.current_term })
     }
 
-    /// When a caller that finds no leader has waited long enough.
+    /// The deadline for a caller that is waiting for a leader.
     pub(super) fn give_up(&self) -> tokio::time::Instant {
         let elections = if self.inner.in_vain.load(Relaxed) { 1 } else { ELECTIONS_WAITED };
         tokio::time::Instant::now() + self.inner.setting.election * elections
     }
 
-    /// The cluster has done what somebody asked.
+    /// Records a successful request, which restores the full wait for a leader.
     pub(super) fn answered(&self) {
         if self.inner.in_vain.load(Relaxed) {
             self.inner.in_vain.store(false, Relaxed);
         }
     }
 
-    /// The cluster's time is `now`: a leader's finding, or what the leader said.
+    /// Sets the cluster time, as computed here while leading or as reported by the leader.
     pub fn set_time(&self, now: Timestamp) {
         *self.inner.agreed.lock().expect("no panic while it is locked") = Some((now, Instant::now()));
     }
 
-    /// Cluster time, as this server would stamp it: never earlier than what was applied. This
-    /// machine's own clock is one of several, and may be wrong by any amount: it counts alone only
-    /// where there is no other.
+    /// The cluster time for stamping commands, never earlier than the applied time. The local clock may be
+    /// wrong by any amount, so it is used alone only when there is no other source.
     pub fn now(&self) -> Timestamp {
         let (applied, ago) = self.inner.hub.clock();
         let agreed = *self.inner.agreed.lock().expect("no panic while it is locked");
         let now = match agreed {
             Some((then, at)) => then.saturating_add(at.elapsed()),
             None if self.dialer().is_none() || applied == Timestamp::default() => clock::now(),
-            // A little late, after a start of all servers, until their clocks are heard.
+            // Slightly behind after all servers restart, until they report their clocks.
             None => applied.saturating_add(ago),
         };
-        // Where what was applied is ahead, time goes on from there: one that stood still until the
-        // clocks came up to it would let nothing come due.
+        // If the applied time is ahead, advance from there. Pausing until the clocks catch up would keep
+        // every deadline from expiring.
         now.max(applied.saturating_add(ago))
     }
 
-    /// Something that may mean another leader, or a moment; an error once it is too late.
+    /// Waits for a leader change or a short delay. Fails once `give_up` has passed.
     pub(super) async fn wait_for_news(&self, give_up: tokio::time::Instant) -> Result<(), ()> {
         if self.dialer().is_none() {
             return Err(());
@@ -307,22 +306,22 @@ impl Handle {
         let before = metrics.borrow_watched().current_leader;
         let news = async {
             while metrics.borrow_watched().current_leader == before {
-                // Raft has ended: there will be none.
+                // Raft has stopped, so no leader will appear.
                 metrics.changed().await.map_err(drop)?;
             }
             Ok(())
         };
-        // The leader may be back without our hearing of any change.
+        // The same leader may become reachable again without a change in the metrics.
         tokio::time::timeout(Duration::from_millis(50), news).await.unwrap_or(Ok(()))
     }
 
-    /// Waits until what lies at `index` is applied here, and says whether it is; a server that is
-    /// cut off just now need not hold its caller up for ever.
+    /// Waits until the entry at `index` is applied locally, and returns whether it was. The deadline keeps a
+    /// partitioned server from blocking its caller forever.
     pub(super) async fn applied_to(&self, index: u64, give_up: tokio::time::Instant) -> bool {
         tokio::time::timeout_at(give_up, self.inner.hub.reached(index)).await.is_ok()
     }
 
-    /// Those who do not answer, if this server leads and no quorum has answered it of late.
+    /// Fails with the unresponsive voters if this server leads and no quorum has acknowledged it recently.
     pub(super) fn check_quorum(&self) -> Result<(), Vec<u64>> {
         let metrics = self.inner.raft.metrics();
         let now = metrics.borrow_watched();
@@ -337,14 +336,14 @@ impl Handle {
         Err(now.membership_config.voter_ids().filter(is_silent).collect())
     }
 
-    /// Resolves once so many of the servers do not answer this one that nothing can be decided: with their
-    /// RaftIds. Who asks a leader that is gone learns it no sooner than from its silence.
+    /// Resolves with the RaftIds of the unreachable voters once too few remain for a quorum. Without it, a
+    /// request to a lost leader fails only by timing out.
     pub async fn majority_lost(&self) -> Vec<u64> {
         let Some(dialer) = self.dialer() else { return std::future::pending().await };
         let pause = self.inner.setting.election * 2;
         let mut was_lost = false;
         loop {
-            // An election may be all that is needed, and on a busy machine a little patience.
+            // Allow time for an election, and for delays on a busy machine.
             tokio::time::sleep(pause).await;
             let voters = self.metrics().voters;
             let silent = self.silent_voters(dialer, &voters, pause).await;
@@ -368,7 +367,8 @@ impl Handle {
         (!silent.is_empty() && silent.len() * 2 >= voters.len()).then_some(silent)
     }
 
-    /// Those of `voters` who do not answer. One look serves all who ask within `fresh`: on a busy cluster many wait.
+    /// The unreachable servers among `voters`. The result is cached for `fresh`, because a busy cluster has
+    /// many waiting callers.
     async fn silent_voters(&self, dialer: &Dialer, voters: &[u64], fresh: Duration) -> Vec<u64> {
         let mut last = self.inner.silent.lock().await;
         if let Some((_, silent)) = last.as_ref().filter(|(at, _)| at.elapsed() < fresh) {
@@ -393,16 +393,16 @@ impl Handle {
         self.inner.hub.view()
     }
 
-    /// Makes `raft_id` a learner, where it is none; returns when that is committed.
+    /// Adds `raft_id` as a learner if it is not one yet; returns when the change is committed.
     ///
     /// # Errors
-    /// This server does not lead, or another change is under way.
+    /// This server is not the leader, or another membership change is in progress.
     pub async fn add_learner(&self, raft_id: u64, member: Member) -> Result<(), ProposeError> {
         let added = self.inner.raft.add_learner(raft_id, member, false).await;
         added.map(drop).map_err(propose_error)
     }
 
-    /// Replaces where a member is said to be.
+    /// Replaces a member's recorded address.
     ///
     /// # Errors
     /// As [`Handle::add_learner`].
@@ -412,7 +412,7 @@ impl Handle {
         self.inner.raft.change_membership(change, true).await.map(drop).map_err(propose_error)
     }
 
-    /// These servers vote, and no other; who votes no more stays a learner.
+    /// Replaces the set of voters. Removed voters remain as learners.
     ///
     /// # Errors
     /// As [`Handle::add_learner`].
@@ -438,12 +438,12 @@ impl Handle {
         self.inner.raft.change_membership(change, true).await.map(drop).map_err(propose_error)
     }
 
-    /// Hands the lead to another voter, if this server has it.
+    /// Transfers leadership to another voter, if this server is the leader.
     pub async fn hand_over(&self, to: u64) {
         let _ = self.inner.raft.trigger().transfer_leader(to).await;
     }
 
-    /// The members, as the newest membership says.
+    /// The members of the newest membership.
     pub fn members(&self) -> BTreeMap<u64, Member> {
         let metrics = self.inner.raft.metrics();
         let now = metrics.borrow_watched();
@@ -487,7 +487,7 @@ impl Handle {
                 .iter()
                 .flatten()
                 .filter_map(|(id, at)| {
-                    // Its clock is tokio's, ours the standard one: their age is the same.
+                    // openraft uses tokio's `Instant`; convert to the standard one by age.
                     Some((*id, Instant::now().checked_sub(at.as_ref()?.elapsed())?))
                 })
                 .collect(),
@@ -499,8 +499,8 @@ impl Handle {
         }
     }
 
-    /// Stops taking part. When this returns everything is on disk and the folder is free.
-    /// Other clones of the handle get errors from then on.
+    /// Stops Raft. When this returns, everything is on disk and the directory is unlocked. Other clones of
+    /// the handle return errors from then on.
     pub async fn shutdown(self) {
         let Some(mut open) = self.inner.open.lock().ok().and_then(|mut open| open.take()) else { return };
         open.caretaker.abort();
@@ -510,8 +510,8 @@ impl Handle {
         if let Err(e) = open.held.queue.close().await {
             tracing::error!(error = %e, "the store was not closed cleanly");
         }
-        // Raft's tasks let go of the disk a moment after they end, and it has no way to wait
-        // for the last of them.
+        // Raft's tasks release the disk shortly after they end, and openraft offers no way to wait for the
+        // last of them.
         if tokio::time::timeout(Duration::from_secs(5), &mut open.held.released).await.is_err() {
             tracing::warn!("the store's files are still open");
         }
@@ -520,18 +520,18 @@ impl Handle {
 
 fn leadership(metrics: &RaftMetrics<TypeConfig>) -> Leadership {
     let term = metrics.current_term;
-    // A leader's first entry of its term, once applied, has everything older behind it.
+    // Once a leader has applied the first entry of its term, it has applied all older entries.
     let settled = metrics.last_applied.is_some_and(|id| id.leader_id.term == term);
     Leadership { term, is_leader: metrics.state == ServerState::Leader && settled }
 }
 
-/// Tells of leadership, takes snapshots when the log has grown by much, and deletes what the
-/// older of the two snapshots holds. Ends with Raft.
+/// Publishes leadership changes, triggers a snapshot when the log has grown large, and purges the entries
+/// that the older of the two snapshots covers. Ends when Raft stops.
 async fn take_care(raft: Engine, snapshots: Arc<Snapshots>, too_much: Arc<Notify>, tellers: Notifiers) {
     let mut metrics = raft.metrics();
     let mut newest = None;
     loop {
-        // Under load there are thousands of figures a second, nearly all of them about the log.
+        // Under load the metrics change thousands of times a second, nearly always for log progress.
         let pace = tokio::time::Instant::now() + FIGURES_EVERY;
         let (now, leader, snapshot, purged) = {
             let metrics = metrics.borrow_watched();
@@ -561,7 +561,7 @@ struct Notifiers {
 }
 
 impl Drop for Notifiers {
-    /// Whoever has stopped does not lead, however it stopped.
+    /// A stopped server is not the leader, however it stopped.
     fn drop(&mut self) {
         self.leadership.send_modify(|told| told.is_leader = false);
     }

@@ -18,7 +18,7 @@ pub struct View {
 }
 
 impl View {
-    /// The command at log `index`, with the events that it makes.
+    /// Applies the command at log `index` and records its events.
     pub(super) fn apply(&mut self, index: u64, command: &Command) -> Outcome {
         let (outcome, events) = self.state.apply(index, command);
         for event in events {
@@ -36,22 +36,22 @@ pub struct Closed;
 #[derive(Clone)]
 pub(super) struct Hub {
     inner: Arc<Mutex<Inner>>,
-    /// Raised with each batch; wakes the watchers.
+    /// Incremented with each batch to wake the watchers.
     wake: watch::Sender<u64>,
 }
 
 #[derive(Default)]
 struct Inner {
     view: View,
-    /// The last entry that was applied, whatever it was.
+    /// Index of the last applied entry of any kind.
     applied: u64,
-    /// Who waits for an entry to be applied, by its index.
+    /// Callers waiting for an entry to be applied, by log index.
     waiting: BTreeMap<u64, Vec<oneshot::Sender<()>>>,
-    /// When the cluster time in it was applied here.
+    /// When the view's cluster time last changed on this server.
     moved_at: Option<Instant>,
     closed: bool,
     next_watcher: u64,
-    /// `None`: has seen everything.
+    /// Each watcher's pending changes; `None` if it is up to date.
     watchers: BTreeMap<u64, Option<Touched>>,
 }
 
@@ -69,13 +69,13 @@ impl Hub {
         self.inner().view.clone()
     }
 
-    /// Cluster time, as far as it was applied, and how long ago that was.
+    /// The last applied cluster time, and how long ago it was applied.
     pub fn clock(&self) -> (Timestamp, Duration) {
         let inner = self.inner();
         (inner.view.state.now, inner.moved_at.map(|at| at.elapsed()).unwrap_or_default())
     }
 
-    /// One batch was applied.
+    /// Publishes the view after a batch was applied.
     pub fn publish(&self, view: View, touched: &Touched) {
         let mut inner = self.inner();
         for slot in inner.watchers.values_mut() {
@@ -89,14 +89,14 @@ impl Hub {
         self.wake.send_modify(|n| *n += 1);
     }
 
-    /// Another state took the place of this one: everything of both is touched.
+    /// Replaces the state, marking every key of the old and new states as touched.
     pub fn replace(&self, view: View) {
         let mut touched = everything(&view.state);
         touched.merge(everything(&self.inner().view.state));
         self.publish(view, &touched);
     }
 
-    /// Entries up to `index` are applied, and published.
+    /// Records that entries up to `index` are applied and published, and wakes their waiters.
     pub fn reach(&self, index: u64) {
         let mut inner = self.inner();
         inner.applied = index;
@@ -104,7 +104,7 @@ impl Hub {
         let reached = std::mem::replace(&mut inner.waiting, later);
         drop(inner);
         for waiting in reached.into_values().flatten() {
-            // Whoever waited may have gone.
+            // The waiter may have cancelled.
             let _ = waiting.send(());
         }
     }
@@ -116,7 +116,7 @@ impl Hub {
     /// Resolves when the entry at `index` is applied.
     ///
     /// # Cancel safety
-    /// Dropped while it waits, nothing is lost.
+    /// Cancel safe: nothing is lost.
     pub async fn reached(&self, index: u64) {
         let waiting = {
             let mut inner = self.inner();
@@ -130,7 +130,7 @@ impl Hub {
             waiting
         };
         if waiting.await.is_err() {
-            // The store is gone: it never will be.
+            // The store was dropped, so the entry will never be applied.
             std::future::pending().await
         }
     }
@@ -166,7 +166,7 @@ fn everything(state: &ClusterState) -> Touched {
     }
 }
 
-/// A watcher's place. Its first [`Subscription::changed`] returns at once, with everything.
+/// A watcher's subscription. The first [`Subscription::changed`] returns at once, with every key touched.
 pub struct Subscription {
     id: u64,
     hub: Hub,
@@ -175,19 +175,18 @@ pub struct Subscription {
     next: Option<tokio::time::Instant>,
 }
 
-/// Between two views that a watcher gets: under load there are thousands a second, and whoever
-/// looks at each would do little else.
+/// Minimum interval between views for one watcher. Under load there are thousands a second, and processing
+/// each would leave little time for anything else.
 const VIEWS_EVERY: Duration = Duration::from_millis(2);
 
 impl Subscription {
-    /// The newest view, once it is newer than what was last returned here, and what was touched
-    /// in between.
+    /// Waits for a view newer than the last one returned, and returns it with the keys touched since.
     ///
     /// # Errors
     /// [`Closed`] once the store is shut down and the last view was returned.
     ///
     /// # Cancel safety
-    /// Dropped while it waits, it has taken nothing.
+    /// Cancel safe: no change is consumed.
     pub async fn changed(&mut self) -> Result<(View, Touched), Closed> {
         if let Some(next) = self.next {
             tokio::time::sleep_until(next).await;
@@ -233,7 +232,7 @@ mod tests {
         view
     }
 
-    /// `Pending`: nothing comes for many times as long as views are apart.
+    /// Returns `Pending` if no view arrives within many multiples of `VIEWS_EVERY`.
     async fn poll(subscription: &mut Subscription) -> Poll<Result<(u64, Touched), Closed>> {
         let changed = tokio::time::timeout(VIEWS_EVERY * 50, subscription.changed()).await;
         changed.map_or(Poll::Pending, |result| {

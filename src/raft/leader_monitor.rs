@@ -10,8 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// Between the first and the second server that stand for election, so that the first wins: a
-/// round trip and two syncs.
+/// Delay between successive candidates, so that the first one wins: a round trip and two syncs.
 const STAGGER: Duration = Duration::from_millis(60);
 
 /// Runs as long as Raft does.
@@ -33,7 +32,7 @@ async fn look(store: &Handle) {
         return;
     }
     tokio::time::sleep(STAGGER * rank).await;
-    // Somebody else may lead by now.
+    // Another server may have become leader in the meantime.
     let now = leader_and_rank(store);
     if now.is_none_or(|(now, _)| now != leader) {
         return;
@@ -44,8 +43,8 @@ async fn look(store: &Handle) {
     let _ = store.engine().handle_transfer_leader(request).await;
 }
 
-/// Who leads, and how many voters stand for election before this one. `None`: nobody leads, or
-/// it is not for this server to act.
+/// The leader, and how many voters stand for election before this one. `None` if there is no leader, or this
+/// server is the leader or not a voter.
 fn leader_and_rank(store: &Handle) -> Option<(super::handle::Leader, u32)> {
     let metrics = store.engine().metrics();
     let now = metrics.borrow_watched();

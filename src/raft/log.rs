@@ -18,17 +18,17 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 /// The newest entries that stay in memory, for applying and for followers that keep up.
 const RECENT_BYTES: usize = 4 << 20;
-/// One read of a follower that lags: a few of the largest entries, thousands of usual ones.
+/// Read size for a lagging follower: a few of the largest entries, or thousands of typical ones.
 const READ_BYTES: usize = 4 << 20;
 
-/// What memory knows of the log. All of it can be made again from the disk.
+/// The log's in-memory state. All of it can be rebuilt from disk.
 #[derive(Debug, Default)]
 pub(super) struct Index {
     pub vote: Option<Vote>,
     pub committed: Option<LogId>,
     /// The last entry that was deleted because a snapshot holds it.
     pub purged: Option<LogId>,
-    /// The first index, of a log that started empty in this run.
+    /// The first index, if the log was empty when this process started.
     first: Option<u64>,
     /// The last entry; the purged one if there is none after it.
     pub last: Option<LogId>,
@@ -53,7 +53,7 @@ impl Index {
         }
     }
 
-    /// Forgets the oldest, as far as the disk has them: all before `written`.
+    /// Evicts the oldest entries while over the size limit, but only those on disk (before `written`).
     fn shrink(&mut self, written: u64) {
         while self.recent_bytes > RECENT_BYTES
             && self.recent.front().is_some_and(|entry| entry.log_id.index < written)
@@ -65,14 +65,14 @@ impl Index {
 
 fn weight(entry: &Entry) -> usize {
     let payload = match &entry.payload {
-        // The command, and the record that has it once more.
+        // The command, plus its copy in the sealed record.
         EntryPayload::Normal(command) => 2 * command.len(),
         _ => 64,
     };
     payload + size_of::<Entry>()
 }
 
-/// The log, as openraft drives it and as its readers see it: both are this one type.
+/// The log. One type serves as both openraft's log storage and its log reader.
 #[derive(Clone)]
 pub(super) struct LogStore {
     index: Arc<Mutex<Index>>,
@@ -93,7 +93,7 @@ impl LogStore {
         Op::Put { name, record: seal(kind, name.as_str().as_bytes(), message).into() }
     }
 
-    /// What the log has of `start..end`: the older part from the disk, the newer from memory.
+    /// Reads the entries in `start..end`: the older ones from disk, the newer from memory.
     fn read(&self, start: u64, end: u64, limit_bytes: usize) -> io::Result<Vec<Entry>> {
         let (start, disk_end, newer) = {
             let index = self.index();
@@ -126,7 +126,7 @@ impl LogStore {
         if next >= disk_end {
             entries.extend(newer);
         }
-        // A purge may have overtaken us, from below; nothing else takes entries away.
+        // A concurrent purge may have removed the oldest entries; nothing else removes entries.
         let first = start.max(first_kept(&self.index()));
         entries.retain(|entry| entry.log_id.index >= first);
         if first < disk_end || first < next {
@@ -136,12 +136,12 @@ impl LogStore {
     }
 }
 
-/// Where the log starts: after what was purged, or where the first entry was put.
+/// The log's first index: after the purged entries, or that of the first entry appended.
 fn first_kept(index: &Index) -> u64 {
     index.purged.map(|id| id.index + 1).max(index.first).unwrap_or(0)
 }
 
-/// Entries from `first` on, each after the one before it, at least one.
+/// Checks that `entries` is non-empty and consecutive from `first`.
 fn no_holes(first: u64, entries: &[Entry]) -> io::Result<()> {
     let found = entries.iter().map(|entry| entry.log_id.index);
     let missing =
@@ -202,8 +202,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         Ok(())
     }
 
-    /// Not awaited: it is written with the next append, or half a second after the last one. A
-    /// leader finds out again what is committed; a follower starts a little further back.
+    /// Not awaited: it is written with the next append, or half a second after the last one. If it is lost, a
+    /// leader rediscovers the commit index and a follower starts slightly further back.
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         let message = v1::CommittedRecord { log_id: committed.as_ref().map(log_id_to_wire) };
         self.index().committed = committed;
@@ -254,7 +254,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         Ok(())
     }
 
-    /// The record of what is gone is written before anything goes.
+    /// Writes the purge record before deleting any entry.
     async fn purge(&mut self, log_id: LogId) -> io::Result<()> {
         let first = {
             let mut index = self.index();

@@ -19,8 +19,8 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
 use tokio::sync::Notify;
 
-/// The newest, and the one before it: should the newest prove damaged, the log still reaches
-/// back to the other.
+/// The newest snapshot and the previous one. If the newest is corrupt, the log still reaches back to the
+/// previous one.
 const SNAPSHOTS_KEPT: usize = 2;
 
 /// The snapshots on this server's disk.
@@ -44,13 +44,13 @@ impl Snapshots {
         self.kept().first().cloned()
     }
 
-    /// What the log must still reach back to: the oldest snapshot that is kept.
+    /// The last entry that may be purged: the end of the oldest retained snapshot.
     pub fn purge_up_to(&self) -> Option<LogId> {
         let kept = self.kept();
         if kept.len() < SNAPSHOTS_KEPT { None } else { kept.last().and_then(|(meta, _)| meta.last_log_id) }
     }
 
-    /// Makes `file` the newest: durable when this returns. Older ones are deleted.
+    /// Durably records `file` as the newest snapshot, and deletes those no longer retained.
     async fn adopt(&self, meta: SnapshotMeta, file: SnapshotFile) -> io::Result<()> {
         let pointers = {
             let mut kept = self.kept();
@@ -128,8 +128,8 @@ impl Machine {
 
     fn apply_command(&mut self, index: u64, encoded: &Encoded) -> io::Result<Outcome> {
         let command = encoded.decode().map_err(|fault| halt(index, fault))?;
-        // A panic here would strike every server at the same entry. Raft must hear of it, not
-        // hang on it.
+        // A panic here would hit every server at the same entry. Report it to Raft as an error, so that Raft
+        // does not hang.
         let view = &mut self.applied.view;
         catch_unwind(AssertUnwindSafe(|| view.apply(index, &command))).map_err(|_| {
             io::Error::other(format!("log entry {index} could not be applied: this is a bug in nodectl"))
@@ -157,8 +157,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
         Ok((self.applied.last, self.applied.membership.clone()))
     }
 
-    /// One view for the whole batch, and only then the replies: who proposed a change finds it
-    /// in the view.
+    /// Publishes one view for the whole batch before replying, so a proposer finds its change in the view.
     async fn apply<Strm>(&mut self, mut entries: Strm) -> io::Result<()>
     where
         Strm: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + OptionalSend,
@@ -225,13 +224,13 @@ impl RaftStateMachine<TypeConfig> for Machine {
 }
 
 impl Drop for Machine {
-    /// Raft has ended, by shutdown or by failure: nobody should wait for a newer view.
+    /// Raft has shut down or failed: wake the watchers, since no newer view will come.
     fn drop(&mut self) {
         self.hub.close();
     }
 }
 
-/// One point in time of the state, to be written while the state goes on.
+/// A point-in-time copy of the state, written while the state machine keeps applying entries.
 pub(super) struct Builder {
     applied: Applied,
     snapshots: Arc<Snapshots>,

@@ -4,9 +4,7 @@
 //! - `flush()` does not survive a power cut (it uses sync_file_range, which commits neither the
 //!   file's length nor the drive's cache): each write is a flush and then fdatasync of sled's
 //!   file.
-//! - Its page cache may take 1 GiB unless told otherwise.
-//! - It panics on some damaged files (see `guarded`), and after a start on a full disk it may not
-//!   open again. What is here can be made anew from the snapshots themselves: `parts.rs` does.
+//! - Its page cache may grow to 1 GiB by default.
 
 use super::disk::Name;
 use bytes::Bytes;
@@ -16,7 +14,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use tokio::sync::oneshot;
 
-/// All that is here fits many times over.
+/// Many times the size of the stored data.
 const CACHE_BYTES: u64 = 256 << 10;
 const SEGMENT_BYTES: usize = 64 << 10;
 
@@ -24,15 +22,15 @@ pub(super) struct MetadataStore {
     db: sled::Db,
     /// Sled's file, for the sync that sled leaves out.
     file: File,
-    /// Dropped last: whoever holds the other end learns that the files are free.
+    /// Dropped last, to notify the receiver that the files are closed.
     _released: oneshot::Sender<()>,
 }
 
 impl MetadataStore {
-    /// Opens what is in `dir`, or makes it.
+    /// Opens or creates the database in `dir`.
     ///
     /// # Errors
-    /// Whatever sled says, a panic of its included. `InvalidData` is damage.
+    /// Any sled error or panic. `InvalidData` means corruption.
     pub fn open(dir: &Path) -> io::Result<(Self, oneshot::Receiver<()>)> {
         std::fs::create_dir_all(dir)?;
         let db = retried(|| {
@@ -48,7 +46,7 @@ impl MetadataStore {
         })?;
         let file = File::options().read(true).write(true).open(dir.join("db"))?;
         file.sync_all()?;
-        // The names of `db` and `conf` themselves must survive, too.
+        // Make the directory entries of `db` and `conf` durable too.
         for path in [dir, dir.parent().unwrap_or(dir)] {
             File::open(path)?.sync_all()?;
         }
@@ -70,8 +68,8 @@ impl MetadataStore {
     }
 }
 
-/// Sled locks its file, and a store that was just closed in this process may hold that lock for
-/// a moment in one of sled's threads. No other process can: our own lock came first.
+/// Retries while sled's file is locked: a sled thread of a store just closed in this process may hold the
+/// lock briefly. No other process can, because we already hold the directory lock.
 fn retried<T>(work: impl Fn() -> sled::Result<T>) -> io::Result<T> {
     for _ in 0..200 {
         match guarded(&work) {
@@ -84,12 +82,12 @@ fn retried<T>(work: impl Fn() -> sled::Result<T>) -> io::Result<T> {
     guarded(work)
 }
 
-/// Sled panics on some damaged files: here that is an error like any other.
+/// Converts sled's panics on some damaged files into errors.
 fn guarded<T>(work: impl FnOnce() -> sled::Result<T>) -> io::Result<T> {
     let invalid = |why: String| io::Error::new(io::ErrorKind::InvalidData, why);
     match catch_unwind(AssertUnwindSafe(work)) {
         Ok(Ok(value)) => Ok(value),
-        // The system's own errors; "failed to fill whole buffer" and the like are damage.
+        // Pass OS errors through; others, such as "failed to fill whole buffer", mean corruption.
         Ok(Err(sled::Error::Io(e))) if e.raw_os_error().is_some() => Err(e),
         Ok(Err(e)) => Err(invalid(format!("sled: {e}"))),
         Err(panic) => {

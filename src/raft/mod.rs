@@ -9,9 +9,9 @@
 //!                └─► snapshot.rs (files)
 //! ```
 //!
-//! Not here: what a change means (`model`), who may ask for it (`api`), when it is asked for
-//! (`controller`). Start with `handle.rs`, `propose.rs` and `reads.rs`, then `open.rs`; `recover.rs` says what damage is
-//! found.
+//! The meaning of a change is in `model`, authorization in `api`, and the decision to propose it in
+//! `controller`. Start with `handle.rs`, `propose.rs` and `reads.rs`, then `open.rs`; `recover.rs` lists the
+//! corruption checks.
 
 mod batch;
 mod disk;
@@ -54,27 +54,27 @@ use crate::mesh::Dialer;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Where the store is, and how it behaves.
+/// The store's location and settings.
 #[derive(Clone)]
 pub struct Config {
-    /// A folder of its own. Made if it is not there; one process at a time.
+    /// A dedicated directory, created if missing and used by one process at a time.
     pub dir: PathBuf,
-    /// This server's RaftId, if the store is new; an old store knows its own.
+    /// This server's RaftId. A new store records it; an existing store must match it.
     pub raft_id: u64,
-    /// Whether a new store starts a cluster of its own; else it waits until a leader adds it.
+    /// Whether a new store starts its own cluster. Otherwise it waits for a leader to add it.
     pub bootstrap: bool,
-    /// How its peers know this server.
+    /// This server's address and node id, as its peers see them.
     pub member: Member,
-    /// The way to its peers; `None` in a cluster that has no network.
+    /// Connects to peers; `None` in a cluster without networking.
     pub dialer: Option<Dialer>,
-    /// Entries until a snapshot is taken; the log keeps up to twice as many.
+    /// Entries between snapshots; the log keeps up to twice as many.
     pub snapshot_every_entries: u64,
-    /// Bytes of commands until a snapshot is taken, however few they are.
+    /// Bytes of commands between snapshots, regardless of the entry count.
     pub snapshot_every_bytes: u64,
-    /// Of one file of the log; reserved when it is made.
+    /// Size of one log segment file, preallocated on creation.
     pub segment_bytes: u64,
     pub heartbeat_interval: Duration,
-    /// The least; the most is twice this.
+    /// The minimum election timeout; the maximum is twice this.
     pub election_timeout: Duration,
 }
 
@@ -90,7 +90,7 @@ impl Config {
             snapshot_every_entries: 10_000,
             snapshot_every_bytes: 32 << 20,
             segment_bytes: 8 << 20,
-            // A heartbeat must be answered within its interval: round trips of 100 ms are.
+            // A heartbeat must be answered within its interval; this allows round trips of 100 ms.
             heartbeat_interval: Duration::from_millis(125),
             election_timeout: Duration::from_millis(250),
         }

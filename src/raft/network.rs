@@ -28,24 +28,24 @@ use tokio::io::AsyncReadExt;
 use tonic::Status;
 use tonic::transport::Channel;
 
-/// A request of entries, or a large command: far below this.
+/// Far above the size of any append request or command.
 pub(super) const MESSAGE_BYTES_MAX: usize = 32 << 20;
-/// Of a snapshot.
+/// Size of a snapshot chunk.
 const CHUNK_BYTES: usize = 256 << 10;
-/// Between two tries at a server that can't be reached.
+/// Delay between attempts to reach an unreachable server.
 const PAUSE: Duration = Duration::from_millis(100);
-/// Chunks on their way: as many as a path of 100 ms at 1 Gbit/s holds are not needed.
+/// Snapshot chunks buffered for sending. There is no need to fill a 100 ms, 1 Gbit/s path.
 const CHUNKS_AHEAD: usize = 8;
 
 type BoxStream<'s, T> = Pin<Box<dyn Stream<Item = T> + Send + 's>>;
 type BoxFuture<'s, T> = Pin<Box<dyn Future<Output = T> + Send + 's>>;
 type Appended = Result<Option<LogId>, StreamAppendError<TypeConfig>>;
 
-/// Makes the way to each server; `None` in a cluster that has no network.
+/// Creates the client for each server. `dialer` is `None` in a cluster without networking.
 #[derive(Clone)]
 pub(super) struct Network {
     dialer: Option<Dialer>,
-    /// An answer that takes longer does not come.
+    /// Response timeout.
     patience: Duration,
 }
 
@@ -55,14 +55,14 @@ impl Network {
     }
 }
 
-/// The way to one server.
+/// The client for one server.
 pub(super) struct Peer {
     raft_id: u64,
     channel: Option<Channel>,
     patience: Duration,
 }
 
-/// The connection to a server of the membership.
+/// The connection to a Raft member.
 pub(super) fn channel(dialer: &Dialer, member: &Member) -> Option<Channel> {
     let node: NodeId = member.node_id.parse().ok()?;
     if !member.address.is_empty() && !dialer.known().contains_key(&node) {
@@ -93,7 +93,7 @@ impl Peer {
         })
     }
 
-    /// Runs a call; one that takes longer than `limit` is given up.
+    /// Runs a request with the timeout `limit`.
     async fn call<T>(
         &self,
         limit: Duration,
@@ -106,7 +106,7 @@ impl Peer {
         }
     }
 
-    /// Never "try again at once": who is not there is asked again a little later.
+    /// Reports every failure as `Unreachable`, so that openraft backs off instead of retrying at once.
     fn failed(&self, status: &Status) -> RPCError<TypeConfig> {
         let text = format!("server {}: {} ({:?})", self.raft_id, status.message(), status.code());
         Unreachable::new(&AnyError::error(text)).into()
@@ -161,7 +161,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         Box::pin(async move {
             let mut client = self.client()?;
             let to = self.raft_id;
-            // Requests that were sent, and answers that came: while the two are equal, silence is well.
+            // Count requests and responses: a timeout is harmless while no request is outstanding.
             let sent = Arc::new(AtomicU64::new(0));
             let counter = sent.clone();
             let requests = requests.map(move |request| {
@@ -171,8 +171,8 @@ impl RaftNetworkV2<TypeConfig> for Peer {
             let replies = match self.call(self.patience, client.append(requests)).await {
                 Ok(replies) => replies,
                 Err(error) => {
-                    // Replication asks again at once, whatever the backoff: a server that refuses
-                    // would be asked some hundred times a second.
+                    // Replication retries immediately despite the backoff. Without this pause, a server that
+                    // refuses would get hundreds of requests a second.
                     tokio::time::sleep(PAUSE).await;
                     return Err(error);
                 }
@@ -240,7 +240,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         let file = tokio::fs::File::open(&snapshot.snapshot.path)
             .await
             .map_err(|error| NetworkError::new(&AnyError::new(&error)))?;
-        // One that stands still for this long has lost its way: the whole may take as long as it must.
+        // The timeout applies to stalls only; the whole transfer may take any time.
         let patience = self.patience * 5;
         let (moved, mut stalled) = tokio::sync::watch::channel(());
         let sending = tokio::spawn(send_chunks(file, head, chunks, moved));
@@ -248,7 +248,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         let call = client.snapshot(stream);
         let stall = async {
             while tokio::time::timeout(patience, stalled.changed()).await.is_ok_and(|moved| moved.is_ok()) {}
-            // All is sent, or nothing moves: the answer has as long again, for the install.
+            // The transfer finished or stalled. Allow more time for the install and the response.
             tokio::time::sleep(patience * 4).await;
         };
         let result = tokio::select! {

@@ -21,26 +21,26 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 
-/// What a stopped server's store holds.
+/// The contents of a stopped server's store.
 pub struct Survivor {
-    /// With everything that is in its log, whether or not it was committed.
+    /// The state with the whole log applied, including uncommitted entries.
     pub view: View,
     pub raft_id: u64,
-    /// Of the last entry.
+    /// Index of the last entry.
     pub last_index: u64,
     pub last_term: u64,
-    /// Up to which entry this server knows that a majority had everything.
+    /// The highest index that this server knows to be committed.
     pub committed_index: u64,
-    /// As the last membership in its log has it.
+    /// The voters of the last membership in the log.
     pub voters: BTreeMap<u64, Member>,
-    /// The highest term that it has heard of.
+    /// The highest term this server has seen.
     pub term: u64,
 }
 
-/// Reads the store in `dir`, all of its log included. It must not be running.
+/// Reads the store in `dir`, including its whole log. The store must not be running.
 ///
 /// # Errors
-/// As of [`super::open()`]. Nothing is changed.
+/// The same as [`super::open()`]. Nothing is changed.
 pub fn examine(dir: &Path) -> Result<Survivor, Error> {
     let config = Config::new(dir);
     let store = open_store(&config)?;
@@ -83,31 +83,31 @@ pub fn examine(dir: &Path) -> Result<Survivor, Error> {
     })
 }
 
-/// What a new store starts with.
+/// The initial contents of a new store.
 pub struct Seed {
     pub view: View,
-    /// The only server of the cluster that goes on.
+    /// The only server of the new cluster.
     pub node: NodeId,
-    /// Where others will reach it.
+    /// The address at which other nodes will reach it.
     pub address: String,
-    /// Of the store that it was, in the same cluster; `None`: it was none of the servers.
+    /// The end of this node's previous store in the same cluster; `None` if it was not a server.
     pub after: Option<After>,
-    /// Of this machine's clock.
+    /// The current time on this machine's clock.
     pub at: Timestamp,
 }
 
-/// Where a former store ended.
+/// The last term and index of a previous store.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct After {
     pub term: u64,
     pub index: u64,
 }
 
-/// Makes a store in `dir`, which is not there yet: of a cluster that goes on as another
-/// incarnation, without the servers there were. Durable when this returns the server's RaftId.
+/// Creates a store in the new directory `dir`, for a new incarnation of the cluster without its previous
+/// servers. Returns the server's RaftId once the store is durable.
 ///
 /// # Errors
-/// The disk's; what is half made is left.
+/// I/O errors. A partially created store is left in place.
 pub fn seed(dir: &Path, seed: Seed) -> Result<u64, Error> {
     let Seed { mut view, node, address, after, at } = seed;
     let before = after.unwrap_or_default();
@@ -121,7 +121,7 @@ pub fn seed(dir: &Path, seed: Seed) -> Result<u64, Error> {
         Some(given) => given,
         None => view.state.fresh_raft_id(),
     };
-    // Nothing is gone back behind: whatever was elected or voted for before was before this.
+    // Use a higher term, so that every earlier election and vote precedes this one.
     let leader = LeaderId::new(before.term + 1, raft_id);
     let last = LogId::new(leader, index);
     let members = BTreeMap::from([(raft_id, Member { address, node_id: node.to_string() })]);

@@ -40,11 +40,11 @@ use tokio::sync::oneshot;
 /// disk takes longer. After this something is wrong.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Opens the store in `config.dir`, or makes a new one, whose only voter is this server. When
-/// this returns, the state is at least as new as anything that was acknowledged before.
+/// Opens the store in `config.dir`, or creates one whose only voter is this server. When this returns, the
+/// state includes everything acknowledged before.
 ///
 /// # Errors
-/// See [`Error`]. Nothing that can be read is ever overwritten by a failed start.
+/// See [`Error`]. A failed start never overwrites readable data.
 pub async fn open(config: Config) -> Result<Handle, Error> {
     let settings = config.clone();
     let dir = config.dir.clone();
@@ -61,10 +61,10 @@ pub async fn open(config: Config) -> Result<Handle, Error> {
     started.map_err(|e| e.or_full(&dir))
 }
 
-/// Of the folder's layout: 1 had the log in sled.
+/// Version of the directory layout. Version 1 kept the log in sled.
 const FORMAT: u16 = 2;
 
-/// A store that was opened and found sound.
+/// An opened and validated store.
 pub(super) struct Store {
     lock: DirectoryLock,
     pub disk: Arc<dyn Disk>,
@@ -98,7 +98,8 @@ pub(super) fn open_store(config: &Config) -> Result<Store, Error> {
     snapshot::delete_unfinished(&snapshots).map_err(Error::io(format!("tidy {}", snapshots.display())))?;
     let is_old = there("mark")?;
     let missing = || fault(Fault::Damaged("the file `mark` is missing".into()));
-    // What is made only after the mark. Told before anything is made: the next start sees it too.
+    // These files are created only after the watermark. Fail before creating anything, so that the next start
+    // detects the problem too.
     if !is_old && (there("version")? || !is_empty(&snapshots)?) {
         return Err(missing());
     }
@@ -120,7 +121,7 @@ pub(super) fn open_store(config: &Config) -> Result<Store, Error> {
     Ok(Store { lock, disk, released, mark, recovered, raft_id: identity.raft_id })
 }
 
-/// A store that was filled by hand: what makes it one.
+/// Completes a store that was populated directly, by writing its watermark and version file.
 pub(super) fn finish(dir: &Path, identity: &v1::StoreIdentity) -> io::Result<()> {
     create_mark(dir, identity)?;
     write_version(dir)
@@ -156,10 +157,11 @@ fn is_empty(dir: &Path) -> Result<bool, Error> {
     Ok(entries.next().is_none())
 }
 
-/// Who wrote this folder last. Plain text, so that any version can read it.
+/// Returns the nodectl version that last wrote this directory. The file is plain text, so that any version
+/// can read it.
 ///
 /// # Errors
-/// A newer format.
+/// The file is unreadable or names another format.
 fn check_version(dir: &Path) -> Result<String, Error> {
     let path = dir.join("version");
     let text = match std::fs::read_to_string(&path) {
@@ -200,12 +202,12 @@ fn write_version(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
-/// The mark comes last when a store is made, and whole: where there is one, there is a store.
+/// Creates the watermark atomically and after the log, so its presence implies a complete store.
 fn create_mark(dir: &Path, identity: &v1::StoreIdentity) -> io::Result<Watermark> {
-    // The folder's own name, and its parent's, must survive before anything in it is promised.
+    // The directory entries of `dir` and its parent must be durable before any write is acknowledged.
     for above in dir.ancestors().skip(1).take(2).filter(|above| !above.as_os_str().is_empty()) {
         match File::open(above) {
-            // Then it is not ours, and was there before.
+            // We did not create this directory, so it already existed.
             Err(e) if e.kind() == io::ErrorKind::PermissionDenied => {}
             folder => folder?.sync_all()?,
         }
@@ -218,7 +220,7 @@ fn create_mark(dir: &Path, identity: &v1::StoreIdentity) -> io::Result<Watermark
 }
 
 impl Store {
-    /// The parts that openraft drives, the hub that shows what they do, and the lock.
+    /// Builds the components that openraft drives, and returns them with the hub and the lock.
     pub(super) fn into_parts(self, config: &Config) -> Result<Parts, Error> {
         let Store { lock, disk, released, mark, recovered, raft_id } = self;
         let Recovered { index, applied, snapshots, leftover } = recovered;
@@ -293,7 +295,7 @@ fn engine_config(config: &Config) -> openraft::Config {
         // A follower whose log shrank has lost its disk, and must rejoin under a new id.
         allow_log_reversion: Some(false),
         snapshot_policy: SnapshotPolicy::LogsSinceLast(config.snapshot_every_entries),
-        // Purging is ours (handle.rs): the log stays back to the older of the two snapshots.
+        // `handle.rs` does the purging, so that the log reaches back to the older of the two snapshots.
         max_in_snapshot_log_to_keep: u64::MAX,
         // The remaining defaults affect batching, queue sizes and timing, not safety. `network.rs`
         // replaces the snapshot timeout, the chunk size and the backoff, and reads never use leases.

@@ -1,8 +1,8 @@
 //! Combines the write-ahead log (`wal/`: entries, vote and log metadata) with sled (`metadata_store.rs`:
 //! store identity and snapshot list).
 //!
-//! Nothing depends on sled alone. Each of the log's files says whose it is, and a snapshot can
-//! prove itself: if sled can't be read, it is put aside and made anew from them.
+//! Nothing depends on sled alone. Each log segment carries the store's identity and snapshots are
+//! self-validating, so an unreadable sled database is moved aside and rebuilt from them.
 
 use super::disk::{Disk, Name, Op};
 use super::envelope::{Fault, Kind, open, seal};
@@ -22,19 +22,19 @@ pub(super) struct Parts {
     names: MetadataStore,
 }
 
-/// A disk that was opened.
+/// An opened disk.
 pub(super) struct Opened {
     pub disk: Parts,
     pub identity: v1::StoreIdentity,
-    /// Answered when the files are free again.
+    /// Resolves when the files are closed.
     pub released: oneshot::Receiver<()>,
 }
 
 impl Parts {
-    /// Opens the disk of the store in `dir`, or makes a new one, for the server `raft_id`.
+    /// Opens the disk of the store in `dir`, or creates one for the server `raft_id`.
     ///
     /// # Errors
-    /// `InvalidData` for damage, with a [`Fault`] where it is known which.
+    /// `InvalidData` for corruption, with a [`Fault`] if the cause is known.
     pub fn open(dir: &Path, raft_id: u64, segment_bytes: u64, is_old: bool) -> io::Result<Opened> {
         let (log, names) = (dir.join("log"), dir.join("names"));
         let wal = match Wal::exists(&log)? {
@@ -79,10 +79,10 @@ fn new_identity(raft_id: u64) -> Bytes {
     seal(Kind::Identity, Name::Identity.as_str().as_bytes(), &identity).into()
 }
 
-/// That what sled holds is whole.
+/// Checks that the records in sled are intact.
 fn check_names(names: &MetadataStore, is_old: bool) -> io::Result<()> {
     let check = |name: Name, what: Option<Result<(), Fault>>| match what {
-        // A version that knows more has to say so, in `recover.rs`.
+        // `recover.rs` reports records from a newer version.
         None | Some(Ok(()) | Err(Fault::Newer(_))) => Ok(()),
         Some(Err(fault)) => Err(io::Error::from(fault.within(&format!("the record `{}`", name.as_str())))),
     };
@@ -123,7 +123,7 @@ fn made_anew(
     let (names, released) = MetadataStore::open(place)?;
     let sealed = seal(Kind::SnapshotPointers, Name::Snapshots.as_str().as_bytes(), &pointers);
     names.put(Name::Snapshots, &sealed)?;
-    // Last: without it all this is done again.
+    // Written last: if the identity is missing, the rebuild runs again.
     names.put(Name::Identity, identity)?;
     Ok((names, released))
 }
@@ -133,7 +133,7 @@ fn is_seldom(name: Name) -> bool {
 }
 
 impl Disk for Parts {
-    /// Sled's part first, and durable: the log may then let go of what a snapshot holds.
+    /// Writes the sled records first, durably, so that the log can then drop the entries a snapshot covers.
     fn write(&self, ops: &[Op]) -> io::Result<()> {
         let seldom = |op: &Op| matches!(op, Op::Put { name, .. } if is_seldom(*name));
         if !ops.iter().any(seldom) {

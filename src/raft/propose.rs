@@ -19,15 +19,15 @@ use std::collections::BTreeSet;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-/// The longest command that is taken, encoded. A manifest with a megabyte of environment fits.
+/// Maximum size of an encoded command. A manifest with a megabyte of environment fits.
 pub const COMMAND_BYTES_MAX: usize = 3 << 19;
 
-/// How long a leader waits for a quorum to take a change.
+/// How long a leader waits for a quorum to commit a change.
 const COMMIT_PATIENCE: Duration = Duration::from_secs(5);
 
-/// The calls of this server that have not ended.
+/// This server's calls in flight.
 pub(super) struct Calls {
-    /// Names this life of this server.
+    /// A random id for this run of the server.
     caller: u64,
     numbers: Mutex<Numbers>,
 }
@@ -77,12 +77,12 @@ impl Handle {
     /// See [`ProposeError`].
     ///
     /// # Cancel safety
-    /// Dropped while it waits, the change may or may not be carried out.
+    /// If cancelled, the change may or may not be applied.
     pub async fn propose(&self, by: &str, action: Action) -> Result<Reply, ProposeError> {
         Ok(self.propose_outcome(by, action).await?.into_result()?)
     }
 
-    /// Like [`Handle::propose`], with all that became of it: a rejection is in the outcome.
+    /// Like [`Handle::propose`], but returns the full outcome, which includes any rejection.
     ///
     /// # Errors
     /// See [`ProposeError`]; `Rejected` only if the command needs a higher feature level.
@@ -99,7 +99,7 @@ impl Handle {
             Reply::Forgotten => Err(ProposeError::Unknown),
             _ => Ok(outcome),
         };
-        // Whether some try may have been written: then this one, or none, is what counts.
+        // Whether an attempt may have been written. If so, any later failure is reported as `Unknown`.
         let mut is_unknown = false;
         loop {
             let failed = match batch::carry(self, &command).await {
@@ -117,10 +117,11 @@ impl Handle {
         }
     }
 
-    /// What a leader finds, which another would find by itself: proposed here, or not at all.
+    /// Proposes locally and never forwards. For a leader's own decisions, which the next leader would reach
+    /// independently.
     ///
     /// # Errors
-    /// See [`ProposeError`]. Nothing is tried again.
+    /// See [`ProposeError`]. There are no retries.
     pub async fn propose_as_leader(&self, by: &str, action: Action) -> Result<Reply, ProposeError> {
         let call = self.inner.calls.begin();
         let command = self.encode(&call, Command::new(self.now(), by, action))?;
@@ -153,7 +154,7 @@ impl Handle {
         Ok(())
     }
 
-    /// Here, or else at whoever leads. As many results, in their order.
+    /// Proposes locally or forwards to the leader. Returns one result per command, in order.
     pub(super) async fn propose_all(&self, commands: Vec<Encoded>) -> Vec<ProposalResult> {
         if self.other_leader().is_none() {
             let here = self.propose_all_here(commands.clone()).await;
@@ -182,7 +183,7 @@ impl Handle {
         }
     }
 
-    /// Resolves when this server knows of another leader than `old`: that one answers no more.
+    /// Resolves when this server learns of a leader other than `old`, which will then no longer respond.
     async fn another_leads(&self, old: &Leader) {
         let mut leader = self.inner.leader.clone();
         if leader.wait_for(|now| now.is_some_and(|now| now != *old)).await.is_err() {
@@ -190,7 +191,7 @@ impl Handle {
         }
     }
 
-    /// At this server, if it leads: one message to Raft, one append.
+    /// Proposes locally if this server leads, with one message to Raft and one append.
     async fn propose_all_here(&self, commands: Vec<Encoded>) -> Vec<ProposalResult> {
         let many = commands.len();
         if let Err(missing) = self.check_quorum() {
@@ -211,13 +212,13 @@ impl Handle {
             Ok(Err(fatal)) => results = vec![Err(propose_error(RaftError::Fatal(fatal))); many],
             Err(_) => {}
         }
-        // What did not come lies in this server's log: it may be committed yet.
+        // Commands without a result are in this server's log and may still be committed.
         results.resize(many, Err(ProposeError::Unknown));
         results.iter().for_each(|result| count(result, began));
         results
     }
 
-    /// Changes that another server was asked for: the leader stamps its time.
+    /// Proposes commands forwarded by another server, stamped with the leader's time.
     pub(super) async fn propose_for_another(&self, commands: Vec<Bytes>) -> v1::ProposeReplies {
         let at = self.now();
         let stamped: Vec<Result<Encoded, ProposeError>> = commands
@@ -228,7 +229,7 @@ impl Handle {
             })
             .collect();
         let good = stamped.iter().flatten().cloned().collect();
-        // With what this server's own callers want: one append for all.
+        // Batch them with local commands, so that one append covers all.
         let mut proposed = match self.other_leader() {
             None => batch::carry_all(self, good).await,
             Some(leader) => vec![Err(ProposeError::NoLeader { leader: Some(leader.raft_id) }); good.len()],
@@ -244,7 +245,7 @@ impl Handle {
 fn count(result: &ProposalResult, began: Instant) {
     match result {
         Ok(_) => figures::PROPOSALS.took(began.elapsed()),
-        // Another's to take: it counts there.
+        // The leader that takes the command counts it.
         Err(ProposeError::NoLeader { .. }) => {}
         Err(_) => figures::PROPOSALS_FAILED.add(1),
     }

@@ -12,8 +12,8 @@ use openraft::error::{LinearizableReadError, RaftError};
 use std::sync::Mutex;
 use tokio::sync::oneshot;
 
-/// Rounds under way at a time: with a second one, a read that comes just after the first has begun
-/// need not wait for its end.
+/// Maximum concurrent rounds. With two, a read that arrives just after a round starts need not wait for it to
+/// end.
 const ROUNDS_AT_A_TIME: u32 = 2;
 
 type ReadResult = Result<(), ReadError>;
@@ -30,7 +30,7 @@ struct Waiting {
 }
 
 impl Rounds {
-    /// Whether the caller is to run rounds, until none is needed.
+    /// Queues `reader`. Returns whether the caller must run rounds until no reader is waiting.
     fn join(&self, reader: oneshot::Sender<ReadResult>) -> bool {
         let mut waiting = self.waiting.lock().expect("no panic while it is locked");
         waiting.readers.push(reader);
@@ -39,7 +39,7 @@ impl Rounds {
         begins
     }
 
-    /// Those for whom a round is to begin now; `None` once nobody waits.
+    /// Takes the readers for the next round; `None` if none is waiting.
     fn next(&self) -> Option<Vec<oneshot::Sender<ReadResult>>> {
         let mut waiting = self.waiting.lock().expect("no panic while it is locked");
         if waiting.readers.is_empty() {
@@ -54,24 +54,24 @@ impl Handle {
     /// A view that holds everything acknowledged anywhere before this call.
     ///
     /// # Errors
-    /// Nobody leads, or a quorum does not confirm who does.
+    /// There is no leader, or no quorum confirms the leader.
     pub async fn read(&self) -> Result<View, ReadError> {
         let (reader, answer) = oneshot::channel();
         if self.inner.rounds.join(reader) {
-            // Of its own: whoever asked may go away, the others still wait.
+            // A separate task, so that cancelling this caller does not affect the others.
             tokio::spawn(run_rounds(self.clone()));
         }
         answer.await.unwrap_or(Err(ReadError::ShuttingDown))?;
         Ok(self.view())
     }
 
-    /// When it is done, this server has applied all that was acknowledged before it began.
+    /// Waits until this server has applied everything acknowledged before the round began.
     async fn read_round(&self) -> ReadResult {
         let give_up = self.give_up();
         loop {
             let leader = match self.read_here().await {
                 Err(ReadError::NoLeader { leader }) => leader,
-                // Not answered in time is not yet gone: who is gone has a name.
+                // The confirmation timed out, but no server is known to be unreachable: retry.
                 Err(ReadError::NoQuorum { missing }) if missing.is_empty() => {
                     let again = self.wait_for_news(give_up).await;
                     again.map_err(|()| ReadError::NoQuorum { missing })?;
@@ -95,7 +95,7 @@ impl Handle {
         }
     }
 
-    /// A quorum confirms that this server leads, and everything acknowledged before is applied.
+    /// Confirms leadership with a quorum and waits until everything acknowledged before is applied.
     async fn read_here(&self) -> ReadResult {
         self.check_quorum().map_err(|missing| ReadError::NoQuorum { missing })?;
         self.engine().ensure_linearizable(ReadPolicy::ReadIndex).await.map(drop).map_err(read_error)
@@ -119,7 +119,7 @@ async fn run_rounds(store: Handle) {
             store.answered();
         }
         for reader in readers {
-            // Whoever asked may have gone.
+            // The caller may have cancelled.
             let _ = reader.send(answer.clone());
         }
     }

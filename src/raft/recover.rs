@@ -1,13 +1,12 @@
 //! Validates an existing store at startup, before any of it is used. The checks detect:
 //!
-//! - a record that is not what was written (its checksum), or lies in another place;
-//! - a hole in the log, a log that does not reach from the snapshot, ids out of order;
-//! - a log whose end is gone, or a vote that went back: by the mark (`watermark.rs`), which knows
-//!   of every sync before the last crash except after a power cut, where it may be some
-//!   seconds older, and by the committed record;
-//! - a store that vanished while its mark stayed, or the other way round.
+//! - a corrupt or misplaced record, by its checksum;
+//! - a gap in the log or between the snapshot and the log, and ids out of order;
+//! - a truncated log or a vote that regressed, by the committed record and the watermark (`watermark.rs`).
+//!   The watermark covers every sync before a crash, but may be some seconds behind after a power cut;
+//! - a watermark without its store, or a store without its watermark.
 //!
-//! What it can't find: an end that was lost together with what the mark said of it.
+//! They cannot detect a log tail that was lost together with its watermark update.
 
 use super::disk::{Disk, Name};
 use super::envelope::{Fault, Kind, open};
@@ -20,18 +19,18 @@ use openraft::EntryPayload;
 use prost::Message;
 use std::path::Path;
 
-/// One read while the log is checked.
+/// Read size for scanning the log.
 const SCAN_BYTES: usize = 4 << 20;
 
-/// What a store holds.
+/// The validated contents of a store.
 #[derive(Debug, Default)]
 pub(super) struct Recovered {
     pub index: Index,
-    /// The state at the newest sound snapshot.
+    /// The state at the newest intact snapshot.
     pub applied: Applied,
     /// Newest first.
     pub snapshots: Vec<(SnapshotMeta, SnapshotFile)>,
-    /// Entries that a purge did not get round to delete.
+    /// Whether an interrupted purge left entries behind.
     pub leftover: bool,
 }
 
@@ -68,11 +67,11 @@ pub(super) fn recover(disk: &dyn Disk, snapshots: &Path, known: &Known) -> Resul
 struct Scan {
     last: Option<LogId>,
     leftover: bool,
-    /// The entry that the mark names is the one that it names, or is purged.
+    /// Whether the watermark's entry is in the log with the same id, or was purged.
     matches_mark: bool,
 }
 
-/// Every entry, in order, whole, and one that this version can apply.
+/// Checks that every entry is in order, intact and decodable by this version.
 fn scan(disk: &dyn Disk, purged: Option<LogId>, marked: Option<LogId>) -> Result<Scan, Fault> {
     let mut scan = Scan { last: None, leftover: false, matches_mark: marked.is_none() || marked <= purged };
     let mut previous = purged;
@@ -108,7 +107,7 @@ fn scan(disk: &dyn Disk, purged: Option<LogId>, marked: Option<LogId>) -> Result
     }
 }
 
-/// Nothing that was acknowledged is missing at the end.
+/// Checks that no acknowledged entry is missing from the end of the log.
 fn check_end(index: &Index, known: &Known, snapshot: Option<LogId>, matches_mark: bool) -> Result<(), Fault> {
     let reach = index.last.max(snapshot);
     let end = reach.map_or("is empty".to_owned(), |id| format!("ends at entry {}", id.index));
@@ -150,7 +149,7 @@ fn rank(vote: &Vote) -> (u64, u64, bool) {
 
 type RetainedSnapshots = Vec<(SnapshotMeta, SnapshotFile)>;
 
-/// The state at the newest sound snapshot from which the log goes on.
+/// The state at the newest intact snapshot that the log continues from.
 fn newest_snapshot(
     disk: &dyn Disk,
     dir: &Path,
@@ -178,7 +177,7 @@ fn newest_snapshot(
         let mut kept = vec![(applied.meta(), file)];
         for older in &pointers[position + 1..] {
             let file = SnapshotFile::from_pointer(dir, older)?;
-            // Only its place in the list matters here; it is checked when it is needed.
+            // Only its position in the list matters here; the file is validated when it is used.
             let meta = SnapshotMeta { last_log_id: optional_log_id(older.last)?, ..SnapshotMeta::default() };
             kept.push((meta, file));
         }

@@ -63,7 +63,7 @@ impl Raft for Service {
         request: Request<Streaming<v1::AppendRequest>>,
     ) -> Result<Response<Replies>, Status> {
         let (broken, raft_id) = (self.store.broken(), self.store.raft_id());
-        // A request that makes no sense ends the stream, as if the connection had broken.
+        // An invalid request ends the stream, as if the connection had broken.
         let requests = request.into_inner().scan((), move |(), message| {
             if message.is_err() {
                 broken.notify_one();
@@ -125,7 +125,7 @@ impl Raft for Service {
             None => "empty-received.snapshot".to_owned(),
         };
         let path = self.store.snapshot_dir().join(&name);
-        // Two leaders may send at once, for a moment.
+        // The name is unique because two leaders may briefly send at the same time.
         let temporary = self.store.snapshot_dir().join(format!("{name}.{}.new", crate::clock::random_u128()));
         let received = receive(&mut chunks, first.data, &temporary, head.size_bytes, hash, &path).await;
         if received.is_err() {
@@ -176,7 +176,7 @@ fn reply(result: v1::append_reply::Result) -> v1::AppendReply {
     v1::AppendReply { result: Some(result) }
 }
 
-/// Writes what comes to `temporary`, and moves it to `path` once it is whole and what was announced.
+/// Writes the chunks to `temporary`, and renames it to `path` if the size and hash match those announced.
 async fn receive(
     chunks: &mut Streaming<v1::SnapshotChunk>,
     first: bytes::Bytes,

@@ -4,9 +4,9 @@
 //! header (log id, membership, counters) · record · record · … · end (how many)
 //! ```
 //!
-//! A file is written beside its place, synced, renamed, and its folder synced; then the pointer
-//! to it (name, length, BLAKE3 of the whole) goes into the store. What reads it holds one
-//! record at a time.
+//! A snapshot is written to a temporary file, synced and renamed, and its directory is synced. Then a pointer
+//! to it (name, length, BLAKE3 of the file) is written to the store. The reader holds one record in memory at
+//! a time.
 
 use super::envelope::{Fault, HEADER_BYTES, Kind, open, payload_length, seal};
 use super::hub::View;
@@ -26,9 +26,9 @@ use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// One record: larger than any command, so that none that was taken can't be kept.
+/// Maximum record size. Larger than any command, so that every accepted command can be stored.
 const RECORD_BYTES_MAX: usize = 16 << 20;
-/// Outcomes of calls in one record: a refusal may quote much of what it refuses.
+/// Call outcomes per record. Limited because a rejection may quote much of its command.
 const ENDED_IN_A_RECORD: usize = 64;
 
 /// The state after the entry `last`, as the state machine holds it and a snapshot keeps it.
@@ -86,7 +86,7 @@ pub(super) fn write(dir: &Path, applied: &Applied) -> io::Result<SnapshotFile> {
         Ok(written)
     });
     if written.is_err() {
-        // On a full disk this is what fills it.
+        // On a full disk, the partial file is using the remaining space.
         let _ = std::fs::remove_file(&temporary);
     }
     let (size_bytes, hash) = written?;
@@ -105,24 +105,24 @@ fn write_beside(temporary: &Path, applied: &Applied) -> io::Result<(u64, [u8; 32
     Ok((size_bytes, *hasher.finalize().as_bytes()))
 }
 
-/// The state alone, as a backup holds it: of no log, and with no members.
+/// Writes the state for a backup, without a log position or membership.
 ///
 /// # Errors
-/// Of `out`.
+/// Writing to `out` failed.
 pub fn write_view(out: &mut impl Write, view: &View) -> io::Result<()> {
     write_records(out, &Applied { view: view.clone(), ..Applied::default() })
 }
 
-/// What [`write_view`] wrote; reads to the end.
+/// Reads the output of [`write_view`], consuming `from` to its end.
 ///
 /// # Errors
-/// It is not whole, or of a newer version.
+/// The data is corrupt, truncated or from a newer version.
 pub fn read_view(from: impl Read) -> io::Result<View> {
     let mut source = Source { file: BufReader::new(from), hasher: blake3::Hasher::new(), size_bytes: 0 };
     Ok(read_records(&mut source)?.view)
 }
 
-/// Deletes what a crash left half-written in `dir`.
+/// Deletes partial files that a crash left in `dir`.
 pub(super) fn delete_unfinished(dir: &Path) -> io::Result<()> {
     for entry in std::fs::read_dir(dir)? {
         let path = entry?.path();
@@ -164,7 +164,7 @@ fn write_records(out: &mut impl Write, applied: &Applied) -> io::Result<()> {
         count += 1;
         out.write_all(&sealed)
     };
-    // Releases before instances: what an instance takes of its node is in its release.
+    // Releases precede instances, because an instance's resource usage is defined in its release.
     for node in state.nodes.values() {
         put(Record::Node((&**node).into()))?;
     }
@@ -226,7 +226,7 @@ fn write_records(out: &mut impl Write, applied: &Applied) -> io::Result<()> {
             .ended
             .iter()
             .map(|(number, outcome)| v1::EndedCall { number: *number, outcome: Some((&**outcome).into()) });
-        // At least one, and none larger than a record may be.
+        // Write at least one record per caller, split to stay under the record size limit.
         loop {
             let part: Vec<_> = ended.by_ref().take(ENDED_IN_A_RECORD).collect();
             let is_last = part.len() < ENDED_IN_A_RECORD;
@@ -250,7 +250,7 @@ fn write_records(out: &mut impl Write, applied: &Applied) -> io::Result<()> {
     out.write_all(&seal(Kind::SnapshotEnd, &count.to_be_bytes(), &v1::SnapshotEnd { records: count }))
 }
 
-/// What a snapshot file holds, if it is exactly what `file` says.
+/// Reads a snapshot and verifies its size and hash against `file`.
 pub(super) fn read(file: &SnapshotFile) -> Result<Applied, Fault> {
     let name = file.path.file_name().unwrap_or_default().to_string_lossy();
     let read = || -> Result<Applied, Fault> {
@@ -415,7 +415,7 @@ fn restore(
     Ok(())
 }
 
-/// Hashes and counts what passes through.
+/// A writer that hashes and counts the bytes written.
 struct Hashing {
     file: BufWriter<File>,
     hasher: blake3::Hasher,
@@ -466,13 +466,13 @@ impl<R: Read> Source<R> {
     }
 }
 
-/// Pointers to every whole snapshot in `dir`, newest first, by reading each.
+/// Reads every snapshot in `dir` and returns pointers to the intact ones, newest first.
 ///
 /// # Errors
-/// The disk's, and `InvalidData` for one of a newer version, which is not ours to leave out.
+/// I/O errors, and `InvalidData` for a snapshot from a newer version, which must not be skipped.
 pub(super) fn sound_ones(dir: &Path) -> io::Result<Vec<v1::SnapshotPointer>> {
     let mut found = Vec::new();
-    // Whoever wrote the newest may have been killed before its name was durable.
+    // The process that wrote the newest snapshot may have been killed before it synced the directory.
     File::open(dir)?.sync_all()?;
     for entry in std::fs::read_dir(dir)? {
         let path = entry?.path();
@@ -493,7 +493,7 @@ pub(super) fn sound_ones(dir: &Path) -> io::Result<Vec<v1::SnapshotPointer>> {
     Ok(found.into_iter().map(|(_, pointer)| pointer).collect())
 }
 
-/// Deletes every file in `dir` that `keep` doesn't name: what is older, and what a crash left half-written.
+/// Deletes every file in `dir` that is not in `keep`: older snapshots and partial files left by a crash.
 pub(super) fn delete_others(dir: &Path, keep: &[String]) -> io::Result<()> {
     for entry in std::fs::read_dir(dir)? {
         let entry = entry?;

@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 openraft::declare_raft_types!(
-    /// Ids are RaftIds: one incarnation of a server's store, never used again.
+    /// Node ids are RaftIds. Each identifies one incarnation of a server's store and is never reused.
     pub TypeConfig:
         D = Encoded,
         R = Response,
@@ -30,14 +30,14 @@ pub(super) type Membership = openraft::Membership<u64, Member>;
 pub(super) type StoredMembership = alias::StoredMembershipOf<TypeConfig>;
 pub(super) type SnapshotMeta = alias::SnapshotMetaOf<TypeConfig>;
 
-/// A command as the log holds it: an encoded `nodectl.v1.Command`. It is encoded once, when it
-/// is proposed, and every server applies what it decodes from these bytes: what is applied
-/// before a restart and after it can't differ.
+/// A command as stored in the log: an encoded `nodectl.v1.Command`. It is encoded once, when proposed, and
+/// every server applies the command decoded from these bytes, so a replay after a restart gives the same
+/// result.
 #[derive(Clone)]
 pub struct Encoded {
     bytes: Bytes,
-    /// The record of the entry that it is in, once there is one: what goes to the disk goes to
-    /// the peers too, and is sealed once.
+    /// The sealed record of the command's log entry, once there is one. Cached because the same record is
+    /// written to disk and sent to peers.
     sealed: Option<(LogId, Bytes)>,
 }
 
@@ -67,7 +67,7 @@ impl Encoded {
     }
 
     /// # Errors
-    /// Bytes that are no command, or a command of a newer version.
+    /// The bytes are not a valid command, or the command is from a newer version.
     pub(super) fn decode(&self) -> Result<Command, Fault> {
         let wire = v1::Command::decode(self.bytes.clone())
             .map_err(|e| Fault::Newer(format!("holds a command of an unknown layout ({e})")))?;
@@ -93,14 +93,14 @@ impl fmt::Display for Encoded {
     }
 }
 
-/// What became of an entry; `None` for entries that are Raft's own.
+/// The outcome of an entry; `None` for Raft's internal entries.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Response(pub(super) Option<Outcome>);
 
-/// What the membership says of a server.
+/// A server's entry in the Raft membership.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Member {
-    /// Where its peers reach it; empty while it is alone.
+    /// The address at which peers reach the server; empty while it is the only one.
     pub address: String,
     /// The machine's id, 32 hex digits; empty when not known yet.
     pub node_id: String,
@@ -177,7 +177,7 @@ pub(super) fn stored_membership_from_wire(stored: v1::StoredMembership) -> Resul
     Ok(StoredMembership::new(optional_log_id(stored.log_id)?, membership))
 }
 
-/// The entry as a record for its place in the log; it is kept with the entry's command.
+/// Like [`seal_entry`], and caches the record in the entry's command.
 pub(super) fn seal_in_place(entry: &mut Entry) -> Bytes {
     let record = seal_entry(entry);
     if let EntryPayload::Normal(command) = &mut entry.payload {
@@ -186,7 +186,7 @@ pub(super) fn seal_in_place(entry: &mut Entry) -> Bytes {
     record
 }
 
-/// The entry as a record for its place in the log.
+/// Encodes the entry as a sealed record bound to its log index.
 pub(super) fn seal_entry(entry: &Entry) -> Bytes {
     use v1::stored_entry::Payload;
     if let EntryPayload::Normal(Encoded { sealed: Some((id, record)), .. }) = &entry.payload
@@ -203,7 +203,7 @@ pub(super) fn seal_entry(entry: &Entry) -> Bytes {
     seal(Kind::Entry, &entry.log_id.index.to_be_bytes(), &message).into()
 }
 
-/// The entry that the record at `index` holds.
+/// Decodes the entry in the record stored at `index`.
 pub(super) fn open_entry(index: u64, record: &Bytes) -> Result<Entry, Fault> {
     use v1::stored_entry::Payload;
     let read = || -> Result<Entry, Fault> {
@@ -226,7 +226,7 @@ pub(super) fn open_entry(index: u64, record: &Bytes) -> Result<Entry, Fault> {
     read().map_err(|fault| fault.within(&format!("log entry {index}")))
 }
 
-/// A request of entries as its peer gets it: the entries as the log holds them.
+/// Converts an append request to its wire form. Entries are sent as their sealed log records.
 pub(super) fn append_to_wire(
     to: u64,
     request: &openraft::raft::AppendEntriesRequest<TypeConfig>,
@@ -242,7 +242,7 @@ pub(super) fn append_to_wire(
 }
 
 /// # Errors
-/// Something in it was not what was sent, or a newer version sent it.
+/// The request is corrupt or comes from a newer version.
 pub(super) fn append_from_wire(
     message: v1::AppendRequest,
 ) -> Result<openraft::raft::AppendEntriesRequest<TypeConfig>, Fault> {
