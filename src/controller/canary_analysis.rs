@@ -2,8 +2,8 @@
 //! against the configured thresholds. Pure. [`Counts`] supplies the data and the scheduler acts on
 //! the verdict.
 //!
-//! Each condition is one question: is the part of bad answers below so much? Of `errors < 1%` the errors
-//! are bad, and 1 % is allowed; of `p95 < 500ms` what took longer, and 5 % is.
+//! Every condition is a limit on the fraction of bad responses. For `errors < 1%`, errors are bad and 1 % is
+//! allowed. For `p95 < 500ms`, slower responses are bad and 5 % is allowed.
 
 use crate::model::ClusterState;
 use crate::model::app::canary::{Canary, Condition, Judgement};
@@ -14,14 +14,14 @@ use crate::model::time::Timestamp;
 use std::fmt;
 use std::time::Duration;
 
-/// What the proxies of all nodes have counted, as far as the leader was told.
+/// The proxy counters of all nodes, as reported to the leader.
 pub trait Counts: Send + Sync {
-    /// Of one release of an app, since then or since this server leads, whatever is later. Two releases
-    /// that are asked about together are told of the same time.
+    /// The counters of one release since `since` or since this server became leader, whichever is later. Two
+    /// releases queried together cover the same period.
     fn window(&self, app: &AppKey, release: ReleaseNumber, since: Timestamp) -> Counted;
 }
 
-/// No figures: nothing is condemned or acquitted, and a canary waits for a person.
+/// A source without metrics: no canary passes or fails, so each waits for an operator.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Uncounted;
 
@@ -31,11 +31,11 @@ impl Counts for Uncounted {
     }
 }
 
-/// The verdict on `new`, once there is one. It is condemned as soon as the evidence is there, and
-/// acquitted when it was `looked` at for as long as was asked; neither with fewer answers than asked for.
+/// Returns the verdict on `new`, if there is one yet. It fails as soon as the evidence is significant, and
+/// passes once `looked` reaches the analysis window. Both need at least `min_requests` requests.
 pub fn judge(canary: &Canary, old: &Counted, new: &Counted, looked: Duration) -> Option<Judgement> {
     let wanted = canary.min_requests.max(1);
-    // Who only waits may condemn it, and never acquits it.
+    // Requests that are still waiting can fail a canary, but never pass it.
     let has_answered = new.requests >= wanted;
     let (old, new) = (&old.without_patience(), &new.without_patience());
     if new.requests < wanted {
@@ -44,7 +44,7 @@ pub fn judge(canary: &Canary, old: &Counted, new: &Counted, looked: Duration) ->
     let is_over = looked >= canary.window;
     let is_broken = |condition: &&Condition| {
         let (old, new, allowed) = (Part::of(condition, old), Part::of(condition, new), allowed(condition));
-        // What is down for both is not the new one's fault.
+        // A failure that affects both releases is not the canary's fault.
         let is_worse = new.surely() > old.rate();
         let is_bad = new.rate() >= allowed && (is_worse || old.rate() < allowed);
         if is_over { is_bad } else { is_worse && new.surely() > allowed }
@@ -59,8 +59,8 @@ pub fn judge(canary: &Canary, old: &Counted, new: &Counted, looked: Duration) ->
     Some(Judgement { passed: broken.is_empty(), reason, old: *old, new: *new })
 }
 
-/// What the judge says of the app's release on trial now, as a change to be proposed. One that is
-/// acquitted and waits for a person is still looked at: it may yet be condemned.
+/// Analyses the app's canary and returns a new verdict as a change to propose. A canary that passed and
+/// awaits manual promotion is still analysed, and can still fail.
 pub fn look(state: &ClusterState, key: &AppKey, counts: &dyn Counts, now: Timestamp) -> Option<Change> {
     let app = state.app(key)?;
     let deployment = state.deployments.get(&(key.clone(), app.deployment?))?;
@@ -76,7 +76,7 @@ pub fn look(state: &ClusterState, key: &AppKey, counts: &dyn Counts, now: Timest
     is_news.then_some(Change { expects, kind })
 }
 
-/// How much of all may be bad.
+/// The allowed fraction of bad responses.
 fn allowed(condition: &Condition) -> f64 {
     match condition {
         Condition::Errors { below_ppm } => f64::from(*below_ppm) / 1e6,
@@ -84,15 +84,14 @@ fn allowed(condition: &Condition) -> f64 {
     }
 }
 
-/// Bad answers, of how many. Not whole where a bound lies within a bucket.
+/// Bad and total response counts. Fractional when a threshold falls inside a histogram bucket.
 struct Part {
     bad: f64,
     all: f64,
 }
 
-/// Standard errors between what was seen and what is taken for sure. It is looked at again each second,
-/// so that chance has a hundred tries: with three, a good release is condemned by it less than once in some
-/// hundred trials.
+/// The confidence margin, in standard errors. The test repeats every second, about a hundred times per
+/// canary. With three, chance fails a good release less than once in several hundred analyses.
 const SURE: f64 = 3.0;
 
 impl Part {
@@ -109,7 +108,7 @@ impl Part {
         if self.all > 0.0 { self.bad / self.all } else { 0.0 }
     }
 
-    /// The lower end of the Wilson interval: right for few answers too, where the plain one is not.
+    /// The lower bound of the Wilson interval. Unlike the normal approximation, it holds for small samples.
     fn surely(&self) -> f64 {
         if self.all <= 0.0 {
             return 0.0;
@@ -121,7 +120,7 @@ impl Part {
     }
 }
 
-/// The buckets with their bounds, in microseconds; the last has no upper one.
+/// The latency buckets as (lower bound, upper bound, count), in microseconds. The last has no upper bound.
 fn buckets(counted: &Counted) -> impl Iterator<Item = (f64, Option<f64>, f64)> {
     let lower = std::iter::once(0).chain(LATENCY_BOUNDS_US);
     let upper = LATENCY_BOUNDS_US.into_iter().map(Some).chain([None]);
@@ -129,20 +128,20 @@ fn buckets(counted: &Counted) -> impl Iterator<Item = (f64, Option<f64>, f64)> {
     bounds.zip(counted.latency).map(|((from, to), count)| (from as f64, to.map(|to| to as f64), count as f64))
 }
 
-/// Answers that took longer. Within a bucket they are taken to be spread evenly.
+/// The number of responses slower than `than`, assuming a uniform distribution within each bucket.
 fn slower(counted: &Counted, than: Duration) -> f64 {
     let than = than.as_micros() as f64;
     let part = |from: f64, to: Option<f64>| match to {
         _ if than <= from => 1.0,
         Some(to) if than >= to => 0.0,
         Some(to) => (to - than) / (to - from),
-        // Of what took more than the highest bound nothing better is known.
+        // The last bucket is unbounded, so all of it counts as slower.
         None => 1.0,
     };
     buckets(counted).map(|(from, to, count)| count * part(from, to)).sum()
 }
 
-/// About how long that part of the answers took at most, in milliseconds; `None` without answers.
+/// The estimated latency percentile in milliseconds, or `None` without responses.
 fn quantile(counted: &Counted, percentile: u32) -> Option<f64> {
     let all: u64 = counted.latency.iter().sum();
     let wanted = all as f64 * f64::from(percentile) / 100.0;
@@ -157,7 +156,7 @@ fn quantile(counted: &Counted, percentile: u32) -> Option<f64> {
     None
 }
 
-/// `errors 4.1% (before: 0.2%), to be below 1%`.
+/// Formats a condition's result: `errors 4.1% (before: 0.2%), must be below 1%`.
 fn tell(condition: &Condition, old: &Counted, new: &Counted) -> String {
     let percent = |counted: &Counted| match counted.requests {
         0 => "none seen".to_owned(),
@@ -179,7 +178,7 @@ fn tell(condition: &Condition, old: &Counted, new: &Counted) -> String {
     }
 }
 
-/// A part of one, as people write it: `0.25%`, `12.5%`, `1%`.
+/// Displays a fraction as a percentage: `0.25%`, `12.5%`, `1%`.
 struct Percent(f64);
 
 impl fmt::Display for Percent {
@@ -194,7 +193,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    /// So many answers, of which so many failed, and the slow ones took 400 to 500 ms; the others 5 to 10.
+    /// Counters in which `slow` responses took 250 to 500 ms and the others 5 to 10 ms.
     fn counted(requests: u64, errors: u64, slow: u64) -> Counted {
         let mut counted = Counted { requests, errors, ..Counted::default() };
         (counted.latency[4], counted.latency[9]) = (requests - slow, slow);
@@ -240,7 +239,7 @@ mod tests {
         let said = judge(&Canary::default(), &good, &mute, Duration::from_secs(9)).expect("it is sure");
         assert!(!said.passed);
         assert_eq!(said.reason, "errors 100% (before: 0.1%), must be below 1%; 58 requests in 9 s");
-        // Where all answers come late, it is the app's way.
+        // If both releases respond late, that is normal for the app.
         let slow = |requests| Counted { waiting: requests / 2, ..counted(requests, 0, 0) };
         assert_eq!(says(slow(10_000), slow(500), 9), None);
         let patient = vec![Condition::Latency { percentile: 95, below: Duration::from_secs(20) }];
@@ -271,7 +270,7 @@ mod tests {
     }
 
     proptest! {
-        /// What does no worse than the one before is never condemned.
+        /// A canary that performs no worse than the previous release never fails.
         #[test]
         fn an_equal_is_acquitted(requests in 50u64..100_000, bad in 0.0..1.0f64, seconds in 0u64..500) {
             let errors = (requests as f64 * bad) as u64;
@@ -279,7 +278,7 @@ mod tests {
             prop_assert_ne!(says(both, both, seconds), Some(false));
         }
 
-        /// More errors never turn a condemnation into something else.
+        /// More errors never turn a failing verdict into another result.
         #[test]
         fn worse_is_not_better(
             old in 0u64..1000,

@@ -10,42 +10,42 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-/// A sum is noted at most so often, which is how exactly a window begins.
+/// The minimum interval between samples, and so the precision of a window's start.
 const NOTE_EVERY: Duration = Duration::from_millis(500);
-/// With more notes those that matter least are forgotten: a window begins at most one part in so many
-/// of its length too early.
+/// Above this many samples the history is thinned. A window then starts early by at most 1/`EXACT_TO` of its
+/// length.
 const NOTES: usize = 512;
 const EXACT_TO: u32 = 32;
-/// Nobody has spoken of a release for so long: its trial is over.
+/// A release that no node has reported for this long is no longer a canary, and is dropped.
 const FORGOTTEN_AFTER: Duration = Duration::from_secs(300);
 
-/// Heartbeats come each second.
+/// Heartbeats arrive every second.
 const SILENT_AFTER: Duration = Duration::from_secs(10);
 
-/// Shared by who hears the nodes and who judges.
+/// Request counters shared between the heartbeat receiver and canary analysis.
 #[derive(Clone, Debug, Default)]
 pub struct Ledger(Arc<Mutex<Book>>);
 
 #[derive(Debug, Default)]
 struct Book {
-    /// As each node said it last.
+    /// The latest counters reported by each node.
     said: BTreeMap<NodeId, Sums>,
     pages: BTreeMap<(AppKey, ReleaseNumber), Page>,
 }
 
-/// One release of an app.
+/// The counters of one release of an app.
 #[derive(Debug, Default)]
 struct Page {
     sum: Counted,
-    /// What the sum was, and since when.
+    /// Timestamped samples of `sum`.
     notes: VecDeque<(Timestamp, Counted)>,
     heard: Timestamp,
-    /// Who waits on each node, as it said last.
+    /// The latest number of waiting requests reported by each node.
     waiting: BTreeMap<NodeId, (Timestamp, u64)>,
 }
 
 impl Ledger {
-    /// A node has said what its proxy counted.
+    /// Records the proxy counters that a node reported.
     pub fn record(&self, node: NodeId, sums: &Sums, now: Timestamp) {
         if sums.is_empty() {
             return;
@@ -54,8 +54,8 @@ impl Ledger {
         let Book { said, pages } = &mut *book;
         let before = said.entry(node).or_default();
         for (key, counted) in sums {
-            // What a node has counted before it was first heard of an app is of another time. A release
-            // that it comes to name later began since.
+            // A node's first report for an app covers an unknown period, so it is only a baseline. A release
+            // that appears in a later report started since then, so it counts in full.
             let known = before.keys().any(|(app, _)| *app == key.0);
             let more = match before.get(key) {
                 Some(last) => since(last, counted),
@@ -67,13 +67,13 @@ impl Ledger {
             page.waiting.insert(node, (now, counted.waiting));
             page.note(now);
         }
-        // Those that are not named may be again: a proxy that was too slow to answer named none.
+        // Keep releases missing from this report: a proxy that responds too slowly reports none.
         before.extend(sums.iter().map(|(key, counted)| (key.clone(), *counted)));
         pages.retain(|_, page| now.since(page.heard) < FORGOTTEN_AFTER);
         before.retain(|key, _| pages.contains_key(key));
     }
 
-    /// Forgets everything: this server does not lead.
+    /// Clears all counters. Called when this server is not the leader.
     pub fn clear(&self) {
         *self.0.lock().expect("no panic while it is locked") = Book::default();
     }
@@ -85,7 +85,7 @@ impl Counts for Ledger {
         let Some(page) = book.pages.get(&(app.clone(), release)) else { return Counted::default() };
         let earlier = page.notes.partition_point(|(at, _)| *at <= begin);
         let base = earlier.checked_sub(1).map(|last| page.notes[last].1).unwrap_or_default();
-        // Whoever waited at a node that says nothing any more has lost it.
+        // Requests that were waiting on a node that stopped reporting are no longer waiting.
         let heard = |(at, _): &&(Timestamp, u64)| page.heard.since(*at) < SILENT_AFTER;
         let waiting = page.waiting.values().filter(heard).map(|(_, waiting)| waiting).sum();
         Counted { waiting, ..since(&base, &page.sum) }
@@ -118,7 +118,7 @@ impl Page {
     }
 }
 
-/// What came after `before`. Sums that went down are those of a new proxy process.
+/// The increase since `before`. A counter that decreased means that the proxy restarted.
 fn since(before: &Counted, now: &Counted) -> Counted {
     let pairs = before.latency.iter().zip(&now.latency);
     let fell =
@@ -201,7 +201,7 @@ mod tests {
         assert_eq!(seen(&ledger, OLD, 0), 50 + 31, "it had not answered once");
     }
 
-    /// Alike for both, however long they have been there.
+    /// Waiting requests are a gauge for both releases, however long each has been running.
     #[test]
     fn who_waits_is_who_waits_now() {
         let ledger = Ledger::default();

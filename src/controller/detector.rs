@@ -1,10 +1,10 @@
 //! Adaptive failure detector over node heartbeat times (Hayashibara et al., "The φ accrual failure
 //! detector", 2004). Pure: the caller supplies times and acts on the result.
 //!
-//! A node's φ is how surprising its silence is: 1 means that one silence in ten of this length
-//! was only lateness, 8 one in a hundred million. Intervals are taken as normally distributed,
-//! with a floor under their deviation, since a steady network must not make a detector hasty.
-//! Two bounds hold whatever the history says: no suspicion before `least`, none later than `most`.
+//! A node's φ measures how unlikely its silence is: at 1, one in ten silences of this length is only a late
+//! heartbeat; at 8, one in a hundred million. Intervals are modelled as normally distributed, with a minimum
+//! deviation so that a steady network does not make the detector oversensitive. Regardless of history, a node
+//! is never suspected before `least` and always after `most`.
 
 use crate::model::cluster::Session;
 use crate::model::ids::NodeId;
@@ -14,33 +14,34 @@ use std::time::Duration;
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct Settings {
-    /// How often nodes are to say something: assumed of a node until it has a history.
+    /// The expected heartbeat interval, assumed until a node has a history.
     pub interval: Duration,
-    /// No silence that is shorter is suspected.
+    /// A shorter silence is never suspected.
     pub least: Duration,
-    /// Any silence that is longer is.
+    /// A longer silence is always suspected.
     pub most: Duration,
-    /// How surprising a silence must be.
+    /// The φ threshold for suspicion.
     pub phi: f64,
-    /// Intervals that are remembered of a node.
+    /// The number of intervals kept per node.
     pub window: usize,
 }
 
 impl Settings {
-    /// For heartbeats every `interval`: two missed ones and a slow third are no failure, ten are.
+    /// Defaults for heartbeats every `interval`: two missed and a slow third are tolerated; ten missed are
+    /// not.
     pub fn for_interval(interval: Duration) -> Self {
         Self { interval, least: interval * 3, most: interval * 10, phi: 8.0, window: 100 }
     }
 }
 
-/// What became different.
+/// A change in a node's suspicion state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Transition {
     Suspected { node: NodeId, silent_for: Duration },
     Trusted(NodeId),
 }
 
-/// Heartbeats, and who is suspected for lack of them.
+/// Tracks heartbeats and suspects nodes that miss them.
 #[derive(Clone, Debug)]
 pub struct Detector {
     settings: Settings,
@@ -51,7 +52,7 @@ pub struct Detector {
 struct History {
     last_ms: u64,
     intervals_ms: VecDeque<u64>,
-    /// Of the remembered intervals and of their squares: integers, so that nothing drifts.
+    /// Sums of the stored intervals and of their squares. Integers, to avoid rounding drift.
     sum: u128,
     squares: u128,
     is_suspect: bool,
@@ -63,30 +64,29 @@ impl Detector {
         Self { settings, nodes: BTreeMap::new() }
     }
 
-    /// Watches a node from `at` on: it has one longest silence to say something. What is known of
-    /// it stays.
+    /// Starts watching a node, counting its silence from `at`. An existing history is kept.
     pub fn watch(&mut self, node: NodeId, at: Timestamp) {
         self.nodes.entry(node).or_insert_with(|| History { last_ms: at.unix_ms, ..History::default() });
     }
 
-    /// No longer watched: it was removed.
+    /// Stops watching a removed node.
     pub fn forget(&mut self, node: NodeId) {
         self.nodes.remove(&node);
     }
 
-    /// Who is watched.
+    /// The watched nodes.
     pub fn nodes(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.nodes.keys().copied()
     }
 
-    /// A node said something. Times that go back are taken as the last known: late words of a
-    /// node say nothing new.
+    /// Records a heartbeat. A timestamp older than the latest is treated as the latest, because a delayed
+    /// heartbeat adds no information.
     pub fn heartbeat(&mut self, node: NodeId, at: Timestamp) -> Option<Transition> {
         let (window, most) = (self.settings.window, self.settings.most);
         let known = self.nodes.contains_key(&node);
         let history = self.nodes.entry(node).or_default();
         let interval = at.unix_ms.saturating_sub(history.last_ms);
-        // The silence of an absence says nothing of how late heartbeats are.
+        // An outage is not a sample of heartbeat delay.
         if known && interval > 0 && !history.is_suspect && u128::from(interval) <= most.as_millis() {
             history.remember(interval, window);
         }
@@ -105,7 +105,7 @@ impl Detector {
         }
     }
 
-    /// Who has become suspect by `now`, in the order of their ids.
+    /// Marks and returns the nodes that have become suspect by `now`, ordered by id.
     pub fn suspect(&mut self, now: Timestamp) -> Vec<Transition> {
         let mut found = Vec::new();
         for (node, history) in &mut self.nodes {
@@ -122,23 +122,23 @@ impl Detector {
         self.nodes.get(&node).is_some_and(|history| history.is_suspect)
     }
 
-    /// How long the node has said nothing.
+    /// The time since the node's last heartbeat.
     pub fn silence(&self, node: NodeId, now: Timestamp) -> Option<Duration> {
         self.nodes.get(&node).map(|history| history.silence(now))
     }
 
-    /// How surprising its silence is by `now`; `None`: it is not watched.
+    /// The node's φ at `now`, or `None` if it is not watched.
     pub fn phi(&self, node: NodeId, now: Timestamp) -> Option<f64> {
         self.nodes.get(&node).map(|history| history.phi(history.silence(now), &self.settings))
     }
 
-    /// When the next node becomes suspect if all stay silent: to the millisecond, not earlier.
+    /// The exact millisecond at which the next node becomes suspect if no heartbeats arrive.
     pub fn next_at(&self) -> Option<Timestamp> {
         let trusted = self.nodes.values().filter(|history| !history.is_suspect);
         trusted.map(|history| history.suspect_at(&self.settings)).min()
     }
 
-    /// Begins anew with all nodes trusted as of `now`: a new leader has heard nobody yet.
+    /// Trusts all nodes as of `now`, because a new leader has not received any heartbeats yet.
     pub fn restart(&mut self, now: Timestamp) {
         for history in self.nodes.values_mut() {
             history.last_ms = history.last_ms.max(now.unix_ms);
@@ -168,8 +168,8 @@ impl History {
         silence > settings.least && (silence > settings.most || self.phi(silence, settings) >= settings.phi)
     }
 
-    /// Mean and deviation, in milliseconds. As long as there is little history, what is expected
-    /// of any node counts as much as what was seen.
+    /// Mean and standard deviation in milliseconds. The expected interval acts as a prior, which matters
+    /// while the history is short.
     fn shape(&self, settings: &Settings) -> (f64, f64) {
         const ASSUMED: f64 = 5.0;
         let expected = settings.interval.as_secs_f64() * 1000.0;
@@ -180,7 +180,7 @@ impl History {
         (mean, variance.sqrt().max(expected / 10.0))
     }
 
-    /// −log10 of the chance that a heartbeat comes still later than this.
+    /// −log10 of the probability that a heartbeat arrives later than `silence`.
     fn phi(&self, silence: Duration, settings: &Settings) -> f64 {
         let (mean, deviation) = self.shape(settings);
         let y = (silence.as_secs_f64() * 1000.0 - mean) / deviation;
@@ -195,7 +195,7 @@ impl History {
     }
 
     fn suspect_at(&self, settings: &Settings) -> Timestamp {
-        // Monotone in the silence: halve the span between the bounds.
+        // φ is monotone in the silence, so binary search between the bounds.
         let ms = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
         let (mut low, mut high) =
             (ms(settings.least), ms(settings.most).max(ms(settings.least)).saturating_add(1));
@@ -226,7 +226,7 @@ mod tests {
         Settings::for_interval(Duration::from_secs(1))
     }
 
-    /// A detector that heard the node after each of these.
+    /// A detector that received heartbeats at these intervals, and the time of the last one.
     fn after(intervals: &[u64]) -> (Detector, u64) {
         let mut detector = Detector::new(settings());
         let mut now = 0;

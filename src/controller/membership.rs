@@ -9,12 +9,12 @@ use std::time::Duration;
 
 /// More voters make a cluster slower, not safer.
 pub const VOTERS_MAX: usize = 5;
-/// A server that is down for so long gives its vote to another: longer than a reboot.
+/// A voter that is down this long is replaced. Longer than a reboot.
 pub const REPLACED_AFTER: Duration = Duration::from_secs(60);
-/// A learner that is so near the end of the log does not hold anybody up as a voter.
+/// A learner within this many entries of the end of the log can vote without delaying commits.
 const NEAR: u64 = 200;
 
-/// A server as the state has it.
+/// A server as recorded in the cluster state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Server {
     pub raft_id: u64,
@@ -23,32 +23,32 @@ pub struct Server {
     pub down_for: Option<Duration>,
 }
 
-/// The membership as Raft has it, on the leader.
+/// The leader's view of the Raft membership.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Members {
     pub leader: u64,
     pub voters: BTreeSet<u64>,
     pub learners: BTreeSet<u64>,
-    /// The newest change is committed.
+    /// The latest membership change is committed.
     pub settled: bool,
     pub last_log: u64,
     pub matched: BTreeMap<u64, u64>,
 }
 
-/// What to do next.
+/// A single membership change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
     AddLearner(u64),
     SetVoters(BTreeSet<u64>),
     RemoveLearner(u64),
-    /// The leader is to go: another leads first.
+    /// Transfer leadership before the current leader is demoted.
     HandOver {
         to: u64,
     },
 }
 
-/// How many of so many servers vote: an odd number, but for two, of which both hold what was
-/// acknowledged.
+/// The number of voters for a server count. Always odd, except that two servers both vote so that both hold
+/// every acknowledged write.
 pub fn voters_wanted(servers: usize) -> usize {
     match servers {
         0..=2 => servers,
@@ -82,7 +82,7 @@ pub fn next(servers: &[Server], members: &Members) -> Option<Change> {
         voters.insert(*more);
         return Some(Change::SetVoters(voters));
     }
-    // A leader that is gone before others.
+    // A removed leader is demoted before other surplus voters.
     let mut too_many: Vec<u64> = members.voters.difference(&wanted).copied().collect();
     too_many.sort_by_key(|id| known.contains_key(id));
     let leaving = *too_many.first()?;
@@ -100,7 +100,7 @@ fn reaches(members: &Members, id: u64) -> bool {
     id == members.leader || members.matched.get(&id).is_some_and(|matched| matched + NEAR >= members.last_log)
 }
 
-/// Who should vote. A voter stays unless it is gone, lost for long, or one of too many.
+/// The desired voter set. A voter stays unless it is removed, down for too long, or surplus.
 fn wanted(known: &BTreeMap<u64, &Server>, members: &Members) -> BTreeSet<u64> {
     let lost = |server: &Server| server.down_for.is_some_and(|down| down >= REPLACED_AFTER);
     let can_start = |server: &Server| server.down_for.is_none() && reaches(members, server.raft_id);
@@ -111,7 +111,7 @@ fn wanted(known: &BTreeMap<u64, &Server>, members: &Members) -> BTreeSet<u64> {
     let mut open: Vec<&Server> =
         known.values().copied().filter(|server| keeps(server) || can_start(server)).collect();
     while chosen.len() < count && !open.is_empty() {
-        // Alive before lost; the zone with the fewest; who votes already; the leader; the oldest.
+        // Prefer live servers, then the zone with the fewest voters, current voters, the leader, the oldest.
         open.sort_by_key(|server| {
             (
                 lost(server),
@@ -149,7 +149,7 @@ mod tests {
         }
     }
 
-    /// Does what `next` says until it says nothing, and checks each step.
+    /// Applies `next` until it returns `None`, checking each step.
     fn settle(servers: &[Server], mut members: Members) -> Members {
         for _ in 0..50 {
             match next(servers, &members) {
@@ -230,7 +230,7 @@ mod tests {
         assert!(now.learners.is_empty());
     }
 
-    /// Beside a dead one a new voter would make three of four needed, and its own loss the end.
+    /// Adding a voter next to a dead one raises the quorum to three of four, so losing it would lose quorum.
     #[test]
     fn a_voter_that_is_gone_loses_its_vote_before_another_gets_one() {
         let servers: Vec<_> = [1, 3, 4].map(|id| server(id, "a")).into();

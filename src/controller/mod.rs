@@ -8,8 +8,8 @@
 //!  leadership -------+                                   +--> next wake_at
 //! ```
 //!
-//! Start with [`run`]; what it decides is in `step.rs`, which is public for the simulator: it
-//! drives the same steps under virtual time.
+//! Start with [`run`]. Its decisions are in `step.rs`, which is public so that the simulator can drive the
+//! same steps under virtual time.
 
 pub(crate) mod autoscale;
 pub mod canary_analysis;
@@ -34,26 +34,26 @@ use std::time::Duration;
 use step::{Controller, Next};
 use tokio_util::sync::CancellationToken;
 
-/// Whether this node leads, and in which term.
+/// Whether this node is the leader, and the current term.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Leadership {
     pub term: u64,
     pub is_leader: bool,
 }
 
-/// What woke the loop.
+/// The event that woke the loop.
 #[derive(Clone, Debug)]
 pub enum Wake {
-    /// Commands were applied; all that they touched since the last call, merged.
+    /// Commands were applied. Holds everything they touched since the last call.
     Changed(Touched),
-    /// Leadership was gained, lost or passed into another term.
+    /// Leadership was gained or lost, or the term changed.
     Leadership,
 }
 
-/// What became of proposed changes.
+/// The result of a proposal.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Applied {
-    /// How many were refused because what they read had moved.
+    /// The number of changes rejected because the state they depended on had changed.
     pub refused: u32,
 }
 
@@ -62,7 +62,7 @@ pub struct Applied {
 #[error("the store is closed")]
 pub struct Closed;
 
-/// Changes were not known to be made: no leader, no quorum, no time. They may still be.
+/// The proposal was not confirmed (no leader, no quorum, or a timeout). It may still be applied.
 #[derive(Debug, thiserror::Error)]
 #[error("could not propose changes")]
 pub struct ProposeError(#[source] pub Box<dyn std::error::Error + Send + Sync>);
@@ -70,7 +70,7 @@ pub struct ProposeError(#[source] pub Box<dyn std::error::Error + Send + Sync>);
 /// The replicated store, as far as the controller needs it: `raft::Handle` and its
 /// subscription in production, a value in tests.
 pub trait Store: Send {
-    /// The last applied state. Never behind what `changed` has told of.
+    /// The last applied state. Never older than the changes that `changed` has reported.
     fn state(&self) -> ClusterState;
     fn leadership(&self) -> Leadership;
     /// The wall clock, as a value.
@@ -81,12 +81,12 @@ pub trait Store: Send {
     /// The store is closing.
     ///
     /// # Cancel safety
-    /// Must be cancel safe: what was not returned is told by the next call.
+    /// Must be cancel safe: the next call returns any change that a cancelled call did not.
     fn changed(&mut self) -> impl Future<Output = Result<Wake, Closed>> + Send;
     /// Proposes the changes in one command, and waits until it is applied here.
     ///
     /// # Errors
-    /// It is not known to be applied.
+    /// The command was not confirmed as applied.
     fn apply(
         &self,
         term: u64,
@@ -97,8 +97,8 @@ pub trait Store: Send {
 /// How long a proposal may take: several elections. After that the loop replans.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Runs until `shutdown` or until the store closes. Does nothing while another node leads. `counts`: what
-/// releases on trial are judged by.
+/// Runs until `shutdown` or until the store closes. Idle while another node is the leader. `counts` supplies
+/// the request counters for canary analysis.
 pub async fn run(mut store: impl Store, counts: Arc<dyn Counts>, shutdown: CancellationToken) {
     let mut controller = Controller::new(counts);
     let begun = tokio::time::Instant::now();
@@ -140,7 +140,7 @@ pub async fn run(mut store: impl Store, counts: Arc<dyn Counts>, shutdown: Cance
         let woken = tokio::select! {
             biased;
             () = shutdown.cancelled() => return,
-            // First, so that what is touched is known before the next plan.
+            // Polled before the timer, so that the next plan includes all touched apps.
             woken = store.changed() => woken,
             () = sleep(wait) => continue,
         };
@@ -152,7 +152,7 @@ pub async fn run(mut store: impl Store, counts: Arc<dyn Counts>, shutdown: Cance
     }
 }
 
-/// For ever without a duration.
+/// Sleeps forever if `wait` is `None`.
 async fn sleep(wait: Option<Duration>) {
     match wait {
         Some(wait) => tokio::time::sleep(wait).await,
@@ -160,6 +160,6 @@ async fn sleep(wait: Option<Duration>) {
     }
 }
 
-// Paths of version 0.1.
+// Module paths from version 0.1, kept for compatibility.
 #[doc(hidden)]
 pub use canary_analysis as judge;

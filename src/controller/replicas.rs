@@ -10,26 +10,26 @@ use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// More would survive more at once, and cost every load as much again.
+/// More copies would survive more simultaneous failures, but each adds a full transfer to every image load.
 pub const COPIES: usize = 2;
-/// What a node holds that is down for so long is held by another: longer than a reboot.
+/// Images on a node that is down this long are copied to another node. Longer than a reboot.
 pub const REPLACED_AFTER: Duration = Duration::from_secs(60);
 
-/// What to do for one image.
+/// A replication action for one image.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
     /// Have `to` fetch and keep it.
     Copy { image: Digest, from: Vec<NodeId>, to: NodeId },
-    /// Nobody who is up is recorded to hold it: ask who does.
+    /// No live node is recorded as a holder: query the nodes for the image.
     Find { image: Digest },
-    /// Change the record.
+    /// Update the recorded holders.
     Record(HolderChange),
 }
 
-/// Copies that were tried in vain a moment ago.
+/// Copies that failed recently.
 pub type Avoid = BTreeSet<(Digest, NodeId)>;
 
-/// Everything there is to do now, in the order of the images.
+/// All actions that are due now, ordered by image.
 pub fn steps(state: &ClusterState, now: Timestamp, avoid: &Avoid) -> Vec<Step> {
     let needed = state.needed_images();
     let mut plan = Plan::new(state, now, avoid);
@@ -46,8 +46,8 @@ pub fn steps(state: &ClusterState, now: Timestamp, avoid: &Avoid) -> Vec<Step> {
     steps
 }
 
-/// Where a second copy of an image belongs that `first` has just got; `None` if there is no other
-/// node that could take it.
+/// Chooses the node for the second copy of an image that `first` just received. `None` if no other node is
+/// eligible.
 pub fn second(
     state: &ClusterState,
     now: Timestamp,
@@ -63,9 +63,9 @@ struct Plan<'a> {
     state: &'a ClusterState,
     now: Timestamp,
     avoid: &'a Avoid,
-    /// How many images each node holds, with those that are on their way there by this plan.
+    /// The number of images on each node, including the copies in this plan.
     load: BTreeMap<NodeId, usize>,
-    /// Who runs what; only asked for when something is to be done.
+    /// The images that each node runs. Computed lazily, only when an action is needed.
     runs: OnceCell<BTreeSet<(Digest, NodeId)>>,
 }
 
@@ -96,20 +96,20 @@ impl<'a> Plan<'a> {
         self.surplus(image, &holders).map(Step::Record)
     }
 
-    /// Whether a copy there is one to rely on.
+    /// Whether a copy on this node counts toward `COPIES`.
     fn counts(&self, node: &Node) -> bool {
         let is_lost = node.down_since.is_some_and(|since| self.now.since(since) >= REPLACED_AFTER);
         !node.draining && !is_lost
     }
 
-    /// The best node for another copy beside those at `beside`; with `elsewhere` only one in
-    /// another zone than they are.
+    /// The best node for a copy in addition to those on `beside`. With `elsewhere`, it must be in a different
+    /// zone from all of them.
     fn choose(&self, image: &Digest, beside: &[&Node], elsewhere: bool) -> Option<NodeId> {
         let shares_zone = |node: &Node| beside.iter().any(|other| other.zone == node.zone);
         let runs = |node: &Node| self.runs().contains(&(image.clone(), node.id));
         let takes = |node: &&Node| {
             is_up(node)
-                // A worker has what it runs and gets nothing else.
+                // A worker only stores images that it runs.
                 && (node.raft_id.is_some() || runs(node))
                 && !node.draining
                 && !node.witness
@@ -120,10 +120,10 @@ impl<'a> Plan<'a> {
         let best = self.state.nodes.values().map(|node| &**node).filter(takes).min_by_key(|node| {
             (
                 shares_zone(node),
-                // It has it already, for itself.
+                // A node that runs the image already has it.
                 !runs(node),
                 node.cordoned,
-                // Workers fetch from servers alone.
+                // Workers fetch only from servers.
                 node.raft_id.is_none(),
                 self.load.get(&node.id).copied().unwrap_or(0),
                 node.id,
@@ -149,7 +149,7 @@ impl<'a> Plan<'a> {
             })?;
             kept.push(good.swap_remove(best));
         }
-        // One that is down for a moment may be the better one when it is back.
+        // Keep a holder that is briefly down: it may be the better choice when it returns.
         let may_go = |node: &&Node| is_up(node) || !self.counts(node);
         let is_kept = |node: &Node| kept.iter().any(|other| other.id == node.id);
         let go = holders.iter().copied().filter(may_go).filter(|node| !is_kept(node));

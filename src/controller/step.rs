@@ -12,42 +12,42 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// What the loop does next.
+/// The loop's next action.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Next {
     Propose {
         term: u64,
         changes: Vec<Change>,
     },
-    /// Nothing to do before that time, or before something changes.
+    /// Idle until that time or until the state changes.
     WaitUntil(Option<Timestamp>),
 }
 
-/// Doubled with each failed proposal, up to the last: an election takes about a second.
+/// The backoff doubles with each failed proposal, up to `LONGEST_PAUSE`. An election takes about a second.
 const FIRST_PAUSE: Duration = Duration::from_millis(50);
 const LONGEST_PAUSE: Duration = Duration::from_secs(2);
-/// What moved on while something was planned is refused once, or a few times. What is refused this often
-/// in a row is a fault of ours; it must not fill the log as fast as the disk can write.
+/// A concurrent state change causes a few rejections at most. This many in a row indicates a bug, so the
+/// controller backs off instead of filling the log at disk speed.
 const REFUSALS_IN_A_ROW: u32 = 10;
 
-/// What one server's controller remembers between its steps.
+/// The controller's state between steps.
 pub struct Controller {
-    /// What releases on trial are judged by.
+    /// Request counters for canary analysis.
     counts: Arc<dyn Counts>,
-    /// Of the term in which this node leads; `None` while it does not.
+    /// The term and its work queue. `None` while this node is not the leader.
     led: Option<(u64, WorkQueue)>,
-    /// Of that term too.
+    /// Reset with each term.
     waits: Waits,
-    /// Apps with something that waits, and until when of this server's own clock.
+    /// Apps with a delayed change, and the monotonic time at which to replan them.
     held: BTreeMap<AppKey, Duration>,
     /// The apps of the last proposal.
     proposed: BTreeSet<AppKey>,
-    /// How many changes that had.
+    /// The number of changes in the last proposal.
     changes: usize,
     failures: u32,
-    /// Proposals in a row of which all was refused.
+    /// Consecutive proposals in which every change was rejected.
     refusals: u32,
-    /// When to go on after a proposal.
+    /// The delay before the next step after a proposal.
     pause: Option<Duration>,
 }
 
@@ -72,7 +72,7 @@ impl Controller {
         }
     }
 
-    /// Takes up what commands touched. `steady`: as in [`Self::step`].
+    /// Queues the apps that applied commands touched. `steady`: as in [`Self::step`].
     pub fn touch(&mut self, state: &ClusterState, touched: &Touched, steady: Duration) {
         if let Some((_, agenda)) = &mut self.led {
             agenda.touch(state, touched);
@@ -80,8 +80,8 @@ impl Controller {
         }
     }
 
-    /// Plans what is on the agenda. A new term starts with everything on it. `steady` is a clock of
-    /// this server's own that nobody sets, from whatever moment.
+    /// Plans the queued apps. A new term starts with every app queued. `steady` is this server's monotonic
+    /// clock, with an arbitrary origin.
     pub fn step(
         &mut self,
         state: &ClusterState,
@@ -131,7 +131,7 @@ impl Controller {
         Next::Propose { term, changes }
     }
 
-    /// The proposal was applied. What was refused is planned again. `steady`: as in [`Self::step`].
+    /// Records an applied proposal, and replans if changes were rejected. `steady`: as in [`Self::step`].
     pub fn applied(&mut self, applied: &Applied, steady: Duration) {
         self.failures = 0;
         self.refusals = if applied.refused as usize >= self.changes { self.refusals + 1 } else { 0 };
@@ -144,8 +144,8 @@ impl Controller {
         self.pause = Some(Duration::ZERO);
     }
 
-    /// The proposal may or may not have been applied: it is planned again from what stands
-    /// then, and a change that was made after all is refused.
+    /// Records a proposal with an unknown outcome. Its apps are replanned from the latest state; if a change
+    /// was applied after all, its duplicate is rejected.
     pub fn failed(&mut self) {
         self.again(true);
         let doubled = FIRST_PAUSE.saturating_mul(1 << self.failures.min(10));

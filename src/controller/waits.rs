@@ -14,13 +14,13 @@ use std::time::Duration;
 
 #[derive(Debug, Default)]
 pub struct Waits {
-    /// Since when it is down by its record, and when that was first seen here.
+    /// Each down node's recorded `down_since`, and the monotonic time at which this leader first saw it.
     down: BTreeMap<NodeId, (Option<Timestamp>, Duration)>,
     fences: BTreeMap<ProcessKey, (Timestamp, Duration)>,
 }
 
 impl Waits {
-    /// Takes up a state; `touched`: the nodes that may have changed, all if `None`.
+    /// Updates the timers from `state`. `touched` lists the nodes that may have changed; `None` means all.
     pub fn look(&mut self, state: &ClusterState, touched: Option<&BTreeSet<NodeId>>, steady: Duration) {
         match touched {
             Some(nodes) => nodes.iter().for_each(|node| self.look_at(state, *node, steady)),
@@ -38,13 +38,13 @@ impl Waits {
             return;
         };
         let seen = self.down.entry(id).or_insert((node.down_since, steady));
-        // It was up in between.
+        // The node came up and went down again.
         if seen.0 != node.down_since {
             *seen = (node.down_since, steady);
         }
     }
 
-    /// Until when the change has to wait; `None`: it need not.
+    /// The time until which the change must be delayed, or `None` if it can proceed.
     pub fn holds(&self, state: &ClusterState, change: &Change, steady: Duration) -> Option<Duration> {
         let ChangeKind::Place { app, process, release, .. } = &change.kind else { return None };
         let spec = state.release(app, *release)?.spec.processes.get(process)?;
@@ -54,7 +54,7 @@ impl Waits {
         self.surely_gone(state, app, process, steady).filter(|at| *at > steady)
     }
 
-    /// When no earlier copy can be left.
+    /// The time after which no earlier instance of the process can still be running.
     fn surely_gone(
         &self,
         state: &ClusterState,
@@ -66,7 +66,7 @@ impl Waits {
         let fence = state.fences.get(&key).map(|_| self.fences.get(&key).map_or(steady, |(_, seen)| *seen));
         let may_be_left =
             state.instances_of(app).filter(|i| i.process == *process && i.observed.phase != Phase::Stopped);
-        // One that is not known to be down here yet was not seen to be: now is when.
+        // If this leader has not seen the node down yet, the wait starts now.
         let left = may_be_left.map(|i| self.down.get(&i.node).map_or(steady, |(_, seen)| *seen));
         left.chain(fence).max().map(|seen| seen + EXCLUSIVE_DEADLINE)
     }

@@ -20,8 +20,8 @@ use futures_util::future::LocalBoxFuture;
 use std::path::Path;
 use std::process::ExitCode;
 
-/// Runs a node in the foreground until it is told to end; see [`run::run`]. Errors are told on
-/// standard error, with what to try.
+/// Runs a node in the foreground until it is signalled to stop; see [`run::run`]. Errors are printed to
+/// standard error with a hint.
 pub fn main<F>(options: Options, on_up: impl FnOnce(Up) -> F) -> ExitCode
 where
     F: Future<Output = anyhow::Result<()>>,
@@ -29,21 +29,21 @@ where
     run_in_foreground(options, None, Box::new(|up| Box::pin(on_up(up))))
 }
 
-/// Whether a node was enrolled in that folder.
+/// Whether the data directory holds an enrolled node.
 pub fn is_enrolled(data_dir: &Path) -> bool {
     Settings::is_there(data_dir)
 }
 
-/// Whether the node in that folder is of the cluster that the token lets into.
+/// Whether the node in `data_dir` belongs to the cluster that issued the join token.
 ///
 /// # Errors
-/// Its keys can't be read.
+/// The node's keys cannot be read.
 pub fn is_of_cluster(data_dir: &Path, token: &crate::pki::Token) -> anyhow::Result<bool> {
     let credentials = crate::pki::Keyring::open(&enrol::keyring_dir(data_dir))?.credentials()?;
     Ok(credentials.roots().iter().any(|root| token.is_for(root)))
 }
 
-/// Enrols a node where that is asked for, and runs it as [`main`] does.
+/// Enrols the node if requested, then runs it like [`main`].
 pub fn main_of_member<F>(
     options: Options,
     choice: &Choice,
@@ -75,7 +75,7 @@ fn run_in_foreground(
     })
 }
 
-/// Enrols a node for a service to run.
+/// Enrols a node that a service manager will run.
 pub fn enrol_for_service(choice: &Choice, enrolment: Option<Enrolment>) -> ExitCode {
     foreground(async {
         enrol::check_host(choice)?;
@@ -83,7 +83,7 @@ pub fn enrol_for_service(choice: &Choice, enrolment: Option<Enrolment>) -> ExitC
     })
 }
 
-/// Enrols a node and leaves running it to another; says how.
+/// Enrols a node without running it, and prints the command that runs it.
 pub fn enrol_only(choice: &Choice, enrolment: Option<Enrolment>, run_with: &str) -> ExitCode {
     foreground(async {
         if enrolment.is_some() {
@@ -97,11 +97,11 @@ pub fn enrol_only(choice: &Choice, enrolment: Option<Enrolment>, run_with: &str)
 
 fn foreground(work: impl Future<Output = anyhow::Result<()>>) -> ExitCode {
     crate::telemetry::start();
-    // What the node writes is for nobody else: state, images, logs. What containers see has its
-    // modes set one by one, and shims and execs have an umask of their own.
+    // The node's files (state, images, logs) are private. Files visible to containers get explicit modes, and
+    // shims and execs set their own umask.
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
-    // Two: one may wait for a lock or a disk while the other answers; containers and requests
-    // have processes of their own.
+    // Two threads: one can block on a lock or the disk while the other responds. Containers and the proxy run
+    // in separate processes.
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     let ended = match runtime {
         Ok(runtime) => {
@@ -124,7 +124,7 @@ fn foreground(work: impl Future<Output = anyhow::Result<()>>) -> ExitCode {
     }
 }
 
-/// What to try where the cause is the system's own word for it, from whichever store it came.
+/// Returns a hint for an OS error. Matches on the message text, so it works for errors from any store.
 fn hint(text: &str) -> Option<&'static str> {
     let of_disk = [
         (
@@ -143,6 +143,6 @@ fn hint(text: &str) -> Option<&'static str> {
     of_disk.into_iter().find(|(sign, _)| text.contains(sign)).map(|(_, hint)| hint)
 }
 
-// Paths of version 0.1.
+// Module paths from version 0.1, kept for compatibility.
 #[doc(hidden)]
 pub use crate::cluster::publish;

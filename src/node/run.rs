@@ -42,70 +42,70 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpListener;
 
-/// What a node is started with.
+/// Node startup options.
 #[derive(Clone, Debug)]
 pub struct Options {
     pub data_dir: PathBuf,
     pub part: Part,
-    /// SIGTERM ends the node alone; what it runs goes on, and the next start takes it back. For
-    /// a service, whose manager ends it so to restart or to upgrade it.
+    /// SIGTERM stops only the node process; its workloads keep running and the next start adopts them.
+    /// Intended for service managers, which send SIGTERM to restart or upgrade the node.
     pub leave_running: bool,
-    /// Where people reach the proxy, if something carries them there from another port: for what they
-    /// are told.
+    /// The port that clients use to reach the proxy, if it is forwarded from another port. Used in the
+    /// addresses shown to users.
     pub people_port: Option<u16>,
     /// `None` outside `nodectl dev`.
     pub dev_https: Option<DevHttps>,
 }
 
-/// Which part a node plays.
+/// Whether the node is standalone or a cluster member.
 #[derive(Clone, Debug)]
 pub enum Part {
-    /// A cluster of its own, without a network.
+    /// A single-node cluster with no cluster network.
     Alone {
-        /// Where the proxy listens.
+        /// The proxy's listen address.
         http: SocketAddr,
     },
-    /// One of a cluster, as it was enrolled.
+    /// A cluster member, configured by its enrolment.
     Member,
 }
 
-/// A node that serves, as the one who started it sees it.
+/// Details of a started node, passed to `on_up`.
 #[derive(Clone, Debug)]
 pub struct Up {
     pub socket: PathBuf,
     pub http: SocketAddr,
     /// `None` if HTTPS is off.
     pub https_port: Option<u16>,
-    /// Of a member.
+    /// `None` for a standalone node.
     pub standing: Option<Standing>,
-    /// What the operator should know, in sentences.
+    /// Warnings for the operator, as sentences.
     pub warnings: Vec<String>,
 }
 
-/// How long requests inside may take when an instance stops, unless its own grace is longer.
+/// Time allowed for in-flight requests when an instance stops, unless its own grace period is longer.
 const DRAIN: Duration = Duration::from_secs(10);
 /// How long `ready` waits for apps that ran before to serve again.
 const SETTLE: Duration = Duration::from_secs(10);
-/// How long a node that starts lets its proxy wait for the cluster to hear what became of its
-/// instances; the proxy lets clients wait for twice as long. Without a quorum nobody hears.
+/// How long a starting node holds back its proxy until the cluster has received its instance reports. The
+/// proxy lets clients wait twice as long. Without a quorum the reports never arrive.
 const HEARD_WITHIN: Duration = Duration::from_secs(5);
-/// How long a server that was removed stays for its vote to be taken away: the others may need it for that.
+/// How long a removed server keeps running until it is demoted from voter: the demotion may need its vote.
 const VOTELESS_WITHIN: Duration = Duration::from_secs(20);
 const STOP_TASKS: Duration = Duration::from_secs(5);
 
-/// Runs a node until Ctrl-C or SIGTERM, then stops its containers and leaves nothing behind
-/// but its data folder (but see [`Options::leave_running`]). `on_up` is called once, when everything
-/// that ran before runs again.
+/// Runs a node until Ctrl-C or SIGTERM, then stops its containers and removes everything except its data
+/// directory (but see [`Options::leave_running`]). `on_up` is called once, when all previous workloads are
+/// running again.
 ///
 /// # Errors
-/// What keeps the node from starting, or the essential part of it that failed.
+/// The node cannot start, or an essential task fails.
 pub async fn run<F>(options: Options, on_up: impl FnOnce(Up) -> F) -> anyhow::Result<()>
 where
     F: Future<Output = anyhow::Result<()>>,
 {
     upgrade::prepare_process();
     let mut stop = StopSignal::listen()?;
-    // Not broken off by a first Ctrl-C: what it had half made would be left.
+    // The first Ctrl-C does not cancel startup, which would leak partly created resources.
     let node = Node::start(&options).await?;
     let (socket, http, warnings) = (node.socket.clone(), node.http, node.warnings.clone());
     let Node { parts, mut tasks, mut failures, https_port, .. } = node;
@@ -190,7 +190,7 @@ where
     ended
 }
 
-/// What a node became in its cluster.
+/// A node's identity and role in its cluster.
 #[derive(Clone, Debug)]
 pub struct Standing {
     pub name: String,
@@ -198,7 +198,7 @@ pub struct Standing {
     pub advertise: SocketAddr,
     /// `voter 2 of 3`, `server`, `worker`.
     pub role: String,
-    /// It is the only one there is.
+    /// This is the only node in the cluster.
     pub is_first: bool,
 }
 
@@ -212,7 +212,7 @@ struct Node {
     warnings: Vec<String>,
 }
 
-/// What has an order in which it ends.
+/// The components that must shut down in a specific order.
 struct Parts {
     ground: StateSource,
     cluster: Option<Cluster>,
@@ -256,8 +256,8 @@ impl Node {
         let run_dir = run_dir::make(&tag)?;
         let program = SealedExe::of_self().context("could not make a sealed copy of this program")?;
 
-        // The network first, since the proxy listens at its gateway; then the proxy, before anything
-        // that would have to be taken back: a port in use is the commonest fault.
+        // The network starts first because the proxy listens on its gateway. The proxy is next, before
+        // anything that would need undoing, because a port in use is the most common failure.
         let addressing = cluster.as_ref().map(|cluster| cluster.settings().addressing()).unwrap_or_default();
         let network = match open_network(addressing, &tag, &run_dir, &data, http.port()).await {
             Ok(network) => Arc::new(network),
@@ -284,7 +284,7 @@ impl Node {
         let (supervisor, http, ingress) = match listening.await {
             Ok(listening) => listening,
             Err(error) => {
-                // Unless it is that of containers that live.
+                // Keep the network if running containers still use it.
                 if network.keys().is_empty()
                     && let Err(error) = network.close().await
                 {
@@ -315,7 +315,7 @@ impl Node {
             options.people_port.unwrap_or(http.port()),
         )
         .await;
-        // One that serves was adopted: what it leads to runs on, whatever keeps us from starting.
+        // A proxy that is already serving was adopted. Its backends keep running even if startup fails.
         let serves = supervisor.served().borrow().is_some();
         if started.is_err() && !serves {
             supervisor.shutdown().await;
@@ -505,11 +505,11 @@ impl Node {
     }
 }
 
-/// Said when containers can't be told names.
+/// The warning shown when containers have no internal DNS.
 const NO_NAMES: &str = "containers cannot resolve APP.internal names: could not bind a port on their gateway; \
  check the proxy's log and restart the node";
 
-/// The folder of a node that plays that part, and no other.
+/// Opens the data directory, and rejects one that does not match `options.part`.
 fn open_folder(options: &Options) -> anyhow::Result<DataDir> {
     let dir = options.data_dir.display();
     match (&options.part, Settings::is_there(&options.data_dir)) {
@@ -526,7 +526,7 @@ fn open_folder(options: &Options) -> anyhow::Result<DataDir> {
 }
 
 impl Parts {
-    /// What this node is in its cluster, as soon as that is known; at most for a while.
+    /// Returns the node's role in its cluster, waiting up to `SETTLE` for it. `None` for a standalone node.
     async fn standing(&self) -> Option<Standing> {
         let cluster = self.cluster.as_ref()?;
         let (role, is_first) = match &self.ground {
@@ -582,11 +582,11 @@ impl Parts {
         (role, figures.voters.len() == 1 && raft.view().state.nodes.len() <= 1)
     }
 
-    /// Returns when what ran before runs again, or does not after all.
+    /// Waits until the previous workloads are running again or have failed to.
     async fn settled(&self) {
         match &self.ground {
             StateSource::Server(_) => self.agent.clone().settled().await,
-            // It may be long until a server hears it.
+            // It may take a long time for a server to receive the worker's reports.
             StateSource::Worker(_) => self.agent.clone().stepped().await,
         }
         let serves = async {
@@ -607,12 +607,12 @@ impl Parts {
         let _ = tokio::time::timeout(SETTLE, serves).await;
     }
 
-    /// The node has failed; what it runs has not. As if it were killed, its containers and its
-    /// proxy go on serving, and the next start adopts them. Says why, and what to do.
+    /// Shuts down after a node failure. As after a kill, the containers and the proxy keep serving, and the
+    /// next start adopts them. Returns a message with the cause and the remedy.
     async fn abandon(self, failure: &str) -> String {
         let _ = std::fs::remove_file(&self.socket);
         let cause = self.ground.failure();
-        // Its own error is the cause that is told here.
+        // A shutdown error would only repeat the cause reported below.
         self.ground.shutdown().await;
         let what = match cause {
             Some(cause) if raft::is_full(&cause) => "its disk is full: free some space".to_owned(),
@@ -624,13 +624,13 @@ impl Parts {
         )
     }
 
-    /// Ends the node alone. What it runs goes on as after `kill -9`, but nothing is half done.
+    /// Stops only the node. Its workloads keep running as after `kill -9`, but no operation is cut short.
     async fn leave(self) {
         let _ = std::fs::remove_file(&self.socket);
         self.ground.shutdown().await;
     }
 
-    /// Ends everything in its order: no new work, no new requests, no containers, no network.
+    /// Stops everything in order: new work, new requests, containers, then the network.
     async fn stop(self, tasks: &mut Tasks) {
         tasks.shutdown.cancel();
         let Parts { ground, agent: _, containers, runtime, network, supervisor, socket, run_dir, .. } = self;
@@ -645,7 +645,7 @@ impl Parts {
             tracing::warn!(%error, "could not fully clean up the container network");
         }
         waited_for("the store to be closed", ground.shutdown()).await;
-        // Records of what is no more. A container that would not go has kept its own folder.
+        // Remove stale runtime records. A container that failed to stop keeps its own directory.
         for room in ["network", "proxy"] {
             let _ = std::fs::remove_dir_all(run_dir.join(room));
         }

@@ -5,10 +5,11 @@ use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sys::statfs::{TMPFS_MAGIC, statfs};
 use std::path::{Path, PathBuf};
 
-/// That of the node with this tag. `/run` is in memory nearly everywhere; where it is not, this folder is.
+/// Creates the run directory for the node with this tag. Mounts a tmpfs on it in the rare case that `/run` is
+/// not in memory.
 ///
 /// # Errors
-/// The kernel refuses.
+/// The directory cannot be created or mounted.
 pub fn make(tag: &str) -> anyhow::Result<PathBuf> {
     let path = Path::new("/run/nodectl").join(tag);
     std::fs::create_dir_all(&path).with_context(|| format!("could not create {}", path.display()))?;
@@ -24,10 +25,10 @@ fn is_in_memory(path: &Path) -> bool {
     statfs(path).is_ok_and(|of| of.filesystem_type() == TMPFS_MAGIC)
 }
 
-/// Removes it if nothing is left in it: what lives on needs its files.
+/// Removes the directory if it is empty. Processes that keep running still need their files.
 pub fn remove(path: &Path) {
     if std::fs::read_dir(path).is_ok_and(|mut entries| entries.next().is_none()) {
-        // Where it is no mount of its own there is nothing to undo.
+        // Fails harmlessly if the directory is not a mount point.
         let _ = umount2(path, MntFlags::MNT_DETACH);
         let _ = std::fs::remove_dir(path);
     }

@@ -40,10 +40,10 @@ pub(super) async fn open_network(
         state_dir: data.to_owned(),
         allowed_gateway_ports: Vec::new(),
         addressing,
-        // The others may serve them at the usual ones, whatever this one does.
+        // Other nodes may serve clients on the standard ports even if this one does not.
         people_ports: vec![80, 443, people_port],
-        // Where the proxy listens unless somebody is in its way: those who are connected now, and
-        // who connects while we start, are led there all the time.
+        // The proxy's default ports, used unless they are taken. Setting them now keeps redirecting existing
+        // connections and those made during startup.
         inside: Some(network::Inside {
             tcp: proxy::INSIDE_PORT,
             names: Some((proxy::NAMES_PORT, proxy::NAMES_PORT)),
@@ -52,7 +52,8 @@ pub(super) async fn open_network(
     Ok(Network::open(config).await?)
 }
 
-/// Keeps the firewall's lists of what is served at apps' addresses, and of the other nodes; its sender takes the newest.
+/// Keeps the firewall's lists of app services and cluster members current. Send updates to the returned
+/// channel.
 pub(super) fn spawn_served(tasks: &mut Tasks, network: Arc<Network>) -> watch::Sender<Option<Served>> {
     let (sender, mut served) = watch::channel(None);
     let shutdown = tasks.shutdown.clone();
@@ -67,7 +68,7 @@ pub(super) fn spawn_served(tasks: &mut Tasks, network: Arc<Network>) -> watch::S
             let written = network.set_members(newest.members).await;
             if let Err(error) = written.and(network.set_served(newest.places).await) {
                 tracing::warn!(%error, "could not update the firewall; containers may be unable to reach new services");
-                // Once more, unless there is something newer.
+                // Retry, with a newer value if one has arrived.
                 tokio::time::sleep(Duration::from_secs(1)).await;
                 served.mark_changed();
             }
@@ -97,7 +98,7 @@ pub(super) async fn start_proxy(
     Ok(Supervisor::start_or_adopt(config).await?)
 }
 
-/// Makes the cluster on the first start, and says who this node is on every one.
+/// Initializes the cluster on the first start, and registers this node on every start.
 pub(super) async fn register(
     raft: &raft::Handle,
     node: crate::model::ids::NodeId,
@@ -136,7 +137,8 @@ pub(super) async fn register(
     Ok(name.to_string())
 }
 
-/// Without it a node serves on, but what changes the host's firewall may cut its containers off.
+/// Maintains the firewall rules. Without this task the node keeps serving, but an external change to the
+/// host's firewall may disconnect its containers.
 pub(super) fn spawn_firewall(tasks: &mut Tasks, network: Arc<Network>, told: &[String]) {
     let (shutdown, told) = (tasks.shutdown.clone(), told.iter().cloned().collect());
     tasks.spawn("firewall", Policy::Finite, async move {
@@ -168,7 +170,7 @@ pub(super) fn spawn_proxy_weight(tasks: &mut Tasks, runtime: &Runtime, proxy: Ar
     });
 }
 
-/// While this node leads: images are held where they should be.
+/// Replicates images while this node is the leader.
 pub(super) fn spawn_replicas(tasks: &mut Tasks, images: Images, raft: raft::Handle) {
     let shutdown = tasks.shutdown.clone();
     tasks.spawn("replicas", Policy::Essential, async move {
@@ -195,7 +197,7 @@ pub(super) fn spawn_volumes(
     });
 }
 
-/// `ledger`: what releases on trial are judged by.
+/// `ledger` supplies the request counters for canary analysis.
 pub(super) fn spawn_controller(tasks: &mut Tasks, raft: &raft::Handle, ledger: Ledger) {
     let (store, shutdown) = (Controlled::new(raft.clone()), tasks.shutdown.clone());
     tasks.spawn("controller", Policy::Essential, async move {
@@ -204,7 +206,7 @@ pub(super) fn spawn_controller(tasks: &mut Tasks, raft: &raft::Handle, ledger: L
     });
 }
 
-/// What servers may ask a worker: its instances' logs and commands, its blobs.
+/// Serves the API that servers call on a worker: instance logs, exec and blobs.
 pub(super) fn spawn_worker_api(
     tasks: &mut Tasks,
     host: LocalHost,
@@ -273,8 +275,8 @@ pub(super) fn spawn_api(
     Ok(())
 }
 
-/// Binds a socket that only its owner may open. It goes through a descriptor of its folder,
-/// since the path of a socket may have 107 bytes and a data folder's more.
+/// Binds a socket that only its owner may open. Binds through a descriptor of the directory, because a socket
+/// path is limited to 107 bytes and the data directory's path may be longer.
 pub(super) fn bind_socket(folder: &Path, name: &str) -> std::io::Result<tokio::net::UnixListener> {
     use std::os::fd::AsRawFd;
     use std::os::unix::fs::PermissionsExt;
@@ -285,7 +287,7 @@ pub(super) fn bind_socket(folder: &Path, name: &str) -> std::io::Result<tokio::n
         _ => {}
     }
     let listener = std::os::unix::net::UnixListener::bind(&path)?;
-    // The folder is 0700, so nobody came in between.
+    // The directory is 0700, so no other user can connect before the mode is set.
     std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600))?;
     listener.set_nonblocking(true)?;
     tokio::net::UnixListener::from_std(listener)

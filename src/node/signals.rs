@@ -3,7 +3,7 @@
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// SIGINT and SIGTERM: the first is waited for, the second ends the process wherever it is.
+/// Listens for SIGINT and SIGTERM. The first starts a graceful shutdown; the second exits immediately.
 pub(super) struct StopSignal(watch::Receiver<Option<Stop>>);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -12,9 +12,9 @@ pub(super) enum Stop {
     Terminate,
 }
 
-/// What a shell reports for a program that Ctrl-C ended.
+/// The exit status that a shell reports after Ctrl-C.
 const INTERRUPTED: i32 = 130;
-/// A stop that takes longer is worth a word.
+/// A shutdown that takes longer than this prints a notice.
 const QUIET: Duration = Duration::from_secs(1);
 
 impl StopSignal {
@@ -38,19 +38,19 @@ impl StopSignal {
             eprintln!(
                 "exited immediately: remaining containers keep running and are adopted on the next start"
             );
-            // As if it were killed, which it survives at any moment: containers and the proxy have
-            // processes of their own, and the store is synced.
+            // Equivalent to a kill, which is safe at any time: containers and the proxy are separate
+            // processes, and the store is synced.
             crate::runtime::end_at_once(INTERRUPTED);
         });
         Ok(Self(first))
     }
 
     pub(super) async fn wait(&mut self) {
-        // The task ends with the process only.
+        // The sender lives until the process exits, so this cannot fail.
         let _ = self.0.wait_for(Option::is_some).await;
     }
 
-    /// The first that came.
+    /// The first signal received, if any.
     pub(super) fn came(&self) -> Option<Stop> {
         *self.0.borrow()
     }

@@ -16,14 +16,14 @@ use std::time::Duration;
 pub(super) struct Context<'a> {
     pub state: &'a ClusterState,
     pub now: Timestamp,
-    /// When each node that is down vanished, in order.
+    /// The sorted times at which the down nodes went down.
     lost: OnceCell<Vec<u64>>,
-    /// How many more may leave each drained node.
+    /// The number of further instances that may leave each draining node.
     leaves: RefCell<BTreeMap<NodeId, u32>>,
     suspects: OnceCell<Suspects>,
 }
 
-/// A partition is likelier than the death of so large a part of the nodes at once.
+/// If more than a third of the nodes fail at once, a partition is the likelier cause.
 const MANY_OF: u64 = 3;
 
 impl<'a> Context<'a> {
@@ -39,8 +39,8 @@ impl<'a> Context<'a> {
         self.state.nodes.get(&instance.node).map(|node| &**node)
     }
 
-    /// When what ran on `node`, which is down, is to be replaced. Where more than a third of the
-    /// nodes vanished within one delay of each other, later in proportion: they rather come back.
+    /// When to replace the instances on `node`, which is down. If more than a third of the nodes went down
+    /// within one delay of each other, the delay grows in proportion, because they will probably return.
     pub fn due(&self, node: &Node, spec: &ProcessSpec) -> Timestamp {
         let since = node.down_since.unwrap_or_default();
         let delay = spec.placement.reschedule;
@@ -74,13 +74,13 @@ impl<'a> Context<'a> {
         })
     }
 
-    /// Notes that one more leaves.
+    /// Records that one more instance is leaving the node.
     pub fn leaves(&self, node: &Node) {
         let left = self.may_leave(node).saturating_sub(1);
         self.leaves.borrow_mut().insert(node.id, left);
     }
 
-    /// Whether it ends, or its successor is there or on its way: until nothing of it is left.
+    /// Whether the instance is being moved: it is stopping or has a replacement, and has not yet stopped.
     fn is_under_way(&self, instance: &Instance) -> bool {
         if instance.observed.phase == Phase::Stopped || self.is_everywhere(instance) {
             return false;
@@ -95,7 +95,7 @@ impl<'a> Context<'a> {
             })
     }
 
-    /// Whether it is one that each node has: what a drained node keeps to the last.
+    /// Whether this is a per-node instance, which a draining node keeps until last.
     pub fn is_everywhere(&self, instance: &Instance) -> bool {
         self.state
             .release(&instance.app, instance.release)
@@ -103,7 +103,7 @@ impl<'a> Context<'a> {
             .is_some_and(|spec| spec.placement.extent == Extent::Everywhere)
     }
 
-    /// Whether a drained node has to be empty by now.
+    /// Whether the node's drain deadline has passed.
     pub fn is_overdue(&self, node: &Node) -> bool {
         node.draining && node.drain_deadline.is_some_and(|deadline| deadline <= self.now)
     }

@@ -8,7 +8,7 @@ use crate::model::ids::{NodeId, ProcessName, Zone};
 use crate::model::instance::{Desired, Phase};
 use std::collections::BTreeSet;
 
-/// How many there should be now, for the nodes that there are now.
+/// The desired instance count for the current set of nodes.
 pub fn wanted(state: &ClusterState, app: &App, name: &ProcessName, spec: &ProcessSpec) -> u32 {
     let placement = &spec.placement;
     if placement.extent == Extent::Count {
@@ -21,7 +21,7 @@ pub fn wanted(state: &ClusterState, app: &App, name: &ProcessName, spec: &Proces
     let fitting = state.nodes.values().filter(|node| matches(placement, node));
     match placement.extent {
         Extent::Count => 0,
-        // One that is drained loses its own at the end, and gets none in its place.
+        // A draining node is not counted: its instance stops last and is not replaced.
         Extent::Everywhere => {
             let has = |node: &&std::sync::Arc<Node>| {
                 node.status == NodeStatus::Up
@@ -31,7 +31,7 @@ pub fn wanted(state: &ClusterState, app: &App, name: &ProcessName, spec: &Proces
             fitting.filter(has).count() as u32
         }
         Extent::PerZone(n) => {
-            // One that is away altogether, or drained, is still wanted: people are told what it lacks.
+            // A zone that is down or draining still counts if it has instances, so its shortfall is reported.
             let open = fitting.filter(|node| node.accepts_instances() || holders.contains(&node.id));
             let zones: BTreeSet<&Zone> = open.map(|node| &node.zone).collect();
             n.saturating_mul(zones.len() as u32)
@@ -39,7 +39,7 @@ pub fn wanted(state: &ClusterState, app: &App, name: &ProcessName, spec: &Proces
     }
 }
 
-/// What a node is, and not what it does just now, agrees with what is asked.
+/// Whether the node's attributes satisfy the placement rules, regardless of its current status.
 pub(super) fn matches(placement: &Placement, node: &Node) -> bool {
     !node.witness && placement.pool.has(node) && placement.constraints.iter().all(|c| c.holds(node))
 }

@@ -1,20 +1,19 @@
 //! The scheduler: pure placement and rollout decisions over one snapshot of the state. No clock, no
 //! IO, no async; integers and ordered maps only, so that equal input gives equal output on every
-//! machine. Nothing here remembers anything: each rollout is derived from the state anew, every
-//! time.
+//! machine. The scheduler is stateless: every plan derives each rollout from the cluster state.
 //!
 //! ```text
-//!            rollout/goal.rs       what the app wants now, and how each instance stands to that
+//!            rollout/goal.rs       the app's desired state, and each instance's status against it
 //!               |
 //! plan/mod.rs --> rollout/mod.rs   per process: which to stop, how many to start, in which slots
 //!    |          |
-//!    |       placement/pool.rs       which node: free room, zones in balance (placement/filter.rs says why not)
+//!    |       placement/pool.rs       node choice by capacity and zone (rejections: placement/filter.rs)
 //!    |
-//!    +-----> rollout/stage.rs      whether a deployment's next stage is due, or its end (rollout/verdict.rs says how)
+//!    +-----> rollout/stage.rs      when a deployment advances or ends (outcome: rollout/verdict.rs)
 //! ```
 //!
-//! `work_queue.rs` keeps what has to be planned again; `explain/mod.rs` answers `why`.
-//! Start with [`plan`].
+//! `work_queue.rs` tracks the apps that need replanning; `explain/mod.rs` implements `why`. Start with
+//! [`plan`].
 
 mod context;
 pub mod explain;

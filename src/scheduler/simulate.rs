@@ -17,39 +17,39 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// What happens in a simulation.
+/// An event to simulate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum What {
     LoseZone(Zone),
     LoseNode(NodeId),
-    /// So many alike join.
+    /// Add `count` identical nodes.
     AddNodes {
         count: u32,
         each: Resources,
-        /// `None`: spread over the zones that there are.
+        /// `None` spreads them over the existing zones.
         zone: Option<Zone>,
     },
 }
 
-/// What would come of it.
+/// The result of a simulation.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Simulation {
-    /// In the order of their names.
+    /// Sorted by name.
     pub moves: Vec<Move>,
-    /// What would have no place, and had one before.
+    /// Instances that would become unplaced.
     pub unplaced: Vec<Unplaced>,
-    /// What has no place as it is.
+    /// Instances that are already unplaced.
     pub unplaced_before: Vec<Unplaced>,
-    /// What is unplaced takes together, beyond what was so before.
+    /// The total resources needed by the newly unplaced instances.
     pub short: Resources,
-    /// How long until the last one is started, not counting what it takes to start.
+    /// The time until the last instance is placed, excluding its startup time.
     pub within: Duration,
-    /// It did not come to rest within the bound: what is told is as far as it went.
+    /// The simulation did not converge within `ROUNDS_MAX`, so the result is partial.
     pub unsettled: bool,
     pub impact: Impact,
 }
 
-/// An instance that would run elsewhere, or had none before.
+/// An instance that would move to another node, or be placed for the first time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Move {
     pub name: String,
@@ -57,10 +57,11 @@ pub struct Move {
     pub to: NodeName,
 }
 
-/// Whether the loss of any one would leave everything a place.
+/// Whether all instances can still be placed after the loss of any single node or zone.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Survival {
-    /// Those whose loss would not be made up for, with what is missing then. Empty: any may go.
+    /// The nodes or zones whose loss is not survived, each with the resource shortfall. Empty if any may
+    /// fail.
     pub short_without: Vec<(String, Resources)>,
     /// The lost node or zone, a process that goes down with it, and its delay as in [`Impact`].
     pub interrupted: Vec<(String, String, Duration)>,
@@ -84,7 +85,7 @@ impl Survival {
         self.short_without.is_empty()
     }
 
-    /// The worst of them.
+    /// The loss with the largest shortfall.
     pub fn worst(&self) -> Option<&(String, Resources)> {
         self.short_without
             .iter()
@@ -92,17 +93,17 @@ impl Survival {
     }
 }
 
-/// What loss the cluster survives: nothing would be left without a place that has one now.
+/// The losses that the cluster survives, meaning that no placed instance would become unplaced.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Survives {
     pub any_node: Survival,
     pub any_zone: Survival,
 }
 
-/// Plans and rounds of a simulation: each moves at least one instance; a rollout of some hundred
-/// takes as many.
+/// The limit on planning rounds. Each moves at least one instance, and a rollout of several hundred instances
+/// can take as many rounds.
 const ROUNDS_MAX: usize = 10_000;
-/// How far time is taken when nothing but time is waited for: past any delay of an app.
+/// How far simulated time may advance while only timers are pending. Longer than any app's delay.
 const HORIZON: Duration = Duration::from_secs(2 * 24 * 3600);
 
 pub fn simulate(state: &ClusterState, what: &[What]) -> Simulation {
@@ -113,27 +114,27 @@ pub fn simulate(state: &ClusterState, what: &[What]) -> Simulation {
     for (n, what) in what.iter().enumerate() {
         world.happen(n, what, &mut dirty);
     }
-    // What only nodes that joined could change is whatever waits.
+    // Apps that were already unplaced are replanned too.
     dirty.extend(before.unplaced.iter().map(|unplaced| unplaced.app.clone()));
     let everything = what.iter().any(|what| matches!(what, What::AddNodes { .. }));
     let after = world.settle((!everything).then_some(dirty));
     compare(&before, &after, start)
 }
 
-/// What would come of a change that somebody is about to make.
+/// The predicted result of a proposed change.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Foreseen {
     pub simulation: Simulation,
-    /// Where the app's instances would be in the end, in the order of their names.
+    /// The final node of each of the app's instances, sorted by instance name.
     pub places: Vec<(String, NodeName)>,
-    /// Instances of now that would be stopped: of those that stay in their place, others take it.
+    /// The number of existing instances that would stop, including those that are replaced in place.
     pub stopped: u32,
 }
 
-/// The same for a change to an app, of which it is taken that its instances become ready.
+/// Simulates a change to an app, assuming that its instances become ready.
 ///
 /// # Errors
-/// It would be refused as it is.
+/// The state machine would reject the action.
 pub fn foresee(state: &ClusterState, app: &AppKey, action: Action) -> Result<Foreseen, Rejection> {
     let before = settle_present(state);
     let mut world = Copy::of(&before.state);
@@ -143,7 +144,7 @@ pub fn foresee(state: &ClusterState, app: &AppKey, action: Action) -> Result<For
     if let Some(refused) = outcome.result {
         return Err(refused);
     }
-    // A deployment that it starts has all the time that it needs.
+    // Copy again to remove the deadline of any deployment that the action started.
     let world = Copy::of(&world.state);
     let mut dirty = outcome.touched.apps.clone();
     dirty.extend(before.unplaced.iter().map(|unplaced| unplaced.app.clone()));
@@ -160,7 +161,7 @@ pub fn foresee(state: &ClusterState, app: &AppKey, action: Action) -> Result<For
     })
 }
 
-/// As it would be with every node up that is down.
+/// Returns a copy of the state with all down nodes marked up.
 pub fn all_back(state: &ClusterState) -> ClusterState {
     let mut back = state.clone();
     for (id, node) in state.nodes.iter().filter(|(_, node)| node.status == NodeStatus::Down) {
@@ -170,10 +171,10 @@ pub fn all_back(state: &ClusterState) -> ClusterState {
     back
 }
 
-/// What a drained node keeps because no other takes it, once all that can move has moved.
+/// The instances that remain on a draining node because no other node can take them.
 pub fn stays_on(state: &ClusterState, node: NodeId) -> Vec<Unplaced> {
     let Some(drained) = state.nodes.get(&node) else { return Vec::new() };
-    // At its deadline what is left is stopped; this is what would be left then.
+    // Remove the deadline, which would stop the instances that this function reports.
     let patient = Node { drain_deadline: None, ..Node::clone(drained) };
     let name = patient.name.clone();
     let mut world = Copy::of(state);
@@ -183,7 +184,7 @@ pub fn stays_on(state: &ClusterState, node: NodeId) -> Vec<Unplaced> {
     stays
 }
 
-/// Whether any one node, and any one zone, may be lost.
+/// Checks whether the cluster survives the loss of any one node, and of any one zone.
 pub fn survives(state: &ClusterState) -> Survives {
     let before = settle_present(state);
     let without = |name: String, what: What| {
@@ -209,12 +210,11 @@ struct SettledState {
     state: ClusterState,
     unplaced: Vec<Unplaced>,
     unsettled: bool,
-    /// When the last change was made.
+    /// The time of the last change.
     last: Timestamp,
 }
 
-/// As it would be without anything happening: what is under way is finished first, so that it is
-/// not taken for a consequence.
+/// Computes the baseline: completes work in progress, so that it is not attributed to the simulated event.
 fn settle_present(state: &ClusterState) -> SettledState {
     let mut world = Copy::of(state);
     world.catch_up();
@@ -226,15 +226,15 @@ struct Copy {
 }
 
 impl Copy {
-    /// Deployments that run are given all the time that they need: what they wait for is told, and
-    /// that they are given up in the end is not what was asked.
+    /// Copies the state and removes the deadlines of running deployments, so that the result shows what
+    /// blocks them instead of their eventual timeout.
     fn of(state: &ClusterState) -> Self {
         let mut state = state.clone();
         let running: Vec<_> = state.deployments.values().filter(|d| !d.status.is_over()).cloned().collect();
         for deployment in running {
             let mut patient = Deployment::clone(&deployment);
             patient.deadline_at = Timestamp::from_unix_ms(u64::MAX);
-            // No judge looks at a copy: what is on trial is taken to be good.
+            // Canary analysis does not run in a simulation, so assume that canaries pass.
             patient.promoted = true;
             state.deployments.insert((patient.app.clone(), patient.id), Arc::new(patient));
         }
@@ -277,7 +277,7 @@ impl Copy {
             let first = Zone::new("new").ok();
             let Some(zone) = zones.get(i as usize % zones.len().max(1)).cloned().or(first) else { return };
             self.act(Action::RegisterNode(NodeFacts {
-                // No random id is near the highest; and nothing of this copy is ever kept.
+                // Random ids will not be this close to the maximum, and the copy is never stored.
                 id: NodeId(u128::MAX - (n as u128) * 1_000_000 - u128::from(i)),
                 name,
                 zone,
@@ -294,7 +294,7 @@ impl Copy {
         }
     }
 
-    /// Plans until nothing changes. `dirty`: what has to be planned at first; `None` is all.
+    /// Plans until nothing changes. `dirty` holds the apps to plan first; `None` means all.
     fn settle(mut self, dirty: Option<BTreeSet<AppKey>>) -> SettledState {
         let mut agenda = match dirty {
             Some(dirty) => WorkQueue::of(&self.state, dirty),
@@ -335,7 +335,7 @@ impl Copy {
         SettledState { state: self.state, unplaced, unsettled: true, last }
     }
 
-    /// What was told to stop is gone, and what is being started for the first time is ready.
+    /// Completes pending stops, and marks instances on their first start as ready.
     fn catch_up(&mut self) {
         let is_under_way = |instance: &&Arc<Instance>| match (instance.desired, instance.observed.phase) {
             (Desired::Stop, phase) => phase != Phase::Stopped,
@@ -348,7 +348,7 @@ impl Copy {
         under_way.into_iter().for_each(|id| drop(self.end(id)));
     }
 
-    /// Applies what was planned, and has every reachable agent do it at once.
+    /// Applies the plan, and simulates every reachable agent carrying it out instantly.
     fn obey(&mut self, planned: &Plan, agenda: &mut WorkQueue) {
         let first = self.state.next_instance;
         let mut touched = self.act(Action::Apply { term: 0, changes: planned.changes.clone() });
@@ -364,7 +364,7 @@ impl Copy {
         agenda.touch(&self.state, &touched);
     }
 
-    /// Has the instance's agent do at once what it was told, if it can hear it.
+    /// Simulates the agent bringing the instance to its desired state instantly, if its node is up.
     fn end(&mut self, id: InstanceId) -> Touched {
         let Some(instance) = self.state.instance(id).cloned() else { return Touched::default() };
         if self.state.nodes.get(&instance.node).is_none_or(|node| node.status != NodeStatus::Up) {
@@ -393,7 +393,7 @@ impl Copy {
 
 type Placements = BTreeMap<(AppKey, String), Option<NodeName>>;
 
-/// Where each slot is that runs on a node which is up.
+/// Maps each running slot to its node, or to `None` if that node is not up.
 fn places(state: &ClusterState) -> Placements {
     let mut places = Placements::new();
     for instance in state.instances().filter(|i| i.desired == Desired::Run) {

@@ -11,28 +11,28 @@ use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Clone, Debug, Default)]
 pub struct WorkQueue {
-    /// Everything is to be planned: at first, and when leadership is gained.
+    /// All apps need planning. Set initially and on becoming leader.
     all: bool,
     dirty: BTreeSet<AppKey>,
-    /// Apps with something that no node took: any change of a node may help them.
+    /// Apps with unplaced instances. Any node change may unblock them.
     waiting: BTreeSet<AppKey>,
-    /// What apps wait for, as of the last plan of each: a deployment's deadline, a node's return.
+    /// Each app's next timer as of its last plan, such as a deployment deadline or a reschedule delay.
     wakes: BTreeMap<AppKey, Timestamp>,
-    /// The version of each node when its instances were last looked at.
+    /// The version of each node when its instances were last queued.
     nodes: BTreeMap<NodeId, u64>,
-    /// Apps that want as many instances as there are nodes or zones.
+    /// Apps whose instance count depends on the number of nodes or zones.
     followers: BTreeSet<AppKey>,
-    /// Nodes that are drained: so many leave at a time, so what happens to one concerns all there.
+    /// Draining nodes. Concurrent moves are limited per node, so a change to one app affects all apps there.
     draining: BTreeSet<NodeId>,
 }
 
 impl WorkQueue {
-    /// With everything on it.
+    /// A queue that contains all apps.
     pub fn full() -> Self {
         Self { all: true, ..Self::default() }
     }
 
-    /// With these on it, in a state in which everything else stands as planned.
+    /// A queue that contains only `dirty`. All other apps in `state` must already be fully planned.
     pub fn of(state: &ClusterState, dirty: BTreeSet<AppKey>) -> Self {
         let mut agenda = Self { dirty, ..Self::default() };
         agenda.note_nodes(state);
@@ -44,7 +44,7 @@ impl WorkQueue {
         self.draining = state.nodes.values().filter(|node| node.draining).map(|node| node.id).collect();
     }
 
-    /// Takes up what commands touched, `state` being the snapshot after them.
+    /// Queues the apps affected by applied commands. `state` is the snapshot after those commands.
     pub fn touch(&mut self, state: &ClusterState, touched: &Touched) {
         self.dirty.extend(touched.apps.iter().cloned());
         if touched.is_empty() {
@@ -56,18 +56,18 @@ impl WorkQueue {
         if touched.nodes.is_empty() {
             return;
         }
-        // Room may have come free, or a node.
+        // Capacity or a node may have become available.
         if !is_planted(Bug::ForgetsWhatWaits) {
             self.dirty.extend(self.waiting.iter().cloned());
         }
         for id in &touched.nodes {
             let version = state.nodes.get(id).map_or(0, |node| node.modified);
-            // A report of an instance touches its node too: only a change of the node itself
-            // concerns everything on it.
+            // An instance report also touches its node. Only a change to the node itself affects all of its
+            // instances.
             if self.nodes.insert(*id, version) != Some(version) {
                 self.dirty.extend(state.instances_on(*id).map(|i| i.app.clone()));
                 self.dirty.extend(self.followers.iter().cloned());
-                // How many nodes are away decides how long to wait for one.
+                // The reschedule delay depends on how many nodes are down.
                 self.dirty.extend(self.wakes.keys().cloned());
                 self.note_drain(state, *id);
             }
@@ -82,13 +82,13 @@ impl WorkQueue {
         }
     }
 
-    /// Takes up the apps whose deadline has come.
+    /// Queues the apps whose timer has expired.
     pub fn wake(&mut self, now: Timestamp) {
         let due = self.wakes.iter().filter(|(_, at)| **at <= now).map(|(key, _)| key.clone());
         self.dirty.extend(due);
     }
 
-    /// What to plan: the argument of [`super::plan`]. `None` is everything.
+    /// The apps to pass to [`super::plan`]. `None` means all.
     pub fn dirty(&self) -> Option<&BTreeSet<AppKey>> {
         if self.all { None } else { Some(&self.dirty) }
     }
@@ -102,7 +102,7 @@ impl WorkQueue {
         self.wakes.values().min().copied()
     }
 
-    /// Strikes off what was planned from `state`, and notes what the plan left.
+    /// Removes the planned apps from the queue, and records the plan's timers and unplaced apps.
     pub fn planned(&mut self, state: &ClusterState, plan: &Plan) {
         let mut done = std::mem::take(&mut self.dirty);
         if self.all {
@@ -126,7 +126,7 @@ impl WorkQueue {
         self.waiting.extend(plan.report.iter().map(|unplaced| unplaced.app.clone()));
     }
 
-    /// Puts apps back whose changes were not made.
+    /// Requeues apps whose changes were not applied.
     pub fn again(&mut self, apps: impl IntoIterator<Item = AppKey>) {
         self.dirty.extend(apps);
     }

@@ -15,7 +15,7 @@ use crate::model::syntax::quantity::Span;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-/// The pause between two changes of one process: long enough for its load to be measured anew.
+/// The pause between two changes of one process: long enough to measure its load again.
 const COOLDOWN: Duration = Duration::from_secs(5);
 /// Keeps a command small. The other processes follow in later steps.
 const DECISIONS_MAX: usize = 500;

@@ -13,32 +13,32 @@ use crate::scheduler::context::Context;
 use crate::scheduler::extent;
 use std::collections::BTreeSet;
 
-/// What one app wants; or, where several releases of it run side by side, what it wants of one.
+/// An app's desired state. When several releases run side by side, each has its own goal.
 #[derive(Clone)]
 pub(in crate::scheduler) struct Goal<'a> {
     pub app: &'a App,
-    /// What new instances are made of. `None`: nothing is to run.
+    /// The release for new instances. `None` if nothing should run.
     pub place: Option<&'a Release>,
-    /// A deployment failed that was not to revert: its release is neither rolled out further
-    /// nor taken back. What is ready of it counts, what is not is left for people to look at.
+    /// The release of a failed deployment without auto-revert, which is neither rolled out further nor rolled
+    /// back. Its ready instances count; the others are kept for inspection.
     pub held: Option<&'a Release>,
-    /// The deployment that runs.
+    /// The running deployment.
     pub deployment: Option<&'a Deployment>,
-    /// What the running deployment would go back to.
+    /// The release that the running deployment would revert to.
     pub previous: Option<&'a Release>,
     pub part: Part<'a>,
-    /// Which of the app's instances it is about.
+    /// The app's instances that this goal covers.
     scope: Scope,
 }
 
-/// How much of what its release asks for.
+/// The portion of the release's instance count that a goal wants.
 #[derive(Clone, Copy)]
 pub(in crate::scheduler) enum Part<'a> {
     Whole,
-    /// What its part of the requests takes.
+    /// Enough instances for the release's share of the traffic.
     Share(&'a Split),
-    /// The release command, once; not while that of a deployment before still ends: two migrations at a time
-    /// are what nobody wrote theirs for.
+    /// The release command, run once. It waits for an earlier deployment's command to finish, because
+    /// migrations are not written to run concurrently.
     Command {
         is_alone: bool,
     },
@@ -46,13 +46,14 @@ pub(in crate::scheduler) enum Part<'a> {
 
 #[derive(Clone)]
 enum Scope {
-    /// All but those of releases that have a goal of their own. The release command's is nobody's: it runs to its end.
+    /// All instances except those of releases with their own goal. No goal covers the release command's
+    /// instance, which runs to completion.
     Rest(BTreeSet<ReleaseNumber>),
     Only(ReleaseNumber),
     Nothing,
 }
 
-/// Whether the release command of another deployment runs, on a node that could say so.
+/// Whether another deployment's release command is still running on a node that is up.
 fn has_other_command(state: &ClusterState, deployment: &Deployment) -> bool {
     let is_command = |i: &Instance| {
         let release = state.release(&i.app, i.release);
@@ -87,8 +88,8 @@ impl<'a> Goal<'a> {
         }
     }
 
-    /// The same as one goal for each release that runs beside others. The first is about what serves, and
-    /// about whatever is left of others; that of a running deployment names it.
+    /// Like [`Goal::of`], but returns one goal per concurrent release. The first covers the serving release
+    /// and leftover instances of others. The goal for a running deployment has `deployment` set.
     pub fn all_of(state: &'a ClusterState, app: &'a App) -> Vec<Goal<'a>> {
         let whole = Goal::of(state, app);
         let Some(deployment) = whole.deployment else { return whole.divided(state) };
@@ -104,7 +105,7 @@ impl<'a> Goal<'a> {
                 let new = Goal { part, scope: Scope::Only(deployment.release), previous: None, ..whole };
                 vec![Goal { scope: Scope::Rest([deployment.release].into()), ..serving }, new]
             }
-            // As it is: what is ready of the new one counts, what is missing is made up by the old.
+            // Freeze the rollout: ready new instances count, and the old release fills the gaps.
             Stage::Rollout if deployment.paused_at.is_some() && deployment.is_replacing() => {
                 vec![Goal { held: whole.place, ..serving }]
             }
@@ -112,7 +113,7 @@ impl<'a> Goal<'a> {
         }
     }
 
-    /// What served before the running deployment, as a goal of its own: it covers its own instances alone.
+    /// A goal for the release that served before the running deployment, covering only its instances.
     pub fn before(&self) -> Option<Goal<'a>> {
         let place = self.previous?;
         let scope = Scope::Only(place.number);
@@ -136,7 +137,7 @@ impl<'a> Goal<'a> {
         std::iter::once(first).chain(others_goals).collect()
     }
 
-    /// Whether the instance is this goal's to keep or to stop.
+    /// Whether this goal decides if the instance is kept or stopped.
     pub fn covers(&self, instance: &Instance, is_command: bool) -> bool {
         match &self.scope {
             Scope::Rest(others) => !is_command && !others.contains(&instance.release),
@@ -145,7 +146,7 @@ impl<'a> Goal<'a> {
         }
     }
 
-    /// How many instances of a process there are to be for it, of `all` that its release asks for.
+    /// The number of instances of a process that this goal wants, out of the release's total `all`.
     pub fn part_of(&self, name: &ProcessName, all: u32) -> u32 {
         match self.part {
             Part::Whole => all,
@@ -159,7 +160,7 @@ impl<'a> Goal<'a> {
         }
     }
 
-    /// Why everything of the app stops, when nothing is to run.
+    /// The reason for stopping all instances when nothing should run.
     pub fn why_nothing(&self) -> &'static str {
         if self.app.removing {
             "the app is being removed"
@@ -171,25 +172,25 @@ impl<'a> Goal<'a> {
     }
 }
 
-/// How an instance stands to its app's goal.
+/// An instance's status relative to its app's goal.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::scheduler) enum Standing<'a> {
-    /// As wanted, where it may stay.
+    /// Matches the goal and may stay on its node.
     Current,
-    /// As wanted, on a node that is away and may soon be back: it keeps its slot and serves nobody.
+    /// Matches the goal, but its node is down and may return soon. It keeps its slot and gets no traffic.
     Silent(&'a Node),
-    /// Runs, and is to be replaced.
+    /// Running, but due for replacement.
     Old(Why<'a>),
-    /// Of a failed release that is held: left as it is.
+    /// Belongs to a failed release that is held, and is left unchanged.
     Held,
-    /// Its node is away for too long: it is replaced elsewhere and kept until the replacement is
-    /// ready, so that a node that comes back finds what is still wanted of it.
+    /// Its node has been down too long. It is replaced elsewhere, but kept until the replacement is ready so
+    /// that it is still assigned if the node returns.
     Lost(&'a Node),
-    /// One that each node has, on a node that is drained: it stays until the others have left.
+    /// A per-node instance on a draining node. It stays until the other instances have left.
     Staying(&'a Node),
-    /// Told to stop, not yet gone.
+    /// Asked to stop, but not yet stopped.
     Stopping,
-    /// Nothing of it is left on its node, or its node is no longer there.
+    /// Fully stopped, or its node was removed.
     Gone,
 }
 
@@ -198,11 +199,11 @@ pub(in crate::scheduler) enum Why<'a> {
     Release,
     Restart,
     Leaving(&'a Node),
-    /// The node is no longer one that each such instance runs on.
+    /// The node no longer matches the placement rules of this per-node process.
     Unmatched(&'a Node),
 }
 
-/// `spec`: the instance's process, in the release that is to run.
+/// Classifies an instance. `spec` is its process in the desired release.
 pub(in crate::scheduler) fn standing<'a>(
     ctx: &Context<'a>,
     goal: &Goal<'_>,
@@ -219,7 +220,7 @@ pub(in crate::scheduler) fn standing<'a>(
     } else if node.status == NodeStatus::Down {
         let wanted = is_of(goal.place) && !is_replaced(goal, instance) && !node.draining;
         match spec.filter(|_| wanted) {
-            // There is one a node, so its place is with the node.
+            // A per-node instance has no slot to keep while its node is down.
             Some(_) if everywhere.is_some() => Standing::Lost(node),
             Some(spec) if ctx.now < ctx.due(node, spec) => Standing::Silent(node),
             _ => Standing::Lost(node),

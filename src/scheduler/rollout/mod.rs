@@ -23,22 +23,22 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(super) struct Stop<'a> {
     pub instance: &'a Instance,
     pub reason: String,
-    /// The node's mode is a part of the reason.
+    /// The decision depends on the node's state.
     pub reads_node: bool,
 }
 
-/// What is left of a process once the step's stops are done, and what it still lacks.
+/// One step's stops, and the instances of the process that remain after them.
 pub(super) struct Step<'a> {
     pub stops: Vec<Stop<'a>>,
     pub spread: Spread<'a>,
-    /// What is to leave its node, and stops before it starts elsewhere, has a place to go to.
+    /// A stop-first instance that must leave its node has another node to move to.
     pub can_move: bool,
     pub current: Vec<&'a Instance>,
     pub old: Vec<(&'a Instance, Why<'a>)>,
 }
 
 impl<'a> Step<'a> {
-    /// Those that have to leave their node and are still there.
+    /// The remaining instances that must leave their node.
     pub fn leaving(&self) -> impl Iterator<Item = (&'a Instance, &'a Node)> {
         self.old.iter().filter_map(|(instance, why)| match why {
             Why::Leaving(node) => Some((*instance, *node)),
@@ -47,8 +47,8 @@ impl<'a> Step<'a> {
     }
 }
 
-/// Decides what to stop. `can_move` says whether an instance that has to leave its node
-/// could go anywhere: asked only where stopping comes before starting.
+/// Chooses the instances to stop. `can_move` reports whether another node could take an instance that must
+/// leave its node. It is called only for processes that stop before they start.
 pub(super) fn plan_stops<'a>(
     ctx: &Context<'a>,
     process: &Process<'a>,
@@ -86,7 +86,7 @@ pub(super) fn plan_stops<'a>(
         let goes = |why: &Why<'_>| may_move || !matches!(why, Why::Leaving(_));
         old.extend(rest.filter(|(_, why)| goes(why)));
     } else {
-        // What stops first leaves only for a place that it has.
+        // A stop-first instance leaves only if another node can take it.
         let stays = |why: &Why<'_>| process.stops_first && !may_move && matches!(why, Why::Leaving(_));
         let rest: Vec<_> = rest.filter(|(_, why)| !stays(why)).collect();
         old.extend(replaced(ctx, process, rest, kept_ready, &mut spread));
@@ -121,13 +121,13 @@ pub(super) fn plan_stops<'a>(
     }
 }
 
-/// Those that are still on a drained node when its time is up.
+/// The old instances still on a draining node after its deadline.
 fn overdue<'a>(ctx: &Context<'a>, process: &Process<'a>) -> Vec<(&'a Instance, Why<'a>)> {
     let is_late = |instance: &Instance| ctx.node_of(instance).is_some_and(|node| ctx.is_overdue(node));
     process.old.iter().filter(|(instance, _)| is_late(instance)).copied().collect()
 }
 
-/// Whether only such as each node has are left on it.
+/// Whether only per-node instances remain on the node.
 fn is_last_on(ctx: &Context<'_>, node: &Node) -> bool {
     use crate::model::instance::Phase;
     ctx.state.instances_on(node.id).all(|i| i.observed.phase == Phase::Stopped || ctx.is_everywhere(i))
@@ -153,13 +153,13 @@ fn stop_of_old<'a>(
     Stop { instance, reason, reads_node: matches!(why, Why::Leaving(_) | Why::Unmatched(_)) }
 }
 
-/// The tiers of a second one of a slot.
+/// Removal tiers for duplicate instances of a slot.
 const DOUBLE: u8 = 0;
 const READY_DOUBLE: u8 = 1;
 
-/// Those of the current ones that are more than wanted: second ones of a slot first, then
-/// those that are not ready, then from the fullest place the highest slot. A second one that
-/// serves stays while a wanted slot does not, or the app would have fewer than it asked for.
+/// Returns the surplus current instances: slot duplicates first, then unready instances, then the highest
+/// slot in the fullest location. A ready duplicate stays while a wanted slot is not ready, so that the app
+/// does not fall below its count.
 fn surplus<'a>(ctx: &Context<'a>, process: &Process<'a>, spread: &mut Spread<'a>) -> Vec<Candidate<'a>> {
     let place = |i: &Instance| (i.slot, process.paused.then_some(i.release));
     let mut best: BTreeMap<_, &Instance> = BTreeMap::new();
@@ -183,8 +183,8 @@ fn surplus<'a>(ctx: &Context<'a>, process: &Process<'a>, spread: &mut Spread<'a>
         let node = ctx.node_of(instance)?;
         let double = best.get(&place(instance)).is_some_and(|kept| kept.id != instance.id);
         let ready = u8::from(process.is_ready(instance));
-        // Of those that serve, one whose slot another release has too goes first: each slot is one release's in
-        // the end.
+        // Among ready instances, first remove those whose slot another release also uses, so that each slot
+        // ends up with one release.
         let is_alone = ready * u8::from(!process.beside.contains(&instance.slot));
         let tier = if double { DOUBLE + ready } else { READY_DOUBLE + 1 + ready + is_alone };
         Some(Candidate { instance, node, tier, rank: instance.slot.into(), counted: true, current: true })
@@ -209,7 +209,7 @@ fn surplus<'a>(ctx: &Context<'a>, process: &Process<'a>, spread: &mut Spread<'a>
     surplus
 }
 
-/// The old ones that may be stopped now, since ready ones are there in their place.
+/// Returns the old instances that can stop now because enough others are ready.
 fn replaced<'a>(
     ctx: &Context<'a>,
     process: &Process<'a>,
@@ -231,9 +231,9 @@ fn replaced<'a>(
     while let Some(next) = removal.peek() {
         let why = whys[&next.instance.id];
         let spare = match why {
-            // One at a time at least: its successor can only start when it is gone.
+            // Allow at least one, because its replacement cannot start until it has stopped.
             _ if process.stops_first => process.unavailable.max(1),
-            // A move never costs a ready instance, whatever a deployment may cost.
+            // A move never reduces the ready count, regardless of `max_unavailable`.
             Why::Leaving(_) => 0,
             Why::Restart if process.current.iter().any(|i| i.is_rebalancing(next.instance)) => 0,
             _ => process.unavailable,
@@ -247,12 +247,12 @@ fn replaced<'a>(
         let floor = if is_planted(Bug::StopsOldFirst) { 0 } else { process.floor(spare) };
         let ready = next.instance.is_ready();
         let counts = ready && !matches!(why, Why::Release);
-        // One of the release that grows goes only where another of it serves in its place.
+        // While a release scales up, its instances stop only once others of the same release replace them.
         let in_place = !counts
             || !process.grows()
             || own_ready + ready_current > process.kept_now().saturating_sub(spare);
         let enough = in_place && old + ready_current > floor && (!ready || old_ready + ready_current > floor);
-        // What would only be made up again stays, ready or not.
+        // Keep an instance, ready or not, if stopping it would only cause it to be recreated.
         let holds = process.holds_place(next.instance);
         if !enough || holds && process.owed_with(there - 1) > 0 {
             removal.skip_tier();
@@ -268,18 +268,19 @@ fn replaced<'a>(
     stops
 }
 
-/// An old one that goes first anyway holds no place: its successor may take it.
+/// Whether an old instance counts toward the spread. Those that stop first anyway do not, so that a
+/// replacement can take their location.
 fn counts_as_spread(ctx: &Context<'_>, old: &Instance, why: &Why<'_>) -> bool {
     old.is_ready() && !has_to_go(ctx, old, why)
 }
 
-/// It can't stay on its node, whatever else it is replaced for.
+/// Whether the instance must leave its node, regardless of why it is being replaced.
 fn has_to_go(ctx: &Context<'_>, old: &Instance, why: &Why<'_>) -> bool {
     matches!(why, Why::Leaving(_) | Why::Unmatched(_)) || ctx.node_of(old).is_some_and(|node| node.draining)
 }
 
-/// Old ones in the order in which to replace them: what does not serve first, then what has
-/// to leave its node; among equals those whose slot has its new one.
+/// Ranks old instances for replacement: unready ones first, then those that must leave their node. Ties go to
+/// those whose slot already has a new instance.
 pub(super) fn old_candidates<'a>(
     ctx: &Context<'a>,
     process: &Process<'a>,
@@ -288,19 +289,19 @@ pub(super) fn old_candidates<'a>(
 ) -> impl Iterator<Item = Candidate<'a>> {
     old.filter_map(|(instance, why)| {
         let node = ctx.node_of(instance)?;
-        // What only moves may not cost as much as what is replaced: a tier that has to wait holds up nothing else.
+        // Moves have a stricter availability limit. A separate tier keeps them from blocking replacements.
         let moves = matches!(why, Why::Leaving(_));
         let tier = match (has_to_go(ctx, instance, &why), moves) {
-            // These have to wait for others like them: again a tier of their own.
+            // These wait for replacements of the same release, so they also get their own tier.
             _ if process.grows() && !matches!(why, Why::Release) => 3,
             (true, false) => 0,
             (true, true) => 1,
             (false, _) => 2,
         };
-        // Of those that do not serve, what holds a place goes last.
+        // Among unready instances, those that would have to be recreated go last.
         let holds = process.holds_place(instance);
         let tier = tier + if instance.is_ready() { 8 } else { 4 * u8::from(holds) };
-        // The lower slots first, as people count.
+        // Lower slots first, the order that operators expect.
         let rank = u64::from(taken.contains(&instance.slot)) << 32 | u64::from(u32::MAX - instance.slot);
         let counted = counts_as_spread(ctx, instance, &why);
         Some(Candidate { instance, node, tier, rank, counted, current: false })

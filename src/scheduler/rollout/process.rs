@@ -13,55 +13,55 @@ use crate::scheduler::extent;
 use crate::scheduler::placement::requirements::{Placed, PlacementRequirements};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A process and its instances, each with how it stands.
+/// A process and its instances, grouped by [`Standing`].
 pub(in crate::scheduler) struct Process<'a> {
     pub app: &'a AppKey,
     pub name: &'a ProcessName,
-    /// `None`: the release to run does not have the process.
+    /// `None` if the desired release does not have the process.
     pub spec: Option<&'a ProcessSpec>,
-    /// What is to run.
+    /// The desired release.
     pub release: Option<ReleaseNumber>,
     pub wanted: u32,
-    /// More than these are surplus: `wanted`, or what a held release wants if that is more.
+    /// Instances beyond this count are surplus: `wanted`, or a held release's count if that is higher.
     pub most: u32,
-    /// Its deployment is: two of one slot are one of each release, and both stay.
+    /// The deployment is paused. A slot may then have one instance of each release, and both stay.
     pub paused: bool,
-    /// What the old ones are kept for: while a deployment has not earned its place, what the
-    /// release before wanted.
+    /// The count that old instances are kept to maintain until the deployment is complete: the larger of
+    /// `wanted` and the previous release's count.
     pub kept_for: u32,
-    /// How many the release before had, if any: no more are ever kept.
+    /// The previous release's count, if any. Caps the number of instances that must be kept.
     pub had: Option<u32>,
-    /// The release that a deployment replaces step by step, and how many it has when nothing is lost.
+    /// The release that a rolling deployment replaces, and its full instance count.
     pub before: Option<(ReleaseNumber, u32)>,
     pub surge: u32,
     pub unavailable: u32,
     pub recreate: bool,
-    /// Of one slot never two run: the old one is gone before the new one starts.
+    /// A slot never has two running instances: the old one stops before the new one starts.
     pub stops_first: bool,
     pub exclusive: bool,
-    /// How many are wanted depends on the nodes.
+    /// The desired count depends on the set of nodes.
     pub follows_nodes: bool,
-    /// As wanted; also those on nodes that are away for a moment.
+    /// Instances that match the goal, including those on nodes that are briefly down.
     pub current: Vec<&'a Instance>,
-    /// Those of the current ones whose node is away: they are not ready, whatever they said last.
+    /// Current instances whose node is down. They count as unready regardless of their last report.
     pub silent: BTreeSet<InstanceId>,
     pub old: Vec<(&'a Instance, Why<'a>)>,
     pub lost: Vec<(&'a Instance, &'a Node)>,
     pub staying: Vec<(&'a Instance, &'a Node)>,
-    /// When what is silent now is replaced.
+    /// The earliest time at which an instance on a down node is replaced.
     pub due: Option<Timestamp>,
     pub stopping: Vec<&'a Instance>,
     pub gone: Vec<&'a Instance>,
-    /// Slots are numbered up to it: more than are wanted where other releases have the rest.
+    /// The highest slot number. Exceeds `wanted` when other releases use the remaining slots.
     pub last_slot: u32,
-    /// Slots that instances of other releases have, which run beside these.
+    /// Slots used by other releases that run side by side with this one.
     pub beside: BTreeSet<u32>,
-    /// Slots of a failed release that is held, in which it does not serve.
+    /// Slots with an unready instance of a held, failed release.
     pub held: BTreeSet<u32>,
 }
 
 impl<'a> Process<'a> {
-    /// All processes of the app: those that the release has, and those that only instances have.
+    /// All processes of the app: those in the release, and those that only existing instances have.
     pub fn all_of(ctx: &Context<'a>, goal: &Goal<'a>) -> Vec<Process<'a>> {
         let mut all: BTreeMap<&ProcessName, Process<'a>> = BTreeMap::new();
         for name in goal.place.iter().flat_map(|release| release.spec.processes.keys()) {
@@ -96,7 +96,7 @@ impl<'a> Process<'a> {
         let wanted = goal.part_of(name, all);
         let policy = goal.place.map(|release| &release.spec.deploy);
         let unavailable = policy.map_or(0, |p| p.max_unavailable.of_rounded_down(wanted));
-        // A deployment is held as it is, with those that are there for a while beside the others.
+        // A paused deployment is frozen, including its surge instances.
         let paused = goal.app.deployment.is_some() && goal.held.is_some();
         let surges = if paused { goal.held.map(|release| &release.spec.deploy) } else { policy };
         let surge = surges.map_or(0, |policy| match policy.strategy {
@@ -121,7 +121,7 @@ impl<'a> Process<'a> {
             kept_for: count(goal.previous).max(wanted),
             had: Some(count(goal.previous)).filter(|before| *before > 0),
             before: before.map(|release| (release.number, count(Some(release)))),
-            // Neither surge nor unavailable: nothing could ever move.
+            // With zero surge and zero unavailable, the rollout could never progress.
             surge: if unavailable == 0 { surge.max(1) } else { surge },
             unavailable,
             recreate,
@@ -168,10 +168,9 @@ impl<'a> Process<'a> {
         }
     }
 
-    /// When an old instance is waited for no longer that has to go before a new one starts, and whose node is
-    /// away: at once, or when a successor that is exclusive may be sure that it is alone. It has been told, nobody
-    /// is there to say that it is gone, and until then the app is down. What bears no second copy itself has rules
-    /// of its own.
+    /// When a recreate rollout stops waiting for an old instance on a down node: immediately, or for an
+    /// exclusive process once the old instance is certain to be dead. Its node cannot confirm the stop, and
+    /// the app is unavailable during the wait. Stop-first processes have their own rules and return `None`.
     fn given_up_at(&self, ctx: &Context<'a>, instance: &Instance) -> Option<Timestamp> {
         let node = ctx.node_of(instance).filter(|node| self.recreate && node.status == NodeStatus::Down)?;
         let release = ctx.state.release(self.app, instance.release)?;
@@ -181,7 +180,7 @@ impl<'a> Process<'a> {
         Some(at).filter(|_| !spec.stops_first())
     }
 
-    /// Ready, and not on a node that is away.
+    /// Whether the instance is ready and its node is not down.
     pub fn is_ready(&self, instance: &Instance) -> bool {
         instance.is_ready() && !self.silent.contains(&instance.id)
     }
@@ -190,30 +189,31 @@ impl<'a> Process<'a> {
         self.current.iter().filter(|i| self.is_ready(i)).count() as u32
     }
 
-    /// Every wanted instance is there as wanted and ready: no old one is needed any more.
+    /// Whether all wanted instances are current and ready, so that no old instance is needed.
     pub fn is_complete(&self) -> bool {
         self.ready_current() >= self.wanted
     }
 
-    /// How many the release before has lost with their nodes while another takes its place. It makes them up
-    /// itself: what replaces it has earned no place but those where it is ready.
+    /// The number of the previous release's instances to recreate after node losses during a rollout. The
+    /// previous release replaces them itself, because the new release counts only where it is ready.
     pub fn owed(&self) -> u32 {
         self.owed_with(self.old.iter().filter(|(i, _)| self.holds_place(i)).count() as u32)
     }
 
-    /// The same, with so many that hold a place of those before.
+    /// Like [`Self::owed`], given `there` old instances that satisfy [`Self::holds_place`].
     pub fn owed_with(&self, there: u32) -> u32 {
         let Some((before, count)) = self.before.filter(|_| !self.is_complete()) else { return 0 };
         let lost = self.lost.iter().filter(|(i, _)| i.release == before).count() as u32;
         lost.min(count.saturating_sub(self.unavailable + self.ready_current() + there))
     }
 
-    /// Whether it is one of those before that need not be made up. What is ready of a third release serves as well.
+    /// Whether an old instance counts toward the previous release's total. A ready instance of a third
+    /// release also counts.
     pub fn holds_place(&self, old: &Instance) -> bool {
         self.before.is_some_and(|(before, _)| old.release == before || old.is_ready())
     }
 
-    /// Nothing of it is on any node.
+    /// Whether the process has no instances left on any node.
     pub fn is_gone(&self) -> bool {
         self.current.is_empty()
             && self.old.is_empty()
@@ -222,7 +222,7 @@ impl<'a> Process<'a> {
             && self.stopping.is_empty()
     }
 
-    /// What one of it asks of a node. `there`: those that stay, as wanted.
+    /// The placement requirements for one instance. `there` lists the current instances that stay.
     pub fn ask(
         &self,
         ctx: &Context<'a>,
@@ -233,12 +233,12 @@ impl<'a> Process<'a> {
         Some(PlacementRequirements::of(ctx, self.app, self.name, self.spec?, nodes, placed))
     }
 
-    /// Each slot stays with its data.
+    /// Whether volumes bind each slot to a node.
     pub fn is_bound(&self) -> bool {
         self.spec.is_some_and(|spec| spec.volumes().next().is_some())
     }
 
-    /// Where the slot's data lies; several nodes only after the volumes of a process were named anew.
+    /// The nodes that hold the slot's volumes. More than one only after a process's volumes were renamed.
     pub fn data_of(&self, ctx: &Context<'_>, slot: u32) -> BTreeSet<NodeId> {
         let names = self.spec.into_iter().flat_map(|spec| spec.volumes());
         names.filter_map(|name| ctx.state.volume(self.app, name, slot)).map(|record| record.node).collect()
@@ -259,7 +259,7 @@ impl<'a> Process<'a> {
         ctx.state.instances_of(self.app).filter(has).map(|i| i.node).collect()
     }
 
-    /// When to look at it again though nothing changed.
+    /// The times at which to replan even if nothing changes.
     pub fn wakes(&self, ctx: &Context<'_>) -> impl Iterator<Item = Timestamp> {
         let old = self.old.iter().map(|(i, _)| *i).chain(self.staying.iter().map(|(i, _)| *i));
         let drained = old.filter_map(|i| ctx.node_of(i)).filter(|node| node.draining);
@@ -275,24 +275,25 @@ impl<'a> Process<'a> {
         all.into_iter().filter(move |at| *at > now)
     }
 
-    /// How many ready ones the old ones are kept for.
+    /// The ready count that old instances are kept to maintain.
     pub fn kept_now(&self) -> u32 {
         if self.is_complete() { self.wanted } else { self.kept_for }
     }
 
-    /// A deployment wants more than there were, and does not have them yet.
+    /// Whether an incomplete deployment is raising the instance count.
     pub fn grows(&self) -> bool {
         !self.paused && !self.is_complete() && self.had.is_some_and(|had| had < self.kept_now())
     }
 
-    /// How many ready ones have to stay when old ones are stopped, with `spare` that may be missing. Where a
-    /// deployment wants more than there were, the new ones need no room beside all of the old.
+    /// The minimum ready count when stopping old instances, with `spare` allowed to be unavailable. Capped at
+    /// the previous count, so that a deployment that scales up needs no capacity for all old and new
+    /// instances at once.
     pub fn floor(&self, spare: u32) -> u32 {
         let floor = self.kept_now().saturating_sub(spare);
         self.had.filter(|_| !self.is_complete()).map_or(floor, |had| floor.min(had))
     }
 
-    /// All that run, to stop at once.
+    /// Stops all running instances at once.
     pub fn stop_all(&self, reason: &str) -> Vec<Stop<'a>> {
         let running = self.current.iter().copied();
         let old = self.old.iter().map(|(i, _)| *i);

@@ -15,13 +15,13 @@ use crate::scheduler::context::Context;
 use crate::scheduler::placement::pool::Pool;
 use std::time::Duration;
 
-/// A goal with its processes, as `plan` goes through them.
+/// A goal and its classified processes.
 pub(in crate::scheduler) type Sorted<'a> = (Goal<'a>, Vec<Process<'a>>);
 
-/// How often a judge looks at a release on trial: people would hardly be faster.
+/// The interval between canary analyses. An operator would hardly react faster.
 const JUDGED_EVERY: Duration = Duration::from_secs(1);
 
-/// What a running deployment is about.
+/// A running deployment with its goal, processes and release.
 pub(in crate::scheduler) struct Deploying<'s, 'a> {
     pub goal: &'s Goal<'a>,
     pub processes: &'s [Process<'a>],
@@ -30,14 +30,14 @@ pub(in crate::scheduler) struct Deploying<'s, 'a> {
 }
 
 impl<'s, 'a> Deploying<'s, 'a> {
-    /// `None`: nothing is deployed, or it is paused in its rollout.
+    /// `None` if no deployment is running, or it is paused in the rollout stage.
     pub fn of(goals: &'s [Sorted<'a>]) -> Option<Self> {
         goals.iter().find_map(|(goal, processes)| {
             Some(Deploying { goal, processes, deployment: goal.deployment?, release: goal.place? })
         })
     }
 
-    /// Everything that its stage starts is ready.
+    /// Whether all instances of the current stage are ready.
     fn is_complete(&self) -> bool {
         self.processes.iter().filter(|process| process.spec.is_some()).all(Process::is_complete)
     }
@@ -50,20 +50,20 @@ impl<'s, 'a> Deploying<'s, 'a> {
         self.deployment.stage == Stage::Trial && self.release.spec.deploy.strategy == Strategy::Canary
     }
 
-    /// Whether its trial is over, as far as anybody has to say so.
+    /// Whether the release is approved for promotion, manually or automatically.
     fn is_approved(&self) -> bool {
         let passed = self.deployment.judgement.as_ref().is_some_and(|judgement| judgement.passed);
         let by_itself = self.release.spec.deploy.auto_promote && (passed || !self.is_weighted());
         self.deployment.promoted || by_itself
     }
 
-    /// Whether a judge is to look at it now: requests are shared, and nobody has ended that.
+    /// Whether canary analysis should run: traffic is split, and the canary is neither paused nor approved.
     pub fn is_judged(&self) -> bool {
         let has_begun = self.goal.app.split.as_ref().is_some_and(|split| split.since.is_some());
         self.is_weighted() && has_begun && !self.is_paused() && !self.is_approved()
     }
 
-    /// When to look again though nothing changed.
+    /// The times at which to replan even if nothing changes.
     pub fn wakes(&self, ctx: &Context<'_>) -> impl Iterator<Item = Timestamp> {
         let deadline = Some(self.deployment.deadline_at).filter(|_| !self.is_paused());
         let judged = self.is_judged().then(|| ctx.now.saturating_add(JUDGED_EVERY));
@@ -76,7 +76,7 @@ impl<'s, 'a> Deploying<'s, 'a> {
         ctx.state.instance(self.deployment.command?).map(|instance| &**instance)
     }
 
-    /// When the instance of the release command is given up, since its node is away or has to be empty.
+    /// When the release command counts as lost, because its node is down or reaches its drain deadline.
     fn lost_at(&self, ctx: &Context<'_>, instance: &Instance) -> Option<Timestamp> {
         let (_, spec) = self.release.spec.release_command()?;
         let node = ctx.node_of(instance)?;
@@ -84,7 +84,7 @@ impl<'s, 'a> Deploying<'s, 'a> {
         away.or(node.drain_deadline.filter(|_| node.draining))
     }
 
-    /// `None`: it runs, or has not begun.
+    /// `None` if the release command is running or has not started.
     fn command_outcome(&self, ctx: &Context<'a>) -> Option<Result<(), String>> {
         if self.release.spec.release_command().is_none() {
             return Some(Ok(()));
@@ -119,7 +119,7 @@ impl<'s, 'a> Deploying<'s, 'a> {
         ChangeKind::EndDeployment { app, deployment, status, message }
     }
 
-    /// Nothing was replaced yet: what served goes on, whatever `auto_revert` says of later.
+    /// Ends the deployment before its rollout. The serving release continues regardless of `auto_revert`.
     fn give_up(&self, message: String) -> ChangeKind {
         let reverts = self.deployment.is_replacing();
         self.end(if reverts { DeploymentStatus::Reverted } else { DeploymentStatus::Failed }, message)
@@ -192,8 +192,8 @@ impl<'s, 'a> Deploying<'s, 'a> {
         format!("not ready within {allowed} s (deploy.deadline): {what}{why}")
     }
 
-    /// The first thing that it waits for; with the refusal where that is a place. Once it is over, also
-    /// with what to check.
+    /// Describes the first thing blocking the deployment, with the refusal if that is a placement. With
+    /// `is_over`, adds a troubleshooting hint.
     pub fn waits_for(
         &self,
         ctx: &Context<'a>,
@@ -239,7 +239,7 @@ impl<'s, 'a> Deploying<'s, 'a> {
     }
 }
 
-/// The change that is due, which goes alone: it changes what everything else is planned by.
+/// The stage or traffic change that is due. It is proposed alone, because all other planning depends on it.
 pub(in crate::scheduler) fn due<'a>(
     ctx: &Context<'a>,
     app: &App,
@@ -270,7 +270,7 @@ pub(in crate::scheduler) fn due<'a>(
     }
 }
 
-/// Whether a release that is to have more requests has all the instances for them.
+/// Whether a release whose traffic share is growing has all the instances for that share.
 fn has_grown((goal, processes): &Sorted<'_>) -> bool {
     let grows = match (goal.part, goal.place) {
         (Part::Share(split), Some(release)) => split.grows(release.number),

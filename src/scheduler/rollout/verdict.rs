@@ -14,13 +14,13 @@ use crate::scheduler::placement::pool::Pool;
 use crate::scheduler::placement::refusal::Refusal;
 use std::collections::BTreeSet;
 
-/// Attempts in a row that ended by themselves until a deployment is given up: the first may have
-/// been bad luck, the second the same, a third is the app. The agent's backoff lies between them.
-/// One that had its whole grace and was not healthy in it needs no second: the wait was the proof.
+/// Consecutive crashes that fail a deployment, with the agent's backoff between them. Two may be bad luck;
+/// three indicate the app. An instance that stays unhealthy for its whole grace period fails the deployment
+/// on the first attempt.
 pub(in crate::scheduler) const CRASHES_TO_FAIL: u32 = 3;
 
-/// Lines of an instance's log in a message, and characters of each: a message is kept in the
-/// state and in the log, for people; the whole log is with `nodectl logs`.
+/// Limits on the log lines quoted in a message, and on their length, because messages are stored in the state
+/// and the Raft log. `nodectl logs` has the full output.
 const LINES_TOLD: usize = 10;
 const LINE_CHARACTERS: usize = 200;
 
@@ -29,7 +29,7 @@ pub(in crate::scheduler) struct End {
     pub message: String,
 }
 
-/// `None`: it goes on.
+/// Returns how the rollout ends, or `None` while it continues.
 pub(in crate::scheduler) fn verdict(
     ctx: &Context<'_>,
     goal: &Goal<'_>,
@@ -50,20 +50,20 @@ pub(in crate::scheduler) fn verdict(
     Some(End { status: failed(goal, deployment), message })
 }
 
-/// What its trial came to, where there was one.
+/// The result of canary analysis as a message suffix, or an empty string.
 fn tell_trial(deployment: &Deployment) -> String {
     let judgement = deployment.judgement.as_ref().filter(|judgement| judgement.passed);
     judgement.map(|judgement| format!("; canary analysis: {}", judgement.reason)).unwrap_or_default()
 }
 
-/// How a rollout that failed ends: back to what served, unless people want to look at it.
+/// The status of a failed rollout: reverted, unless `auto_revert` is off or there is nothing to revert to.
 pub(in crate::scheduler) fn failed(goal: &Goal<'_>, deployment: &Deployment) -> DeploymentStatus {
     let reverts = goal.place.is_some_and(|release| release.spec.deploy.auto_revert)
         && goal.previous.is_some_and(|previous| previous.number != deployment.release);
     if reverts { DeploymentStatus::Reverted } else { DeploymentStatus::Failed }
 }
 
-/// New: of the deployment's release, and not to be replaced by a restart.
+/// Whether the instance belongs to the deployment's release and is not due for replacement by a restart.
 fn is_new(goal: &Goal<'_>, deployment: &Deployment, instance: &Instance) -> bool {
     instance.desired == Desired::Run
         && instance.observed.phase != Phase::Stopped
@@ -72,8 +72,7 @@ fn is_new(goal: &Goal<'_>, deployment: &Deployment, instance: &Instance) -> bool
         && !instance.superseded
 }
 
-/// Where it runs does not matter here: one on a node that is being drained has earned its
-/// place, and moves later.
+/// Whether the rollout is complete. A ready instance on a draining node counts, and is moved later.
 fn is_done(ctx: &Context<'_>, goal: &Goal<'_>, deployment: &Deployment, processes: &[Process<'_>]) -> bool {
     let state = ctx.state;
     let of_app = || state.instances_of(&goal.app.key);
@@ -83,9 +82,9 @@ fn is_done(ctx: &Context<'_>, goal: &Goal<'_>, deployment: &Deployment, processe
         });
         ready.count() as u32 >= process.wanted
     });
-    // What each node has stays on one that is drained until the rest has left it.
+    // A per-node instance stays on a draining node until all others have left.
     let stays = |i: &Instance| ctx.node_of(i).is_some_and(|n| n.draining) && ctx.is_everywhere(i);
-    // Those on a node that is down can't be seen to stop.
+    // Ignore instances on down nodes, which cannot report that they stopped.
     let old = |i: &Instance| {
         i.desired == Desired::Run
             && i.observed.phase != Phase::Stopped
@@ -111,7 +110,7 @@ pub(in crate::scheduler) fn failing(
     let failing = ctx.state.instances_of(&goal.app.key).find(|instance| {
         is_new(goal, deployment, instance)
             && is_failing(instance)
-            // One from before may have failed for long: this deployment has not made it.
+            // An older instance may have been failing before this deployment started.
             && instance.created_at >= deployment.started_at
             && eviction::undecided_until(ctx, instance).is_none()
     })?;
@@ -141,7 +140,7 @@ pub(in crate::scheduler) fn tell_crashes(state: &ClusterState, instance: &Instan
             times(instance.observed.failures),
             instance.process
         ),
-        // Nothing of it ran: it has no lines.
+        // The process never ran, so it has no log.
         Some(Exit::StartFailed(why)) => {
             return format!("{place} could not start, {}: {why}", times(instance.observed.failures));
         }
@@ -166,7 +165,7 @@ fn command_line(state: &ClusterState, instance: &Instance) -> String {
     }
 }
 
-/// What its health check asks, as a question to whoever wrote the app.
+/// A troubleshooting question for the app's developer, based on its health check.
 fn to_check(state: &ClusterState, instance: &Instance) -> String {
     let release = state.release(&instance.app, instance.release);
     let Some(process) = release.and_then(|release| release.spec.processes.get(&instance.process)) else {
@@ -212,8 +211,8 @@ pub(in crate::scheduler) fn last_lines(instance: &Instance) -> String {
     format!("; its last lines:\n{}", cut.join("\n"))
 }
 
-/// The first thing that a rollout waits for; with the refusal where that is a place. Once it
-/// is over, also with what to check.
+/// Describes the first thing blocking a rollout, with the refusal if that is a placement. With `is_over`,
+/// adds a troubleshooting hint.
 pub(in crate::scheduler) fn waits_for<'a>(
     ctx: &Context<'a>,
     goal: &Goal<'_>,
