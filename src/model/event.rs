@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Event {
-    /// Log index of the command, and the place among that command's events: what resumes name.
+    /// The command's log index and the position among its events. Together they form the resume cursor.
     pub index: u64,
     pub sub: u32,
     pub at: Timestamp,
@@ -61,10 +61,10 @@ pub struct Notice {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum EventKind {
     Deployed,
-    /// Its next stage, a judge's word, or a person's.
+    /// A new stage, a canary verdict or an operator's action.
     DeploymentAdvanced,
     DeploymentEnded,
-    /// How requests are divided between releases.
+    /// The traffic split between releases changed.
     TrafficChanged,
     Scaled,
     Restarted,
@@ -112,7 +112,7 @@ impl EventKind {
         EventKind::Alert,
     ];
 
-    /// The kind that `as_str` names so; `None` for a name that this version doesn't know.
+    /// The inverse of `as_str`; `None` for a name that this version doesn't know.
     pub fn from_name(name: &str) -> Option<EventKind> {
         EventKind::ALL.into_iter().find(|kind| kind.as_str() == name)
     }
@@ -151,7 +151,7 @@ pub struct EventRing {
     events: imbl::Vector<Arc<Event>>,
 }
 
-/// Some hours of a busy cluster, at about 300 bytes each about a megabyte.
+/// A few hours of a busy cluster; about a megabyte at 300 bytes per event.
 const KEPT: usize = 4096;
 
 impl EventRing {
@@ -172,9 +172,8 @@ impl EventRing {
         self.events.iter().skip(start)
     }
 
-    /// Whether events after (index, sub) may have been forgotten: a resume from there has a gap.
-    /// A ring that is not full never forgot any. Asked of the last one that was forgotten, it
-    /// says yes though nothing is missing; it cannot tell.
+    /// Whether events after (index, sub) may have been evicted, so that resuming there leaves a gap. A ring
+    /// that is not full has evicted none. For the last evicted event this is a false positive.
     pub fn forgot_after(&self, index: u64, sub: u32) -> bool {
         self.events.len() >= KEPT && self.events.front().is_some_and(|e| (index, sub) < (e.index, e.sub))
     }

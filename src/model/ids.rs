@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// Why a name was refused; the text is fit to show to its author.
+/// A user-facing error for an invalid name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{kind} name {name:?} {problem}")]
 pub struct NameError {
@@ -62,19 +62,19 @@ label!(
     /// A team's namespace for apps, images, config and secrets.
     TenantName, "tenant");
 label!(
-    /// What the user names.
+    /// The user-chosen name of an app.
     AppName, "app");
 label!(
     /// One kind of program of an app: `web`, `worker`.
     ProcessName, "process");
 label!(
-    /// A node's name for people; its identity is the [`NodeId`].
+    /// A node's display name; its identity is the [`NodeId`].
     NodeName, "node");
 label!(
     /// A failure domain.
     Zone, "zone");
 label!(
-    /// A value that nobody is shown.
+    /// The name of a secret, whose value is never displayed.
     SecretName, "secret");
 label!(
     /// A config that several apps share.
@@ -119,7 +119,7 @@ impl fmt::Display for AppKey {
     }
 }
 
-/// A process of an app: what a route leads to.
+/// Identifies a process of an app, such as the target of a route.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub struct ProcessKey {
     pub app: AppKey,
@@ -179,13 +179,13 @@ impl std::str::FromStr for NodeId {
     }
 }
 
-/// Orders views of the state: a restored cluster is a new incarnation, so its lower
-/// indexes are not taken for the past.
+/// Orders views of the state. A restored cluster has a new incarnation, so its views are not treated as stale
+/// despite their lower indexes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
 pub struct ViewVersion {
     pub incarnation: u64,
     pub index: u64,
-    /// Of what a worker adds to the view on its own, as long as no server hears of it; else 0.
+    /// The version of a worker's local additions to the view that no server knows of yet; otherwise 0.
     pub own: u32,
 }
 

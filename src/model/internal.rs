@@ -9,14 +9,13 @@ use super::state::ClusterState;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// Where ports are looked for when a process's own is taken.
+/// The first port tried when a process's own port is taken.
 const FIRST_PORT: u16 = 20_000;
 
 impl ClusterState {
-    /// The number of an app: what its key hashes to, else the next that no app has. So an app
-    /// that was removed has its address again when it is back, the address of a removed app is
-    /// hardly ever another's, and a state of before there were numbers comes to the same ones, by
-    /// its log or by its snapshot. The price is a look at all apps for each that is new.
+    /// Allocates an app's number: the hash of its key, or the next free number. A removed app thus gets its
+    /// address back when it is recreated, that address rarely goes to another app, and a state that predates
+    /// numbers yields the same ones from its log or its snapshot. Each new app costs a scan of all apps.
     ///
     /// # Errors
     /// Every number is taken.
@@ -30,8 +29,7 @@ impl ClusterState {
         })
     }
 
-    /// For a state that is read back: apps of before there were numbers get theirs, in the order
-    /// of their keys.
+    /// Assigns numbers, in key order, to the apps of a loaded state that predates numbers.
     pub fn allot_missing_numbers(&mut self) {
         let without: Vec<AppKey> =
             self.apps.values().filter(|app| app.number == 0).map(|app| app.key.clone()).collect();
@@ -44,7 +42,7 @@ impl ClusterState {
     }
 }
 
-/// FNV-1a, which must never change: addresses come of it.
+/// FNV-1a. It must never change, because addresses are derived from it.
 fn fnv(key: &AppKey) -> u64 {
     let text = [key.tenant.as_str(), "/", key.app.as_str()];
     let bytes = text.iter().flat_map(|part| part.bytes());
@@ -58,11 +56,11 @@ pub fn tcp_services(app: &App, spec: &AppSpec) -> BTreeMap<u16, ProcessName> {
     services.map(|(port, process)| (port, process.clone())).collect()
 }
 
-/// The ports that processes keep, with those that `spec` leaves to us: the process's own port if it
-/// is free at the app's address, else the first free one from [`FIRST_PORT`] on.
+/// The app's existing port assignments, plus one for each service in `spec` without a port: the process's own
+/// port if it is free at the app's address, else the first free one from [`FIRST_PORT`].
 ///
 /// # Errors
-/// The services can't be had together.
+/// The services are invalid or conflict with each other.
 pub(super) fn allot_ports(app: &App, spec: &AppSpec) -> Result<BTreeMap<ProcessName, u16>, Rejection> {
     let mut kept = app.tcp_ports.clone();
     let mut taken: BTreeMap<u16, &ProcessName> = BTreeMap::new();

@@ -2,57 +2,57 @@
 //! is thread-local and exists only with debug assertions; in release builds it is the constant
 //! `false`.
 //!
-//! To add one: name it here, ask [`is_planted`] where it would be made, and say in
-//! `tests/sim/planted.rs` which invariant has to notice.
+//! To add one: add a variant here, check [`is_planted`] at the faulty code path, and list in
+//! `tests/sim/planted.rs` the invariant that must detect it.
 
-/// A mistake that somebody could make, or has made.
+/// A plausible or past bug.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bug {
-    /// The agent stops by a view older than what it had acted on.
+    /// The agent stops instances based on a view older than one it has acted on.
     StopsByAnOldView,
     /// The agent takes a view that is older than the one it has.
     TakesOlderViews,
-    /// A new life of an agent numbers its reports as if the one before had said nothing more.
+    /// A restarted agent numbers its reports without accounting for those sent before the restart.
     IgnoresWhatWasHeard,
-    /// A stop signals at once, whoever is inside.
+    /// A stop sends the signal without draining requests in flight.
     StopsWithoutDrain,
-    /// An instance that is killed for its health is started again before it is gone.
+    /// An instance killed as unhealthy is restarted before it has exited.
     RestartsBeforeTheEnd,
-    /// What is adopted is not probed.
+    /// Adopted containers are not probed.
     AdoptsWithoutProbes,
-    /// The agent notes times by its clock as if nobody set it.
+    /// The agent records times as if the wall clock never jumped.
     TrustsTheClock,
 
-    /// An exclusive process is started by the view alone.
+    /// An exclusive process is started without confirmation.
     StartsUnconfirmed,
-    /// A shim's deadline counts from when the servers' word came, not from when they were asked.
+    /// A shim's deadline counts from the servers' response instead of from the request.
     RenewsFromTheAnswer,
 
     /// A late report replaces a newer one.
     TakesLateReports,
-    /// A change is made though what it read has moved.
+    /// A change is applied although its preconditions no longer hold.
     IgnoresWhatChangesExpect,
     /// A placement that was proposed twice is made twice.
     PlacesTwice,
-    /// The index of what a node holds is not kept when an instance is removed.
+    /// The `by_node` index is not updated when an instance is removed.
     ForgetsAnIndex,
     /// A forced deploy leaves the one before it running.
     DeploysTwice,
     /// A cluster's time goes back with its leader's clock.
     TimeGoesBack,
 
-    /// A table's difference is taken whatever it was made against.
+    /// A table delta is applied regardless of its base version.
     TakesAnyDifference,
-    /// A table's difference does not say what is gone.
+    /// A table delta omits removals.
     KeepsWhatIsGone,
 
     /// Old instances are stopped before new ones are ready.
     StopsOldFirst,
-    /// A release on trial takes the place of the old one already.
+    /// A release replaces the old one while still in its trial stage.
     ReplacesOnTrial,
     /// A deployment is not ended by its deadline.
     ForgetsDeadlines,
-    /// What waits for room is not planned again when there is some.
+    /// Apps waiting for capacity are not replanned when it becomes available.
     ForgetsWhatWaits,
 }
 

@@ -11,7 +11,7 @@ pub struct Resources {
 }
 
 impl Resources {
-    /// What is left of `self` after `used`; never below zero.
+    /// Subtracts `used`, clamping at zero.
     pub fn saturating_sub(self, used: Resources) -> Resources {
         Resources {
             cpu_milli: self.cpu_milli.saturating_sub(used.cpu_milli),
@@ -36,7 +36,7 @@ impl Resources {
     }
 }
 
-/// Bytes for people: `256 MB`, `22.9 GB`; decimal units, as manifests write them.
+/// Displays bytes in decimal units, as manifests write them: `256 MB`, `22.9 GB`.
 pub struct Bytes(pub u64);
 
 impl fmt::Display for Bytes {
@@ -58,7 +58,7 @@ impl fmt::Display for Bytes {
     }
 }
 
-/// CPU for people: `250m`, `2`.
+/// Displays a CPU quantity: `250m`, `2`.
 pub struct Cpu(pub u64);
 
 impl fmt::Display for Cpu {

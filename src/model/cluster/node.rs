@@ -15,15 +15,15 @@ pub struct Node {
     /// A named set of nodes; empty is the default pool.
     pub pool: String,
     pub labels: BTreeMap<String, String>,
-    /// What instances may take: the machine's, less what is kept for the node itself.
+    /// The resources available to instances: the machine's total minus the node's own reservation.
     pub capacity: Resources,
     /// `linux/amd64`.
     pub platform: String,
-    /// Of the nodectl that runs there.
+    /// The node's nodectl version.
     pub version: String,
-    /// Where its peers and the operators reach it (`host:port`): hints, never identity.
+    /// The addresses for peers and operators (`host:port`): hints, never identity.
     pub addresses: Vec<String>,
-    /// Where other nodes' proxies reach its proxy (`host:port`); hints too.
+    /// The proxy's addresses for other nodes' proxies (`host:port`); also hints.
     pub hops: Vec<String>,
     /// A server that votes and runs nothing.
     pub witness: bool,
@@ -32,19 +32,19 @@ pub struct Node {
     pub cordoned: bool,
     pub draining: bool,
     pub status: NodeStatus,
-    /// When it was last seen to vanish; `None` while it is up.
+    /// When it was last marked down; `None` while it is up.
     pub down_since: Option<Timestamp>,
-    /// Until when a drain waits for what has nowhere to go; `None`: as long as it takes.
+    /// The end of a drain's wait for instances that cannot be placed elsewhere; `None` waits indefinitely.
     pub drain_deadline: Option<Timestamp>,
-    /// How many instances leave at a time while it is drained; `None`: [`DRAIN_PARALLEL`].
+    /// How many instances a drain moves at a time; `None` means [`DRAIN_PARALLEL`].
     pub drain_parallel: Option<u32>,
     pub health: NodeHealth,
     pub joined_at: Timestamp,
     pub modified: u64,
 }
 
-/// Instances that leave a drained node at a time: enough to finish a full node in minutes, few
-/// enough that their starts elsewhere do not starve what runs there.
+/// The default number of instances that a drain moves at a time: enough to empty a full node in minutes, and
+/// few enough that starting them does not starve other workloads.
 pub const DRAIN_PARALLEL: u32 = 10;
 
 impl Node {

@@ -6,8 +6,8 @@
 //!   --image NAME ───────────from_image(image facts)──────┘
 //! ```
 //!
-//! Every key is known, or refused with its line and the nearest known one; keys of later
-//! versions are refused by name. `reader.rs` walks the tables; the other files know the keys.
+//! An unknown key is rejected with its line and the nearest known key; keys reserved for later versions are
+//! rejected by name. `reader.rs` walks the tables; the other files define the keys.
 
 mod alert;
 mod autoscale;
@@ -61,33 +61,33 @@ use toml::de::DeTable;
 /// A manifest longer than this is a mistake; the state store's entries have a limit too.
 pub const TEXT_BYTES_MAX: usize = 512 * 1024;
 const PROCESSES_MAX: usize = 50;
-/// What `release_command` runs as.
+/// The process name of `release_command`.
 pub const PROCESS_OF_RELEASE: &str = "release";
 const ROUTES_MAX: usize = 200;
 
-/// What a manifest says, checked. The spec is complete but for what only the image knows:
-/// [`Manifest::resolve`] fills that in.
+/// A validated manifest. The spec is complete except for values that come from the image, which
+/// [`Manifest::resolve`] fills in.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Manifest {
     pub app: AppName,
-    /// `None` when it is built, or given beside the manifest.
+    /// `None` if the image is built or specified separately.
     pub image: Option<String>,
     pub build: Option<Static>,
     pub(crate) source_build: Option<SourceBuild>,
     pub spec: AppSpec,
-    /// Each default that acted: `web: count 1, cpu 100m, memory 256 MB (defaults)`.
+    /// The defaults that were applied: `web: count 1, cpu 100m, memory 256 MB (defaults)`.
     pub notes: Vec<String>,
     file: String,
-    /// Of `config`.
+    /// The line of the `config` key.
     config_line: usize,
-    /// Where each secret is named, with its key.
+    /// Each reference to a secret, with its line and key.
     mentions: Vec<(SecretName, usize, String)>,
-    /// Where each process stands in the file, for what is found out later.
+    /// The line of each process, for errors found later.
     lines: BTreeMap<ProcessName, usize>,
     network_lines: network::Lines,
 }
 
-/// `[build] static = "public"`: a folder with an index.html, relative to the manifest.
+/// `[build] static = "public"`: a directory with an index.html, relative to the manifest.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Static {
     pub folder: String,
@@ -159,7 +159,7 @@ const TOP_KEYS: Keys = Keys {
 /// Reads a manifest. `file_name` is for messages only.
 ///
 /// # Errors
-/// Every fault, in the order of the file.
+/// Every error, in file order.
 pub fn parse(file_name: &str, text: &str) -> Result<Manifest, Vec<ManifestError>> {
     parse_environment(file_name, text, None)
 }
@@ -182,14 +182,14 @@ pub(crate) fn parse_environment(
         let line = reader.line_at(fault.span().map_or(0, |span| span.start));
         reader.error(line, "", || format!("not valid TOML: {}", fault.message().trim().replace('\n', ", ")));
     }
-    // What was read past a fault of syntax may be nonsense: faults found in it would mislead.
+    // After a syntax error the document may be nonsense, so further errors would mislead.
     if !faults.is_empty() {
         return Err(reader.into_errors());
     }
     environment::read(file_name, text, document.get_ref(), environment)
 }
 
-/// `None` when a part without which there is no manifest is missing; its fault is noted.
+/// Returns `None`, after recording an error, if a required part is missing.
 fn read(top: &Section<'_>, file: &str) -> Option<Manifest> {
     top.check_keys(&TOP_KEYS);
     let app = read_app(top);
@@ -218,7 +218,7 @@ fn read(top: &Section<'_>, file: &str) -> Option<Manifest> {
 
     let lines = processes.iter().map(|(name, process)| (name.clone(), process.line)).collect();
     let processes = processes.into_iter().map(|(name, process)| (name, process.spec)).collect();
-    // Merged with them when it is known what they say: `ClusterState::configure`.
+    // `ClusterState::configure` merges the config sets later, when their values are known.
     let manifest_secrets = env.secrets.iter().map(|(name, secret)| (name.clone(), secret.name.clone()));
     let config = (!sets.is_empty()).then(|| Config {
         sets,
@@ -259,7 +259,7 @@ fn read(top: &Section<'_>, file: &str) -> Option<Manifest> {
 
 fn read_app(top: &Section<'_>) -> Option<AppName> {
     let Some(field) = top.get("app") else {
-        // A key below a table's line belongs to that table: the usual way to lose this one.
+        // A common mistake: a key below a table header belongs to that table.
         let strayed = ["env", "build", "deploy"].into_iter().find_map(|table| {
             let section = top.get(table).filter(|field| field.is_table())?.section(String::new(), "")?;
             section.get("app").map(|field| (table, field.line))
@@ -276,7 +276,7 @@ fn read_app(top: &Section<'_>) -> Option<AppName> {
     AppName::new(name).map_err(|error| field.fail(format_args!("is invalid: {error}"))).ok()
 }
 
-/// Whether the text can be an image's name at all; what it means is for the cluster to say.
+/// Checks only the syntax of an image name; the cluster resolves it.
 fn check_image_name(name: &str) -> Result<String, String> {
     if name.is_empty() || name.len() > 512 || name.chars().any(|c| c.is_whitespace() || c.is_control()) {
         return Err(format!("must be an image name, such as \"shop:1.4\"; it is {name:?}"));
@@ -341,7 +341,7 @@ fn note_defaults(notes: &mut Vec<String>, what: &str, defaults: &[String]) {
     }
 }
 
-/// Whether it will have a port: its own, or as `web` the image's.
+/// Whether the process will have a port: its own or, for `web`, the image's.
 fn serves(name: &ProcessName, process: &Process) -> bool {
     process.spec.port.is_some() || name.as_str() == "web"
 }
@@ -447,7 +447,7 @@ fn read_deploy(top: &Section<'_>, notes: &mut Vec<String>) -> DeployPolicy {
     policy
 }
 
-/// What the processes say of volumes, of each other and of how they are replaced.
+/// Checks across processes: volume ownership, affinities and the deploy strategy.
 fn check_together(top: &Section<'_>, app: &AppName, processes: &BTreeMap<ProcessName, Process>) {
     let mut owners: BTreeMap<&str, &ProcessName> = BTreeMap::new();
     for (name, process) in processes {
@@ -483,7 +483,7 @@ fn check_together(top: &Section<'_>, app: &AppName, processes: &BTreeMap<Process
     }
 }
 
-/// Where releases run side by side for a while, each process has to bear a second copy.
+/// A strategy that runs releases side by side requires every process to tolerate a second copy.
 fn check_strategy(top: &Section<'_>, processes: &BTreeMap<ProcessName, Process>) {
     let deploy = top.get("deploy").filter(|field| field.is_table());
     let deploy = deploy.and_then(|field| field.section("in [deploy]".into(), ""));
@@ -502,8 +502,8 @@ fn check_strategy(top: &Section<'_>, processes: &BTreeMap<ProcessName, Process>)
     ));
 }
 
-/// `PORT` is nodectl's to set where a process has a port: two authors of one value would
-/// leave the app listening where nobody asks.
+/// nodectl sets `PORT` for a process that has a port. Overriding it would make the app listen on a port that
+/// receives no traffic.
 fn check_port_variable(top: &Section<'_>, env: &Env, processes: &BTreeMap<ProcessName, Process>) {
     const WHY: &str = "is set by nodectl to the process's port: remove it, and write port = 8080 instead";
     let Some(main) = main_process(processes) else { return };

@@ -1,6 +1,6 @@
 //! Generic TOML table reader that collects errors with their line numbers.
 //!
-//! Faults are gathered, never returned early: an author sees all of them at once.
+//! Reading continues after an error, so that the user sees all errors at once.
 
 use crate::model::app::config::{check_name, check_value};
 use crate::model::app::secret::SecretRef;
@@ -11,32 +11,32 @@ use std::ops::RangeInclusive;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-/// One fault: `nodectl.toml:7: unknown key "cout" in [process.web]: did you mean "count"?`
+/// One error: `nodectl.toml:7: unknown key "cout" in [process.web]: did you mean "count"?`
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{file}:{line}: {message}")]
 pub struct ManifestError {
     pub file: String,
     /// From 1.
     pub line: usize,
-    /// Dotted, `process.web.count`; empty when the fault is the file's.
+    /// The dotted key, `process.web.count`; empty for an error about the whole file.
     pub key: String,
     pub message: String,
 }
 
-/// The text being read, and what was wrong with it so far.
+/// The text being read and the errors found so far.
 pub(super) struct Reader<'a> {
     file: &'a str,
     text: &'a str,
-    /// Where each line starts.
+    /// The byte offset of each line.
     lines: Vec<usize>,
     errors: RefCell<Vec<ManifestError>>,
-    /// Secrets that are named, with line and key: whether they are there is found out later.
+    /// References to secrets, with line and key. Their existence is checked later.
     mentions: RefCell<Vec<(SecretName, usize, String)>>,
-    /// Faults beyond those that are told.
+    /// The number of errors beyond `TOLD_MAX`.
     untold: Cell<usize>,
 }
 
-/// More than anyone reads; a file of noise must not cost its square in comparisons.
+/// The most errors reported. Deduplication is quadratic, so a garbage file needs a limit.
 const TOLD_MAX: usize = 100;
 
 impl<'a> Reader<'a> {
@@ -53,7 +53,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// From 1.
+    /// The 1-based line of a byte offset.
     pub fn line_at(&self, offset: usize) -> usize {
         self.lines.partition_point(|start| *start <= offset)
     }
@@ -80,7 +80,7 @@ impl<'a> Reader<'a> {
         !self.errors.borrow().is_empty()
     }
 
-    /// In the order of the file.
+    /// The errors in file order.
     pub fn into_errors(self) -> Vec<ManifestError> {
         let mut errors = self.errors.into_inner();
         errors.sort_by_key(|error| error.line);
@@ -102,7 +102,7 @@ pub(super) struct Keys {
     pub elsewhere: &'static [(&'static [&'static str], &'static str)],
 }
 
-/// What users of other platforms write for the same thing.
+/// Key names from other platforms, with their equivalents here.
 const ELSEWHERE_CALLED: &[(&str, &str)] = &[
     ("replicas", "count"),
     ("instances", "count"),
@@ -123,7 +123,7 @@ const ELSEWHERE_CALLED: &[(&str, &str)] = &[
     ("kill_timeout", "grace"),
 ];
 
-/// A table, and where it stands: `in [process.web]`.
+/// A table and its location, such as `in [process.web]`.
 pub(super) struct Section<'a> {
     pub reader: &'a Reader<'a>,
     table: &'a DeTable<'a>,
@@ -139,7 +139,7 @@ impl<'a> Section<'a> {
         Section { reader, table, place: "at the top level".into(), path: String::new(), line: 1 }
     }
 
-    /// Every key that is not known, with what may have been meant.
+    /// Reports every unknown key, with a suggestion.
     pub fn check_keys(&self, keys: &Keys) {
         for (key, _) in self.table {
             let name = key.get_ref().as_ref();
@@ -208,7 +208,7 @@ fn hint(name: &str, keys: &Keys) -> String {
     }
 }
 
-/// What `[env]` says.
+/// The contents of `[env]`.
 #[derive(Default)]
 pub(super) struct Env {
     pub values: BTreeMap<String, String>,
@@ -241,7 +241,7 @@ impl<'a> Field<'a> {
         self.value.get_ref().is_table()
     }
 
-    /// `example` is written as it would stand in the file: `"shop"`.
+    /// `example` is in TOML syntax: `"shop"`.
     pub fn string(&self, what: &str, example: &str) -> Option<&'a str> {
         match self.value.get_ref() {
             DeValue::String(text) => Some(text),
@@ -282,7 +282,7 @@ impl<'a> Field<'a> {
         parse(text).map_err(|message| self.fail(message)).ok()
     }
 
-    /// As it stands in the file, for values that may be written with or without quotes.
+    /// The value as text, for numbers that may be written with or without quotes.
     pub fn number_text(&self) -> Option<String> {
         match self.value.get_ref() {
             DeValue::String(text) => Some(text.to_string()),
@@ -292,7 +292,7 @@ impl<'a> Field<'a> {
         }
     }
 
-    /// How a table that is the value is named in faults: `in [process.web] where`.
+    /// The location of this field's table in error messages: `in [process.web] where`.
     pub fn inside(&self) -> String {
         format!("{} {}", self.place, self.key)
     }
@@ -326,7 +326,7 @@ impl<'a> Field<'a> {
         }
     }
 
-    /// The items of a list, or the one value that is none.
+    /// The items of a list, or the value itself if it is not a list.
     pub fn elements(&self) -> Vec<Field<'a>> {
         let field = |value: &'a Spanned<DeValue<'a>>| Field {
             reader: self.reader,
@@ -342,7 +342,7 @@ impl<'a> Field<'a> {
         }
     }
 
-    /// Tells that the value is of the wrong kind.
+    /// Reports that the value has the wrong type.
     pub fn wrong<T>(&self, expected: &str) -> Option<T> {
         self.wrong_type(expected)
     }
@@ -397,7 +397,7 @@ impl<'a> Field<'a> {
         None
     }
 
-    /// A table, `[like.this]` or `{ inline }`. `place` is how faults name it.
+    /// A table, `[like.this]` or `{ inline }`. `place` names it in error messages.
     pub fn section(&self, place: String, example: &str) -> Option<Section<'a>> {
         match self.value.get_ref() {
             DeValue::Table(table) => {

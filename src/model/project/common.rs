@@ -5,8 +5,8 @@
 //!   ClusterState ─ Changed::between ─► CommonTable::follow        once a state
 //!   two CommonTables ─ difference(node) ─► TableDelta             for each stream: what changed, no more
 //! ```
-//! `project::routing_table` says what a node's table is, in one look at the whole state; a
-//! property test (`scheduler::tests::properties_shared`) holds that this comes to the same.
+//! `project::routing_table` is the reference implementation; a property test
+//! (`scheduler::tests::properties_shared`) checks that both give the same result.
 
 use super::routing::in_order;
 use super::{AppPart, Standing, app_part, peer};
@@ -19,20 +19,20 @@ use imbl::ordmap::DiffItem;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// Where two states differ, as far as projections read them.
+/// The differences between two states that affect projections.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Changed {
-    /// Their rules, services and backends.
+    /// Apps whose rules, services or backends may have changed.
     pub apps: BTreeSet<AppKey>,
-    /// What the others' tables say of them.
+    /// Nodes whose peer entries may have changed.
     pub nodes: BTreeSet<NodeId>,
-    /// Their assignments.
+    /// Nodes whose assignments may have changed.
     pub assigned: BTreeSet<NodeId>,
 }
 
 impl Changed {
-    /// Exact whatever lies between the two, a snapshot too: it compares the persistent maps, and
-    /// passes over what they share. So it costs what changed, and nobody has to have kept account.
+    /// Diffs the persistent maps, skipping shared structure. Correct for any two states, even across a
+    /// snapshot install. The cost is proportional to the change, and no change tracking is needed.
     pub fn between(old: &ClusterState, new: &ClusterState) -> Self {
         let mut changed = Changed::default();
         if crate::model::ingress::domain_differs(old, new) {
@@ -41,7 +41,7 @@ impl Changed {
         changed.apps.extend(differing(&old.apps, &new.apps).map(|(key, _)| key.clone()));
         changed.apps.extend(new.policy_changes_since(old));
         changed.nodes.extend(differing(&old.nodes, &new.nodes).map(|(id, _)| *id));
-        // Who leaves a node is waited for only while that is up.
+        // A stopping instance is waited for only while its node is up.
         let leaving = changed.nodes.iter().flat_map(|node| new.instances_on(*node));
         let leaving = leaving.filter(|instance| instance.desired == Desired::Stop);
         changed.apps.extend(leaving.map(|instance| instance.app.clone()));
@@ -59,7 +59,7 @@ impl Changed {
     }
 }
 
-/// What is in one map and not in the other; of a value that was replaced, both.
+/// The entries that differ between two maps. A replaced value yields both versions.
 pub(in crate::model) fn differing<'a, K: Ord, V: PartialEq>(
     old: &'a OrdMap<K, V>,
     new: &'a OrdMap<K, V>,
@@ -79,7 +79,7 @@ pub(in crate::model) fn differing<'a, K: Ord, V: PartialEq>(
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct CommonTable {
     parts: OrdMap<AppKey, Arc<AppPart>>,
-    /// Those of all parts, in the order in which they match.
+    /// The rules of all parts, in matching order.
     rules: Arc<Vec<Rule>>,
     /// Every node of the cluster.
     nodes: OrdMap<NodeId, Arc<Peer>>,
@@ -92,7 +92,7 @@ impl CommonTable {
         table
     }
 
-    /// Takes over what `changed` names; what comes out the same stays the same value.
+    /// Recomputes the parts that `changed` names. Parts that come out equal keep their allocation.
     pub fn follow(&mut self, state: &ClusterState, changed: &Changed) {
         let mut has_new_rules = false;
         for key in &changed.apps {
@@ -139,11 +139,10 @@ impl CommonTable {
         }
     }
 
-    /// What turns the node's table of here, which it has as `base`, into that of `newer`.
+    /// The delta from the node's table in `self`, at version `base`, to its table in `newer`.
     ///
-    /// `None` when nothing of any node's table changed. Where only another's did, the difference
-    /// has nothing but the version: so whose tables change with a view is the same on all nodes,
-    /// and their proxies can tell who knows more.
+    /// `None` if no node's table changed. If only another node's table changed, the delta carries just the
+    /// version. Versions thus advance together on all nodes, and proxies can tell whose table is newer.
     pub fn difference(
         &self,
         newer: &CommonTable,

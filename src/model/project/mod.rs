@@ -21,13 +21,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-/// What a node is to run, with all that it needs to do so.
+/// The instances assigned to a node, with everything needed to run them.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Assignments {
     pub version: ViewVersion,
     /// In the order of their ids.
     pub instances: Vec<Assignment>,
-    /// What the node has to keep: more than what its instances have mounted now.
+    /// All volumes that the node must keep, including those that no instance has mounted.
     pub volumes: Vec<Arc<VolumeRecord>>,
 }
 
@@ -35,9 +35,9 @@ pub struct Assignments {
 pub struct Assignment {
     pub instance: Arc<Instance>,
     pub release: Arc<Release>,
-    /// Of its slot, in the order of their names.
+    /// The volumes of the instance's slot, ordered by name.
     pub volumes: Vec<Arc<VolumeRecord>>,
-    /// Of the cluster that says so.
+    /// The incarnation of the cluster that made the assignment.
     pub incarnation: u64,
 }
 
@@ -53,7 +53,7 @@ impl Assignments {
 }
 
 impl Assignment {
-    /// `kept`: the volumes on its node.
+    /// `kept` lists the volumes on the instance's node.
     pub fn new(
         instance: Arc<Instance>,
         release: Arc<Release>,
@@ -86,7 +86,7 @@ impl Assignment {
     }
 }
 
-/// The version of the view that a state is.
+/// The view version of a state.
 pub fn view_version(state: &ClusterState) -> ViewVersion {
     ViewVersion { incarnation: state.incarnation, index: state.index, own: 0 }
 }
@@ -96,7 +96,7 @@ pub fn assignments(state: &ClusterState, node: NodeId) -> Assignments {
     assignments_with(state, node, state.volumes_on(node).cloned().collect())
 }
 
-/// The same for who has looked for the node's volumes already, in the order of their keys.
+/// Like [`assignments`], for a caller that already has the node's volumes, ordered by key.
 pub(super) fn assignments_with(
     state: &ClusterState,
     node: NodeId,
@@ -112,9 +112,8 @@ pub(super) fn assignments_with(
     Assignments { version: view_version(state), instances, volumes }
 }
 
-/// The instances of exclusive processes that may run on the node, in a state of which a quorum has
-/// confirmed that it is the newest. None on a node that is thought down: what it ran may be
-/// replaced soon.
+/// The instances of exclusive processes that may run on the node. A quorum must have confirmed that `state`
+/// is the latest. Empty for a node considered down, since its instances may soon be replaced.
 pub fn confirmed(state: &ClusterState, node: NodeId, now: Timestamp) -> BTreeSet<InstanceId> {
     let is_up = state.nodes.get(&node).is_some_and(|node| node.status == NodeStatus::Up);
     if !is_up {
@@ -123,7 +122,7 @@ pub fn confirmed(state: &ClusterState, node: NodeId, now: Timestamp) -> BTreeSet
     let may_run = |instance: &&Arc<Instance>| {
         let release = state.release(&instance.app, instance.release);
         let spec = release.and_then(|release| release.spec.processes.get(&instance.process));
-        // While it is fenced another copy may live: after a recovery, none is confirmed.
+        // Another copy may be running while the process is fenced, as after a recovery.
         let is_fenced = state.fences.get(&instance.process_key()).is_some_and(|until| *until > now);
         instance.desired == Desired::Run && !is_fenced && spec.is_some_and(|spec| spec.placement.exclusive)
     };
@@ -135,8 +134,8 @@ pub fn main_process(spec: &AppSpec) -> Option<&ProcessName> {
     main_of(serving(spec))
 }
 
-/// The same for people, at the app's own host. A TCP service is for containers, and not everybody's for having a port,
-/// unless it is named `web`.
+/// The process that external clients reach at the app's own host. A TCP service is internal, so it is
+/// excluded unless it is named `web`.
 pub fn public_process(spec: &AppSpec) -> Option<&ProcessName> {
     let is_inside = |name: &&ProcessName| spec.tcp.iter().any(|tcp| tcp.process == **name);
     main_of(serving(spec).filter(|name| name.as_str() == "web" || !is_inside(name)))
@@ -151,8 +150,8 @@ fn main_of<'a>(mut serving: impl Iterator<Item = &'a ProcessName> + Clone) -> Op
     serving.find(|name| name.as_str() == "web").or(first)
 }
 
-/// State -> the table that one node's proxy serves: what a table is, in one look at everything. Those
-/// who follow the state take `common::CommonTable`, which comes to the same by what changed.
+/// Computes one node's routing table from the whole state; this is the reference implementation.
+/// `common::CommonTable` produces the same result incrementally.
 pub fn routing_table(state: &ClusterState, node: NodeId) -> RoutingTable {
     let mut table = RoutingTable {
         version: view_version(state),
@@ -173,7 +172,7 @@ pub fn routing_table(state: &ClusterState, node: NodeId) -> RoutingTable {
     table
 }
 
-/// What one app has in the tables, before it is said for which node.
+/// One app's part of the routing tables, independent of any node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct AppPart {
     pub rules: Vec<Rule>,
@@ -181,18 +180,18 @@ pub(super) struct AppPart {
     pub services: BTreeMap<ProcessName, Standing>,
 }
 
-/// A service as nobody sees it: each backend by a hop, with the address that its own node has for it.
+/// A node-independent service: every backend is remote, and its node-local address is stored separately.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Standing {
     service: Service,
-    /// As many as backends, in their order.
+    /// One per backend, in the same order.
     addresses: Vec<SocketAddr>,
-    /// One that is to serve runs and does not, or fails again and again: nobody should wait for it.
+    /// An instance is running but not ready, or is crash-looping, so requests should not wait for it.
     is_stuck: bool,
 }
 
 impl Standing {
-    /// An address means something on its own node only.
+    /// The service as `node` sees it. An address is only valid on its own node.
     pub fn seen_from(&self, node: NodeId) -> Service {
         let mut service = self.service.clone();
         for (backend, address) in service.backends.iter_mut().zip(&self.addresses) {
@@ -207,7 +206,7 @@ impl Standing {
 /// `None`: the app is in no table.
 pub(super) fn app_part(state: &ClusterState, key: &AppKey) -> Option<AppPart> {
     let app = state.apps.get(key).filter(|app| !app.removing)?;
-    // The rules of what serves; those of the target only while nothing has served yet.
+    // Use the serving release's rules, or the target's if no release has served yet.
     let release = state.release(key, app.serving.or(app.target)?)?;
     let spec = &release.spec;
     let shares = shares(state, app);
@@ -215,7 +214,7 @@ pub(super) fn app_part(state: &ClusterState, key: &AppKey) -> Option<AppPart> {
     let mut services: BTreeMap<ProcessName, Standing> = BTreeMap::new();
     for (name, process) in spec.processes.iter().filter(|(_, p)| p.port.is_some()) {
         let mut standing = standing(state, key, name);
-        // Between a copy that has stopped and the next of its slot there is none to be seen.
+        // A slot has no instance between one stopping and its replacement being placed.
         let is_empty = standing.service.backends.is_empty() && !standing.is_stuck;
         let on_demand = state.autoscaled_processes(app).any(|of| of.name == name && of.is_on_demand());
         standing.service.expected |= is_empty && (on_demand || is_wanted(app, name, process));
@@ -236,7 +235,7 @@ pub(super) fn app_part(state: &ClusterState, key: &AppKey) -> Option<AppPart> {
     Some(AppPart { rules, internal, services })
 }
 
-/// What part of the requests each release gets; empty where whatever is ready gets as much as the next.
+/// The traffic weight of each release; empty if all ready instances are treated equally.
 pub fn shares(state: &ClusterState, app: &App) -> Weights {
     if let Some(split) = &app.split {
         return split.live.clone();
@@ -246,7 +245,7 @@ pub fn shares(state: &ClusterState, app: &App) -> Weights {
     let strategy = state.release(&app.key, running.release).map(|release| release.spec.deploy.strategy);
     match running.stage {
         Stage::Trial => running.previous.into_iter().map(|previous| (previous, 1)).collect(),
-        // All at once, not one after the other as the old ones go.
+        // Switch all traffic at once, rather than gradually as old instances stop.
         Stage::Rollout if strategy == Some(Strategy::BlueGreen) && running.is_replacing() => {
             [(running.release, 1)].into()
         }
@@ -259,7 +258,7 @@ fn keeps_people(state: &ClusterState, key: &AppKey, number: ReleaseNumber) -> bo
     release.and_then(|release| release.spec.deploy.canary.as_ref()).is_none_or(|canary| canary.sticky)
 }
 
-/// Whether an app that runs is to have an instance of that process.
+/// Whether the app is running and should have an instance of the process.
 fn is_wanted(app: &App, process: &ProcessName, spec: &ProcessSpec) -> bool {
     app.target.is_some() && !app.stopped && app.count(process, spec) > 0
 }
@@ -274,7 +273,7 @@ pub(super) fn peer(node: &Node) -> Peer {
     Peer { hops: node.hops.clone(), zone: node.zone.clone(), up: node.status == NodeStatus::Up }
 }
 
-/// Failures in a row. The next start is then further off than a request waits.
+/// After this many consecutive failures, the restart backoff is longer than a request waits.
 const STUCK_AFTER: u32 = 4;
 
 fn standing(state: &ClusterState, key: &AppKey, process: &ProcessName) -> Standing {

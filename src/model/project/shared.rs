@@ -10,14 +10,14 @@ use imbl::OrdMap;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// What the nodes run and route as of one state. Cheap to clone, and each version shares with the
-/// one before it what did not change.
+/// The assignments and routes of all nodes for one state. Cheap to clone: each version shares its unchanged
+/// parts with the previous one.
 #[derive(Clone, Debug, Default)]
 pub struct Shared {
-    /// What it was made of: the next is compared with it.
+    /// The source state, kept to diff against the next one.
     state: ClusterState,
     table: CommonTable,
-    /// Of the nodes that have any.
+    /// Only nodes that have assignments.
     assigned: OrdMap<NodeId, Arc<Assignments>>,
 }
 
@@ -28,15 +28,15 @@ impl Shared {
         shared
     }
 
-    /// Becomes what it is of `state`, however far that is from the one before.
+    /// Updates the projections to `state`, however much it differs from the previous one.
     pub fn follow(&mut self, state: &ClusterState) {
-        // Each assignment names it.
+        // Every assignment contains the incarnation.
         if self.state.incarnation != state.incarnation {
             *self = Shared::default();
         }
         let changed = Changed::between(&self.state, state);
         self.table.follow(state, &changed);
-        // One look at all volumes, which have no index by node, instead of one for each node.
+        // Volumes have no index by node, so scan them once for all nodes.
         let mut kept: BTreeMap<NodeId, Vec<Arc<VolumeRecord>>> = BTreeMap::new();
         if !changed.assigned.is_empty() {
             for record in state.volumes.values().filter(|record| changed.assigned.contains(&record.node)) {
@@ -65,8 +65,8 @@ impl Shared {
         &self.table
     }
 
-    /// What the node is to run and keep. Its version is that of the view in which it came to be
-    /// so; it holds as of this one. `None`: nothing.
+    /// The node's assignments, or `None` if it has none. They carry the version at which they were last
+    /// computed, and are still valid at the current one.
     pub fn assigned(&self, node: NodeId) -> Option<&Arc<Assignments>> {
         self.assigned.get(&node)
     }

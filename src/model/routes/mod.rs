@@ -39,7 +39,7 @@ pub struct RoutingTable {
 /// Another node, as a proxy sees it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Peer {
-    /// Where its proxy takes hops, `ADDRESS:PORT`; tried in order. Hints, never identity.
+    /// Its proxy's hop listeners, `ADDRESS:PORT`; tried in order. Hints, never identity.
     pub hops: Vec<String>,
     pub zone: Zone,
     /// `false` if the cluster considers the node down.

@@ -1,7 +1,7 @@
-//! Quantities as people write them: `250m`, `256MB`, `2s`, `25%`. Text to integers, strictly:
-//! a unit where one could be misunderstood, no overflow, and rounding only to whole bytes.
+//! Strict parsing of quantities such as `250m`, `256MB`, `2s` and `25%` into integers. Ambiguous values need
+//! a unit, overflow is an error, and the only rounding is to whole bytes.
 //!
-//! Each error is the end of a sentence that starts with the key's name.
+//! Each error is phrased to follow the key's name in a sentence.
 
 use crate::model::app::Share;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use std::time::Duration;
 /// Thousandths of a core: `250m`, `0.5`, `2`.
 ///
 /// # Errors
-/// Says what a CPU quantity looks like.
+/// The text is not a valid CPU quantity.
 pub fn parse_cpu_milli(text: &str) -> Result<u64, String> {
     const SHAPE: &str = "must be a number of cores, such as \"250m\", \"0.5\" or \"2\"";
     if let Some(milli) = text.strip_suffix('m') {
@@ -30,7 +30,7 @@ pub fn parse_cpu_milli(text: &str) -> Result<u64, String> {
 /// Bytes: `256MB`, `1GiB`, `512 kB`. Without a unit it is refused: bytes or megabytes?
 ///
 /// # Errors
-/// Says what a byte quantity looks like.
+/// The text is not a valid size.
 pub fn parse_bytes(text: &str) -> Result<u64, String> {
     const SHAPE: &str = "must be a size with its unit, such as \"256MB\" or \"1GiB\"";
     let (number, unit) = split_unit(text);
@@ -66,7 +66,7 @@ pub fn parse_bytes(text: &str) -> Result<u64, String> {
 /// A duration of one number and one unit: `500ms`, `2s`, `5m`, `1h`.
 ///
 /// # Errors
-/// Says what a duration looks like.
+/// The text is not a valid duration.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
     const SHAPE: &str = "must be a duration with its unit, such as \"500ms\", \"10s\" or \"5m\"";
     let (number, unit) = split_unit(text);
@@ -83,10 +83,10 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
         .map_err(|fault| fault.explain(SHAPE, text))
 }
 
-/// A part of the wanted count, `25%`; a plain number is written without quotes.
+/// A percentage of the desired count, `25%`; a plain number is written without quotes.
 ///
 /// # Errors
-/// Says what a share looks like.
+/// The text is not a percentage from 0 to 100.
 pub fn parse_percent(text: &str) -> Result<Share, String> {
     const SHAPE: &str = "must be a number of instances, such as 1, or a percentage, such as \"25%\"";
     let number = text.strip_suffix('%').ok_or(Fault::Shape);
@@ -97,7 +97,7 @@ pub fn parse_percent(text: &str) -> Result<Share, String> {
     }
 }
 
-/// A duration for people, in the largest unit that is exact: `5m`, `1500ms`.
+/// Displays a duration in the largest exact unit: `5m`, `1500ms`.
 pub struct Span(pub Duration);
 
 impl std::fmt::Display for Span {

@@ -11,7 +11,7 @@ pub struct Target {
     pub slot: Option<u32>,
 }
 
-/// Why a text is no target; fit to show to its author.
+/// A user-facing error for an invalid target.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("invalid target {text:?}: {problem}")]
 pub struct TargetError {
@@ -21,7 +21,7 @@ pub struct TargetError {
 
 impl Target {
     /// # Errors
-    /// What is wrong, and how targets are written.
+    /// Describes the problem and the target syntax.
     pub fn parse(text: &str) -> Result<Self, TargetError> {
         let fail = |problem: String| TargetError { text: text.chars().take(100).collect(), problem };
         const SHAPE: &str = "write an app, app/process or app/process.number, such as shop/web.3";
@@ -35,7 +35,7 @@ impl Target {
         if rest.is_none()
             && let Some((app, end)) = app.split_once('.')
         {
-            // `shop.web` and `web.1` are what people try first.
+            // `shop.web` and `web.1` are common mistakes.
             let hint = match end.parse::<u32>() {
                 Ok(_) => format!("an instance is named with its app, APP/{app}.{end}"),
                 Err(_) => format!("a process is named {app}/{end}"),

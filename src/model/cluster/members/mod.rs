@@ -13,20 +13,20 @@ use crate::model::tenant::rights::{Grant, Membership};
 use crate::model::time::Timestamp;
 use std::sync::Arc;
 
-/// A plain join makes a server until there are so many; and no more than these, whoever asks.
+/// A default join creates a server until there are this many. `SERVERS_MAX` is the hard limit.
 pub const SERVERS_WANTED: usize = 5;
 pub const SERVERS_MAX: usize = 9;
 
 /// Owners create tokens, and every server keeps them in memory.
 const TENANT_TOKENS_MAX: usize = 1000;
 
-/// What a token lets in.
+/// The access that a token grants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum TokenKind {
     Server,
     Worker,
     Operator,
-    /// Lets nobody in: who has it may read metrics, again and again.
+    /// Reads metrics, any number of times; cannot join or log in.
     Metrics,
     /// Pushes and pulls over HTTPS, any number of times.
     Push,
@@ -44,7 +44,7 @@ impl TokenKind {
     }
 }
 
-/// A token as the cluster knows it.
+/// The stored record of a token.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Token {
     pub id: String,
@@ -61,13 +61,13 @@ pub struct Token {
     pub grant: Option<Grant>,
 }
 
-/// A person who logged in, or a program.
+/// A logged-in user or program.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Operator {
-    /// In its certificate.
+    /// The id in the operator's certificate.
     pub id: u128,
     pub name: String,
-    /// Of the token that it came with; revoked with it.
+    /// The id of the token used to log in. Revoking the token revokes the login.
     pub token: String,
     pub created_at: Timestamp,
     /// `None` for an administrator.
@@ -77,14 +77,14 @@ pub struct Operator {
 /// The role that a joining node asks for.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum RequestedRole {
-    /// A server while they are few, else a worker.
+    /// A server while the cluster needs more, otherwise a worker.
     #[default]
     Any,
     Server,
     Worker,
 }
 
-/// How long the cluster's network may take.
+/// The latency profile of the cluster's network.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Timing {
     #[default]
@@ -92,9 +92,9 @@ pub enum Timing {
     Wan,
 }
 
-/// More than any server can lag behind in ids of instances and deployments.
+/// The gap left in instance and deployment ids on recovery: more than any server can lag behind.
 const LEAP: u64 = 1 << 24;
-/// And in servers that joined.
+/// The same for Raft ids.
 const LEAP_OF_SERVERS: u64 = 1000;
 
 impl ClusterState {
@@ -208,7 +208,7 @@ impl ClusterState {
         facts: &NodeFacts,
         may_rename: bool,
     ) -> Result<Reply, Rejection> {
-        // What is refused half way is taken back: the state as it was costs nothing to keep.
+        // Roll back a join that fails partway. Cloning the state is cheap.
         let before = self.clone();
         let joined = self.try_join(fx, token, secret_hash, wish, facts, may_rename);
         if joined.is_err() {
@@ -233,7 +233,7 @@ impl ClusterState {
         };
         let is_known = self.tokens.get(token).is_some_and(|token| token.secret_hash == *secret_hash);
         if let Some(node) = self.nodes.get(&facts.id).filter(|_| is_known) {
-            // It did not hear that it is in.
+            // A retry: the node missed the response to its join.
             return Ok(Reply::Joined { node: node.id, raft_id: node.raft_id });
         }
         let kind = self.use_token(token, secret_hash, kinds)?;
@@ -271,14 +271,14 @@ impl ClusterState {
         }
         facts.raft_id = server.then(|| self.fresh_raft_id());
         let (node, raft_id) = (facts.id, facts.raft_id);
-        // It has room once it runs, and says so itself: it may be long until somebody starts it.
+        // The node reports its capacity once it runs, which may be long after it joins.
         facts.capacity = Resources::default();
         self.register_node(fx, &facts)?;
         fx.touched.members = true;
         Ok(Reply::Joined { node, raft_id })
     }
 
-    /// One that no store ever had.
+    /// Allocates a Raft id that no store has ever used.
     pub fn fresh_raft_id(&mut self) -> RaftId {
         self.last_raft_id = self.highest_raft_id() + 1;
         RaftId(self.last_raft_id)
@@ -297,7 +297,7 @@ impl ClusterState {
             .ok_or_else(|| Rejection::Conflict(format!("another node is named {taken}: choose another name")))
     }
 
-    /// A server whose store is new: it must not vote as what it was.
+    /// Gives a server with an empty store a new Raft id: it must not vote under its old one.
     pub(in crate::model) fn new_incarnation(
         &mut self,
         fx: &mut Effects<'_>,
@@ -351,7 +351,7 @@ impl ClusterState {
         Ok(Reply::Done)
     }
 
-    /// `leaving`: the node itself asks, and has stopped what it ran.
+    /// `leaving` means that the node requests its own removal and has stopped its instances.
     pub(in crate::model) fn remove_node(
         &mut self,
         fx: &mut Effects<'_>,
@@ -411,14 +411,14 @@ impl ClusterState {
         }
         self.incarnation += 1;
         self.callers = Default::default();
-        // What is not known here any more may live on elsewhere, and must not be taken for another.
+        // Ids unknown to this state may still be in use elsewhere, so skip past them.
         self.last_raft_id = self.highest_raft_id() + LEAP_OF_SERVERS;
         self.next_instance += LEAP;
         self.next_deployment += LEAP;
         self.fence_all(fx);
         let message = format!("cluster recovered as incarnation {}", self.incarnation);
         fx.event(EventKind::NodeChanged, None, "cluster".into(), message);
-        // Who survives as a server keeps the workers: they hold no state of their own.
+        // A surviving server keeps the workers, which hold no state of their own.
         let goes = |node: &Node| survivor != Some(node.id) && (survivor.is_none() || node.raft_id.is_some());
         for node in self.nodes.values().filter(|node| goes(node)).cloned().collect::<Vec<_>>() {
             self.forget_node(fx, &node, "it was removed during recovery");
@@ -427,7 +427,7 @@ impl ClusterState {
             Some(id) => {
                 self.new_incarnation(fx, id)?;
             }
-            // What was revoked since the backup was made would be good again.
+            // Otherwise, credentials revoked since the backup would become valid again.
             None => {
                 self.tokens = Default::default();
                 self.operators = Default::default();
@@ -437,7 +437,7 @@ impl ClusterState {
         Ok(Reply::Done)
     }
 
-    /// A copy of an exclusive process may live that this state knows nothing of, until its shim ends it.
+    /// Fences every exclusive process: a copy unknown to this state may run until its shim kills it.
     fn fence_all(&mut self, fx: &Effects<'_>) {
         let until = fx.command.at.saturating_add(EXCLUSIVE_DEADLINE);
         let keys: Vec<ProcessKey> = self
