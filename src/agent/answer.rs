@@ -1,22 +1,22 @@
 //! Interprets an instance's response to a health check.
 
-/// Texts are for people, and follow `is not ready: ` or `serves, but `.
+/// A health check result. The texts are user-facing and follow `is not ready: ` or `serves, but `.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
     Well,
-    /// It serves, and says that not all is as it should be.
+    /// The instance serves requests but reports a problem.
     Degraded(String),
-    /// It wants no requests for now: nothing is wrong with it.
+    /// The instance is healthy but wants no requests for now.
     Maintenance(String),
-    /// It answers, and not well: its database may be away. It lives, and would not be better for being
-    /// started anew.
+    /// The instance responds with an error, perhaps because its database is down. It is alive, so a restart
+    /// would not help.
     Unwell(String),
-    /// It does not answer, or says itself that it can't go on.
+    /// The instance does not respond, or reports a critical failure.
     Failed(String),
 }
 
 impl Answer {
-    /// It takes requests.
+    /// Whether the instance can take requests.
     pub fn serves(&self) -> bool {
         matches!(self, Answer::Well | Answer::Degraded(_))
     }
@@ -25,9 +25,9 @@ impl Answer {
         matches!(self, Answer::Unwell(_) | Answer::Failed(_))
     }
 
-    /// An HTTP status with the header `Server-Status`, if there was one. `asked`: what was asked, for
-    /// people. The header wins where it says more than the status: who is in maintenance may say so with
-    /// a 503. What it says in other words than these four is the app's own affair.
+    /// Interprets an HTTP status and the optional `Server-Status` header. `asked` describes the request for
+    /// messages. The header wins where it is more specific: an instance in maintenance may respond with 503.
+    /// Values other than `OK`, `DEGRADED`, `MAINTENANCE` and `CRITICAL` are ignored.
     pub fn of_http(asked: &str, status: u16, server_status: Option<&str>) -> Answer {
         let says = |what: &str| format!("{asked} reports that it is {what}");
         let is_good = (200..400).contains(&status);

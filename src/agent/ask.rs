@@ -11,12 +11,12 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::net::TcpStream;
 
-/// Of an answer no more than its head is needed.
+/// Read limit in bytes. Only the response head is needed.
 const HEAD_MAX: u64 = 64 << 10;
-/// Of what a check says, in characters: the cluster keeps it.
+/// Limit on a check's output, in characters. The output is stored in the cluster state.
 const SAID_MAX: usize = 300;
 
-/// The port accepts a connection.
+/// Passes if the port accepts a connection.
 pub async fn tcp(address: SocketAddr, timeout: Duration) -> Answer {
     match connect(address, timeout).await {
         Ok(_) => Answer::Well,
@@ -36,7 +36,7 @@ async fn connect(address: SocketAddr, timeout: Duration) -> Result<TcpStream, St
     }
 }
 
-/// GET of `path` is answered with a status from 200 to 399, or with what its `Server-Status` says.
+/// Sends a GET for `path`. A status from 200 to 399 passes, unless `Server-Status` says otherwise.
 pub async fn http(address: SocketAddr, path: &str, target: &ProbeTarget, timeout: Duration) -> Answer {
     let asked = format!("GET {path} on port {}", address.port());
     let stream = match connect(address, timeout).await {
@@ -44,7 +44,7 @@ pub async fn http(address: SocketAddr, path: &str, target: &ProbeTarget, timeout
         Err(why) => return Answer::Failed(why),
     };
     let answered = async {
-        // Informational answers (RFC 9110, 15.2) may come without end.
+        // A server may send informational responses (RFC 9110, 15.2) forever.
         let (answer, question) = stream.into_split();
         let stream = TokioIo::new(tokio::io::join(answer.take(HEAD_MAX), question));
         let (mut sender, connection) =
@@ -77,7 +77,7 @@ fn request(
         .body(Empty::new())
 }
 
-/// The command, run in the container, exits 0; what it says is part of the reason if not.
+/// Runs the command in the container and passes if it exits 0. A failure includes its output.
 pub async fn command(container: &Container, spec: ExecSpec, timeout: Duration) -> Answer {
     let mut session = match container.exec(spec).await {
         Ok(session) => session,
@@ -116,7 +116,7 @@ mod tests {
     use tokio::io::AsyncWriteExt;
     use tokio::net::TcpListener;
 
-    /// They would keep the node busy for as long as the check may take.
+    /// Endless 1xx responses would keep the node busy until the check times out.
     #[tokio::test]
     async fn informational_answers_without_end_are_a_failed_check() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

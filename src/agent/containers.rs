@@ -31,31 +31,31 @@ use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
-/// Lines of a log that a failed attempt leaves in its report.
+/// Number of log lines in the report of a failed attempt.
 const LAST_WORDS: usize = 10;
 
-/// Where images come from that this machine lacks.
+/// Fetches images that are missing on this node.
 pub trait ImageSource: Send + Sync {
-    /// Returns when the image is in this machine's store, and what keeps it there.
+    /// Fetches the image into the local store and returns a pin that keeps it there.
     fn bring<'a>(&'a self, image: &'a Digest) -> Bringing<'a>;
 }
 
-/// The error is for people.
+/// The error is a user-facing message.
 pub type Bringing<'a> = Pin<Box<dyn Future<Output = Result<images::Pin, String>> + Send + 'a>>;
 
-/// Secrets in the clear, by name and version.
+/// Plaintext secrets, by name and version.
 pub type Given = BTreeMap<(SecretName, u64), SecretValue>;
 
-/// What opens the secrets of an instance that starts here.
+/// Decrypts the secrets of instances that start on this node.
 pub trait Secrets: Send + Sync {
     /// # Errors
-    /// One is not to be had, for people.
+    /// A user-facing message if a secret is unavailable.
     fn open(&self, assignment: &Assignment) -> Result<Given, String>;
-    /// Those of an instance of this node; `None` where that can't be told.
+    /// Returns the secrets of an instance on this node, or `None` if they cannot be determined.
     fn of(&self, instance: InstanceId) -> Option<Given>;
 }
 
-/// The containers of this host that run or are about to.
+/// This host's running and starting containers.
 #[derive(Clone)]
 pub struct Host {
     runtime: Runtime,
@@ -63,12 +63,12 @@ pub struct Host {
     source: Option<Arc<dyn ImageSource>>,
     secrets: Option<Arc<dyn Secrets>>,
     running: Arc<Mutex<BTreeMap<(InstanceId, u32), WatchedContainer>>>,
-    /// Folders of volumes that starts under way are about to mount.
+    /// Volume directories that starts in progress are about to mount.
     mounting: Arc<Mutex<Vec<PathBuf>>>,
     ended: mpsc::UnboundedSender<Ended>,
-    /// Held by each start while it goes on; `true` once nothing more is to start.
+    /// Each start holds a read lock while it runs. `true` once no more containers may start.
     is_closed: Arc<tokio::sync::RwLock<bool>>,
-    /// Before `is_closed`: whoever waits for an image gives up.
+    /// Cancelled before `is_closed` is set, to abort starts that are waiting for an image.
     closing: CancellationToken,
     volumes: Volumes,
     leases: Leases,
@@ -84,13 +84,13 @@ struct WatchedContainer {
 impl WatchedContainer {
     async fn stop(&self, signal: Option<i32>, grace: Option<Duration>) {
         self.container.stop(signal, grace).await;
-        // A watcher that is gone without a word ended with the node.
+        // The channel closes without a value only when the node shuts down.
         let _ = self.removed.clone().wait_for(|removed| *removed).await;
     }
 }
 
 impl Host {
-    /// The containers over `runtime`, and where their ends are told.
+    /// Returns the host and a channel of container exits.
     pub fn new(
         runtime: Runtime,
         images: images::Store,
@@ -115,7 +115,7 @@ impl Host {
         (host, ends)
     }
 
-    /// Asks `source` for images that are not here.
+    /// Fetches missing images from `source`.
     pub fn with_source(self, source: Arc<dyn ImageSource>) -> Host {
         Host { source: Some(source), ..self }
     }
@@ -124,8 +124,8 @@ impl Host {
         Host { secrets: Some(secrets), ..self }
     }
 
-    /// Finds what outlived an earlier life of this node. What has ended meanwhile is told
-    /// like any other end.
+    /// Adopts containers left by an earlier node process. Those that exited in the meantime are reported like
+    /// any other exit.
     pub async fn adopt(&self) -> Vec<Adopted> {
         let mut newest: BTreeMap<InstanceId, Container> = BTreeMap::new();
         for container in self.runtime.adopt().await {
@@ -157,8 +157,8 @@ impl Host {
         newest.map(|(_, watched)| watched.container.clone())
     }
 
-    /// Passes the servers' word on to the shims of what must never run twice. What can't be held
-    /// to a deadline is killed.
+    /// Passes a lease renewal to the shims of exclusive instances. Kills a container whose deadline cannot be
+    /// set.
     pub async fn renew(&self, confirmed: &Confirmed) {
         let running: Vec<Container> = {
             let running = self.running.lock().expect("no panic while it is held");
@@ -169,7 +169,7 @@ impl Host {
             running.values().filter(is_confirmed).map(|watched| watched.container.clone()).collect()
         };
         let renewed = running.into_iter().map(|container| async move {
-            // One whose shim hangs must not hold the others up; it is killed by the deadline.
+            // A hung shim must not delay the others. Its container is killed when the lease expires.
             let renewed = tokio::time::timeout(RENEWED_WITHIN, container.renew(confirmed.asked_at)).await;
             if let Ok(Err(error)) = renewed
                 && container.state() == State::Running
@@ -185,18 +185,18 @@ impl Host {
         &self.volumes
     }
 
-    /// Does it unless something has the volume mounted or is about to; whether it was done.
+    /// Runs `work` unless the volume is mounted or about to be. Returns whether it ran.
     ///
     /// # Errors
-    /// What it failed with.
+    /// `work` failed.
     pub fn unless_in_use(
         &self,
         key: &VolumeKey,
         work: impl FnOnce() -> std::io::Result<()>,
     ) -> std::io::Result<bool> {
         let folder = self.volumes.folder(key);
-        // Held meanwhile, so that no start begins to mount it. A start moves a folder from one to
-        // the other in this order, so it is never in neither.
+        // Hold both locks so that no start begins to mount the volume. A start adds its container to
+        // `running` before it releases `mounting`, so the directory is always in at least one.
         let mounting = self.mounting.lock().expect("no panic while it is held");
         let running = self.running.lock().expect("no panic while it is held");
         let mounts = running.values().flat_map(|watched| watched.container.mounts());
@@ -206,7 +206,7 @@ impl Host {
         work().map(|()| true)
     }
 
-    /// The folders of an instance's volumes, which are not removed while the guard lives.
+    /// Prepares an instance's mounts. Its volume directories are not removed while the guard lives.
     fn claim_volumes(
         &self,
         assignment: &Assignment,
@@ -222,7 +222,8 @@ impl Host {
                 }
                 Source::Volume { name, .. } => {
                     let record = assignment.volumes.iter().find(|record| record.key.name == *name);
-                    // The record is made with the instance: only one whose volume was removed has none.
+                    // The record is created with the instance, so it is missing only if the volume was
+                    // removed.
                     let record = record.ok_or_else(|| format!("its volume {name} was removed"))?;
                     let folder = self.volumes.folder(&record.key);
                     guard.add(folder);
@@ -239,15 +240,15 @@ impl Host {
         let fail = |error: std::io::Error| format!("its volume {} cannot be used: {error}", record.key);
         let there = self.volumes.claim(&record.key).map_err(fail)?;
         if let Some(old) = there.filter(|old| !old.is_of(record)) {
-            // Of the name, and another: it was removed while this node was away. A cluster that was
-            // restored may not know it, so that one is held.
+            // An older volume with the same name, removed while this node was offline. If it is from another
+            // incarnation, a restored cluster may just not know it, so retain it.
             let is_held = old.incarnation != incarnation;
             self.volumes.set_aside(&record.key, is_held, clock::now()).map_err(fail)?;
         }
         self.volumes.prepare(record, incarnation).map_err(fail)
     }
 
-    /// What each running container uses now.
+    /// Current resource usage of each running container.
     pub fn usage(&self) -> Vec<(InstanceId, u32, runtime::Stats)> {
         let running = self.running.lock().expect("no panic while it is held").clone();
         let used =
@@ -255,8 +256,8 @@ impl Host {
         used.collect()
     }
 
-    /// Stops every container, each by its own policy, also one that is just being started, and
-    /// starts no other: the end of a `dev` node.
+    /// Stops every container by its own policy, including those still starting, and refuses further starts.
+    /// Used when a `dev` node shuts down.
     pub async fn stop_all(&self) {
         self.closing.cancel();
         *self.is_closed.write().await = true;
@@ -273,7 +274,7 @@ impl Host {
         self.running.lock().expect("no panic while it is held").get(&(instance, attempt)).cloned()
     }
 
-    /// Waits for its end in a task of its own, removes what is left, and tells.
+    /// Spawns a task that waits for the container to exit, removes it and reports the exit.
     fn watch(&self, container: Container) {
         let key = (container.instance(), container.attempt());
         let (tell_removed, removed) = watch::channel(false);
@@ -334,7 +335,7 @@ impl Host {
             None => Given::new(),
         };
         mounts.extend(secret_files(&process, &given)?);
-        // The last thing before its shim: all that takes long is done by now.
+        // Take the lease last, after all slow work, so that it is fresh when the shim starts.
         let lease = match process.placement.exclusive {
             true => Some(self.leases.fresh(assignment.instance.id).await?),
             false => None,
@@ -391,10 +392,10 @@ fn with_overrides(mut image: oci_spec::image::Config, options: &ContainerOptions
     image
 }
 
-/// A shim answers at once.
+/// A healthy shim responds immediately.
 const RENEWED_WITHIN: Duration = Duration::from_secs(1);
 
-/// As Docker has them: any user of the container may write.
+/// Docker's default: writable by any user in the container.
 const TMPFS_MODE: u32 = 0o1777;
 
 fn is_at(mount: &runtime::Mount, folder: &Path) -> bool {
@@ -425,7 +426,7 @@ impl Drop for MountReservation {
     }
 }
 
-/// The app's, overlaid by the process's; then what the platform says, which neither may change.
+/// The app's variables, overridden by the process's, then by the platform's.
 fn environment(
     assignment: &Assignment,
     process: &ProcessSpec,
@@ -457,7 +458,7 @@ fn environment(
     Ok(env.into_iter().collect())
 }
 
-/// Whether the process says the variable itself: then it is not given the app's secret.
+/// Whether the process defines the variable itself, which shadows the app's secret.
 fn is_hidden(process: &ProcessSpec, secrets: &BTreeMap<String, SecretRef>, name: &String) -> bool {
     !std::ptr::eq(secrets, &process.secrets)
         && (process.env.contains_key(name) || process.secrets.contains_key(name))
@@ -470,7 +471,7 @@ fn value<'a>(given: &'a Given, secret: &SecretRef) -> Result<&'a SecretValue, St
     })
 }
 
-/// The folder of its secrets, if it has any as files.
+/// The mount for the process's secret files, if it has any.
 fn secret_files(process: &ProcessSpec, given: &Given) -> Result<Option<runtime::Mount>, String> {
     if process.secret_files.is_empty() {
         return Ok(None);
@@ -519,8 +520,8 @@ fn start_failure(error: runtime::Error) -> String {
     }
 }
 
-/// What libcontainer says of a program that it can't execute, in words for whoever wrote the
-/// app; it has no types for it. Other causes stay as they are.
+/// Rewrites libcontainer's errors about a program it cannot execute for the app's author. It has no typed
+/// errors for these, so this matches on text. Other causes pass through.
 fn plain_cause(why: &str) -> String {
     let program = |before: &str| {
         let (_, rest) = why.split_once(before)?;

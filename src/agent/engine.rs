@@ -24,107 +24,107 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-/// What the loop is to do. Each is started at once, in this order; what comes of it is told
-/// to the engine later.
+/// An action for the event loop. Effects are started immediately and in order; their results reach the engine
+/// later as events.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Effect {
-    /// Fetch, unpack, create, start; the end is `Started` or `StartFailed`.
+    /// Fetch, unpack, create and start. Results in `Started` or `StartFailed`.
     Start {
         assignment: Assignment,
         attempt: u32,
     },
-    /// Close the gate, wait at most `drain` for what is inside, then stop by `policy`; the end
-    /// is `Stopped`.
+    /// Close the gate, wait at most `drain` for in-flight requests, then stop by `policy`. Results in
+    /// `Stopped`.
     Stop {
         instance: InstanceId,
         attempt: u32,
         drain: Duration,
         policy: StopPolicy,
     },
-    /// Close the gate, then kill; the end is `Exited`.
+    /// Close the gate, then kill. Results in `Exited`.
     Kill {
         instance: InstanceId,
         attempt: u32,
     },
-    /// It is gone: nothing more may be sent to it.
+    /// The attempt has exited: send it no more requests.
     CloseGate {
         instance: InstanceId,
         attempt: u32,
     },
-    /// Ask it again and again, until `EndProbe` or another probe of the same instance.
+    /// Probe repeatedly, until `EndProbe` or another `Probe` for the same instance.
     Probe(Probe),
     EndProbe {
         instance: InstanceId,
     },
-    /// Run its uptests; the end is `Uptested`, unless the attempt ends first.
+    /// Run the uptests. Results in `Uptested`, unless the attempt ends first.
     RunUptests {
         assignment: Assignment,
         attempt: u32,
     },
-    /// Read the last lines of its log, and let the engine `hear` them.
+    /// Read the last log lines and pass them to `hear`.
     Listen {
         instance: InstanceId,
         attempt: u32,
     },
-    /// Tell the cluster.
+    /// Report the instance's status to the cluster.
     Report {
         instance: InstanceId,
         observed: Observed,
     },
-    /// Nothing of it is left, nothing more is to be said of it.
+    /// The instance is gone: drop its report state.
     Forget {
         instance: InstanceId,
     },
-    /// Keep this across restarts of the node.
+    /// Persist this across node restarts.
     Remember(Memory),
 }
 
-/// What outlives the process of a node, so that the next one does not contradict it.
+/// State persisted across node restarts, so that a new process does not contradict the previous one.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Memory {
     /// The view that was last acted on.
     pub acted: ViewVersion,
-    /// The last attempt that was begun of each instance. The number of one names it at the
-    /// gates, where it may be closed for good: a view that lags must not lead to it again.
+    /// The last attempt started for each instance. Gates identify an attempt by its number and may have
+    /// closed it permanently, so a stale view must not cause a number to be reused.
     pub attempts: BTreeMap<InstanceId, u32>,
 }
 
-/// A moment as a node knows it.
+/// A reading of both of the node's clocks.
 #[derive(Clone, Copy, Debug)]
 pub struct Moment {
-    /// What its clock says: people set it, and it may be far off.
+    /// Wall-clock time. It can be adjusted and may be far off.
     pub wall: Timestamp,
-    /// Since its process began, by a clock that nobody sets.
+    /// Monotonic time since the process started.
     pub steady: Duration,
 }
 
-/// What a clock may drift between two steps; more means that it was set. Every pause here is a
-/// second at least.
+/// Drift tolerated between two steps; more means the wall clock was adjusted. Every delay here is at least a
+/// second.
 const DRIFT_MS: i64 = 1000;
 
-/// How often the log of an instance that is not ready is looked at for its reason.
+/// How often the log of an unready instance is read to find the cause.
 const LISTEN_EVERY: Duration = Duration::from_secs(1);
 
-/// One node's agent: a value.
+/// The state of one node's agent.
 pub struct Engine {
     tracks: BTreeMap<InstanceId, Track>,
     assigned: Assignments,
     memory: Memory,
-    /// How long requests inside may take when an instance stops.
+    /// How long in-flight requests may take when an instance stops.
     drain: Duration,
-    /// When the log of an instance that is not ready was last looked at.
+    /// When the log of each unready instance was last read.
     listened: BTreeMap<InstanceId, Timestamp>,
     last: Option<Moment>,
     /// The attempts that are being probed.
     probed: BTreeMap<InstanceId, u32>,
-    /// Where the containers are that were adopted: the view may say their port only later.
+    /// Attempt and IP address of adopted containers. The port may arrive only with a later view.
     found: BTreeMap<InstanceId, (u32, IpAddr)>,
-    /// What may be started of exclusive processes, and when the servers were asked for that.
+    /// Exclusive instances that may start, and when that confirmation was requested.
     confirmed: (BTreeSet<InstanceId>, Duration),
 }
 
 impl Engine {
-    /// `memory`: what an earlier life of this process has left.
+    /// `memory` is the state persisted by the previous node process.
     pub fn new(memory: Memory, drain: Duration) -> Self {
         Engine {
             tracks: BTreeMap::new(),
@@ -139,7 +139,7 @@ impl Engine {
         }
     }
 
-    /// The view that is acted on.
+    /// The version of the current view.
     pub fn view(&self) -> ViewVersion {
         self.assigned.version
     }
@@ -152,23 +152,23 @@ impl Engine {
         &self.tracks
     }
 
-    /// Takes in a view of what this node is to run. One that is older than what it has is left:
-    /// views come over networks, from servers of which one may lag behind another.
+    /// Accepts a view of this node's assignments. Ignores one older than the current view, which can arrive
+    /// when one server lags behind another.
     pub fn assign(&mut self, assigned: Assignments) {
         if assigned.version >= self.assigned.version || is_planted(Bug::TakesOlderViews) {
             self.assigned = assigned;
         }
     }
 
-    /// Takes in which instances of exclusive processes may run here, as a quorum confirmed it when
-    /// it was asked at `asked` (of the steady clock).
+    /// Records the exclusive instances that a quorum confirmed for this node. `asked` is the time of the
+    /// request on the monotonic clock.
     pub fn confirm(&mut self, instances: BTreeSet<InstanceId>, asked: Duration) {
         if asked >= self.confirmed.1 {
             self.confirmed = (instances, asked);
         }
     }
 
-    /// Takes in what was found running when the agent came up, after the first view.
+    /// Adopts the containers found running at startup. Call after the first view.
     pub fn adopt(&mut self, found: Vec<Adopted>, now: Moment) {
         let now = self.clock(now);
         for Adopted { instance, attempt, ip } in found {
@@ -182,7 +182,8 @@ impl Engine {
         }
     }
 
-    /// What the clock says. Had it been set since the last time, all that was noted moves along.
+    /// Returns the wall-clock time. If the clock was adjusted since the last call, shifts all stored
+    /// timestamps to match.
     fn clock(&mut self, now: Moment) -> Timestamp {
         if let Some(last) = self.last.replace(now) {
             let passed = now.steady.saturating_sub(last.steady);
@@ -201,7 +202,7 @@ impl Engine {
         Some(SocketAddr::new(ip, port))
     }
 
-    /// Makes every track's next move; with when to look again if nothing happens before.
+    /// Advances every track. Returns the effects, and when to step again if no event arrives first.
     pub fn step(&mut self, now: Moment) -> (Vec<Effect>, Option<Timestamp>) {
         if now.steady.saturating_sub(self.confirmed.1) > EXCLUSIVE_FRESH {
             self.confirmed.0.clear();
@@ -227,7 +228,7 @@ impl Engine {
         (effects, step.wake_at)
     }
 
-    /// Whether there is something to remember: before it is done.
+    /// Updates `memory`. Returns whether it changed and must be persisted before the actions run.
     fn remember(&mut self, actions: &[Action]) -> bool {
         let mut is_news = !actions.is_empty() && self.assigned.version > self.memory.acted;
         if is_news {
@@ -245,7 +246,7 @@ impl Engine {
         is_news
     }
 
-    /// A view in which an adopted instance does not stand yet can't say its port.
+    /// Completes the addresses of adopted instances, whose ports are unknown until a view lists them.
     fn learn_addresses(&mut self) {
         let known: Vec<(InstanceId, u32, SocketAddr)> = self
             .found
@@ -260,7 +261,7 @@ impl Engine {
         }
     }
 
-    /// Whatever runs, can be asked and is not being asked yet.
+    /// Starts a probe for each running attempt that can be probed and has none yet.
     fn probe(&mut self, effects: &mut Vec<Effect>) {
         for assignment in &self.assigned.instances {
             let instance = assignment.instance.id;
@@ -316,7 +317,7 @@ impl Engine {
         }
     }
 
-    /// Takes in what was seen of an attempt; what is over is not listened to any more.
+    /// Handles an event for an attempt. Events for superseded attempts are ignored.
     pub fn see(&mut self, instance: InstanceId, attempt: u32, seen: Seen, now: Moment) -> Vec<Effect> {
         let now = self.clock(now);
         let mut effects = Vec::new();
@@ -339,13 +340,13 @@ impl Engine {
         }
         if exited {
             self.end_probe(instance, &mut effects);
-            // The cluster hears of it in a moment; this node's proxy should not have to wait.
+            // Close the gate now, so that the local proxy need not wait for the cluster state.
             effects.push(Effect::CloseGate { instance, attempt });
         }
         effects
     }
 
-    /// Takes in the last lines of a log that was to be read.
+    /// Handles the log lines requested by `Effect::Listen`.
     pub fn hear(&mut self, instance: InstanceId, attempt: u32, log_tail: Vec<String>) -> Option<Effect> {
         let track = self.tracks.get_mut(&instance).filter(|t| t.attempt == attempt)?;
         if track.hear(log_tail) { self.report(instance) } else { None }

@@ -8,14 +8,14 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// What a quorum confirmed: at some moment after `asked_at`, these were to run here.
+/// A quorum's confirmation that, at some time after `asked_at`, these instances were assigned here.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Confirmed {
     pub asked_at: BootTime,
     pub instances: BTreeSet<InstanceId>,
 }
 
-/// The newest word. Cheap to clone.
+/// The latest confirmation. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Leases(watch::Sender<Confirmed>);
 
@@ -25,11 +25,11 @@ impl Default for Leases {
     }
 }
 
-/// How long a start waits for a word: several questions.
+/// How long a start waits for a confirmation. Covers several requests.
 const PATIENCE: Duration = Duration::from_secs(10);
 
 impl Leases {
-    /// Takes a word in, unless a newer one is known.
+    /// Stores a confirmation unless a newer one is known.
     pub fn put(&self, confirmed: Confirmed) {
         self.0.send_if_modified(|known| {
             let is_newer = confirmed.asked_at > known.asked_at;
@@ -44,10 +44,10 @@ impl Leases {
         self.0.subscribe()
     }
 
-    /// When the servers were asked, for a start now.
+    /// Waits for a confirmation fresh enough to start the instance, and returns when it was requested.
     ///
     /// # Errors
-    /// They don't confirm it, or can't be heard.
+    /// The servers do not confirm the instance or are unreachable.
     pub async fn fresh(&self, instance: InstanceId) -> Result<BootTime, String> {
         self.fresh_within(instance, PATIENCE).await
     }
@@ -73,7 +73,7 @@ mod tests {
         Confirmed { asked_at, instances: instances.iter().copied().map(InstanceId).collect() }
     }
 
-    /// What is not there now does not come.
+    /// Uses a short timeout, since no confirmation arrives during the wait.
     async fn fresh(leases: &Leases, instance: u64) -> Result<BootTime, String> {
         leases.fresh_within(InstanceId(instance), Duration::from_millis(1)).await
     }
@@ -84,7 +84,7 @@ mod tests {
         leases.put(word(100, &[1]));
         assert!(fresh(&leases, 1).await.is_ok());
         fresh(&leases, 2).await.expect_err("nobody spoke of it");
-        // An older answer that arrives late is no news.
+        // An older response that arrives late is ignored.
         leases.put(word(200, &[1, 2]));
         fresh(&leases, 2).await.expect_err("an old word was taken");
         leases.put(word(50, &[2]));

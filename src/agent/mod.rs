@@ -1,10 +1,11 @@
 //! Makes this host match its assignments: starts, probes, restarts and stops instances, and
 //! reports what it sees. It reads a watch of assignments and writes to a sink of reports; it
-//! knows neither Raft nor the API, and goes on without either.
+//! knows neither Raft nor the API, and keeps running without either.
 //!
-//! `answer.rs` is what an instance says when it is asked, `track.rs` what is known of one instance, `step.rs` decides, `engine.rs` holds the two
-//! together, `run.rs` performs, `containers.rs` is the runtime and the images behind it.
-//! `engine`, `step`, `track` and the queue of reports are public for the simulator, which has effects of its own.
+//! `answer.rs` interprets health check responses, `track.rs` holds per-instance state, `step.rs` decides,
+//! `engine.rs` combines the two, `run.rs` performs the effects, and `containers.rs` wraps the runtime and the
+//! image store. `engine`, `step`, `track` and the report queue are public for the simulator, which performs
+//! the effects itself.
 
 mod answer;
 mod ask;
@@ -42,7 +43,7 @@ pub struct Adopted {
     pub ip: Option<IpAddr>,
 }
 
-/// An attempt that ended by itself; nothing of it is left.
+/// An attempt that exited on its own and has been cleaned up.
 #[derive(Clone, Debug)]
 pub struct Ended {
     pub instance: InstanceId,
@@ -51,29 +52,28 @@ pub struct Ended {
     pub log_tail: Vec<String>,
 }
 
-/// The containers of this host, as the agent uses them. One method a verb; each is complete
-/// when it returns.
+/// The agent's operations on this host's containers. Each is complete when it returns.
 pub trait Containers: Send + Sync + 'static {
-    /// Fetches, unpacks, creates and starts. On an error nothing is left.
+    /// Fetches, unpacks, creates and starts. Leaves nothing behind on an error.
     fn start(
         &self,
         assignment: &Assignment,
         attempt: u32,
     ) -> impl Future<Output = Result<Option<SocketAddr>, String>> + Send;
-    /// Signals, waits, kills, removes. An attempt that is not there is stopped already.
+    /// Signals, waits, kills and removes. An unknown attempt counts as stopped.
     fn stop(
         &self,
         instance: InstanceId,
         attempt: u32,
         policy: &StopPolicy,
     ) -> impl Future<Output = ()> + Send;
-    /// Kills at once; the attempt's end arrives like any other.
+    /// Kills immediately. The exit is reported like any other.
     fn kill(&self, instance: InstanceId, attempt: u32) -> impl Future<Output = ()> + Send;
     /// The last lines that the attempt has logged, oldest first.
     fn last_words(&self, instance: InstanceId, attempt: u32) -> Vec<String>;
     /// Runs the instance's uptests up to the first failure. `None`: the instance or the node stopped.
     fn uptest(&self, assignment: &Assignment) -> impl Future<Output = Option<Vec<UptestResult>>> + Send;
-    /// Asks once. Bounded by the check's timeout.
+    /// Runs one health check, bounded by its timeout.
     fn probe(
         &self,
         instance: InstanceId,
@@ -83,13 +83,13 @@ pub trait Containers: Send + Sync + 'static {
     ) -> impl Future<Output = Answer> + Send;
 }
 
-/// The door of the proxy: requests go in to an attempt until it is closed.
+/// The proxy's admission gate: an attempt receives requests until its gate is closed.
 pub trait Gate: Send + Sync + 'static {
-    /// Lets no new request in and returns when those inside are done, or after `drain`.
+    /// Stops admitting requests, and returns when those in flight finish or after `drain`.
     fn close(&self, instance: InstanceId, attempt: u32, drain: Duration) -> impl Future<Output = ()> + Send;
 }
 
-/// Where reports go.
+/// The destination of status reports.
 pub trait StatusSink: Send + Sync + 'static {
     fn report(&self, reports: Vec<Report>) -> impl Future<Output = Result<(), String>> + Send;
 }

@@ -13,8 +13,8 @@ use tokio::sync::Notify;
 
 /// Probe interval until the first success.
 const WHILE_STARTING: Duration = Duration::from_millis(100);
-/// The first questions come sooner still: most servers listen within some milliseconds, and
-/// each one saved is one off every deploy.
+/// Interval of the first probes. Most servers listen within milliseconds, and any delay here adds to every
+/// deploy.
 const EAGER: Duration = Duration::from_millis(5);
 const EAGER_FOR: u32 = 40;
 
@@ -25,7 +25,7 @@ pub struct Probe {
     pub address: Option<SocketAddr>,
     pub health: Health,
     pub liveness: Option<Health>,
-    /// It was ready before this node process started.
+    /// The attempt was ready before this node process started.
     pub proved: bool,
 }
 
@@ -39,7 +39,7 @@ pub(super) fn with_route_host(health: &Health, assignment: &Assignment) -> Healt
     health
 }
 
-/// How long to wait after the `asked`-th question; `proved`: it has answered well once.
+/// The delay after probe number `asked`. `proved` is whether any probe has succeeded.
 pub fn pause(health: &Health, proved: bool, asked: u32) -> Duration {
     match proved {
         true => health.interval,
@@ -48,7 +48,7 @@ pub fn pause(health: &Health, proved: bool, asked: u32) -> Duration {
     }
 }
 
-/// Probes until the task is dropped; what is seen goes to `tell`, until that has no more use for it.
+/// Probes and passes each result to `tell`, until it returns `false` or the task is dropped.
 pub async fn run<C: Containers>(containers: Arc<C>, probe: Probe, tell: impl Fn(Seen) -> bool + Send + Sync) {
     let is_up = Notify::new();
     if probe.proved {

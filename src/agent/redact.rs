@@ -4,10 +4,10 @@
 use super::containers::Given;
 use zeroize::Zeroizing;
 
-/// Shorter ones would be found in any text.
+/// Shorter values would match almost any text.
 const SHORTEST: usize = 3;
 
-/// With `[secret NAME]` in the place of each line of a value.
+/// Replaces each line of each secret value with `[secret NAME]`.
 pub(super) fn hide(lines: Vec<String>, given: &Given) -> Vec<String> {
     let mut hidden: Vec<(Zeroizing<String>, String)> = given
         .iter()
@@ -18,7 +18,7 @@ pub(super) fn hide(lines: Vec<String>, given: &Given) -> Vec<String> {
         })
         .filter(|(part, _)| part.len() >= SHORTEST)
         .collect();
-    // One may be a part of another.
+    // Longest first, because one value may contain another.
     hidden.sort_by_key(|(part, _)| std::cmp::Reverse(part.len()));
     let hide =
         |line: String| hidden.iter().fold(line, |line, (part, name)| line.replace(part.as_str(), name));

@@ -11,20 +11,20 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
 
-/// A leader that failed over is back within a second or two; asking this often is cheap.
+/// Leader failover takes a second or two, and retrying this often is cheap.
 pub const RETRY_EVERY: Duration = Duration::from_millis(250);
 
-/// What waits to be carried, and what was: a value, which the simulator uses too.
+/// Pending and sent reports. Free of I/O, so the simulator uses it too.
 #[derive(Default)]
 pub struct Queue {
     waiting: BTreeMap<InstanceId, Observed>,
-    /// What was last taken, so that the same is not said twice.
+    /// The (attempt, step) last sent for each instance, to suppress duplicates.
     taken: BTreeMap<InstanceId, (u32, u32)>,
     in_flight: bool,
 }
 
 impl Queue {
-    /// Whether there is something new to be carried.
+    /// Queues a report unless it was already sent. Returns whether it was queued.
     pub fn put(&mut self, instance: InstanceId, observed: Observed) -> bool {
         let version = (observed.attempt, observed.step);
         if self.taken.get(&instance).is_some_and(|taken| *taken >= version) {
@@ -39,12 +39,12 @@ impl Queue {
         self.taken.remove(&instance);
     }
 
-    /// Everything that was put has been taken by the cluster.
+    /// Whether the cluster has accepted every queued report.
     pub fn is_idle(&self) -> bool {
         self.waiting.is_empty() && !self.in_flight
     }
 
-    /// The next batch: nothing is taken while one is under way.
+    /// Returns the next batch, which is empty while another is in flight.
     pub fn take(&mut self) -> Vec<Report> {
         if self.in_flight {
             return Vec::new();
@@ -59,13 +59,13 @@ impl Queue {
         reports
     }
 
-    /// The batch was taken by the cluster.
+    /// Marks the in-flight batch as accepted by the cluster.
     pub fn carried(&mut self) {
         self.in_flight = false;
     }
 }
 
-/// What this node's proxy wants to know of an instance.
+/// The part of an instance's status that the local proxy needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Sighting {
     pub attempt: u32,
@@ -115,7 +115,7 @@ impl Reporter {
         self.shared.queue.lock().expect("no panic while it is held")
     }
 
-    /// Carries reports for ever; ends with its task.
+    /// Sends reports until its task is dropped.
     pub async fn run(self, sink: impl StatusSink) {
         loop {
             let reports = self.queue().take();

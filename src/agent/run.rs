@@ -19,13 +19,13 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 pub struct Config {
-    /// Remembers the view that was last acted on.
+    /// The file that stores the version of the view last acted on.
     pub acted_file: PathBuf,
-    /// How long requests inside may take when an instance stops.
+    /// How long in-flight requests may take when an instance stops.
     pub drain: Duration,
 }
 
-/// What others may know of the running agent.
+/// A handle for observing the running agent.
 #[derive(Clone)]
 pub struct Agent {
     reporter: Reporter,
@@ -33,19 +33,19 @@ pub struct Agent {
 }
 
 impl Agent {
-    /// Returns when the agent has taken its first step: it knows of each instance whether it runs.
+    /// Waits for the agent's first step, after which it knows whether each instance is running.
     pub async fn stepped(&mut self) {
-        // A closed channel means that the agent is gone; so is the wait's reason.
+        // A closed channel means the agent has stopped, so there is nothing to wait for.
         let _ = self.settled.wait_for(|settled| *settled).await;
     }
 
-    /// What it last saw of each instance, whether or not the cluster has heard.
+    /// The latest local status of each instance, even if not yet reported to the cluster.
     pub fn seen(&self) -> watch::Receiver<Sightings> {
         self.reporter.seen()
     }
 
-    /// Returns when the agent has taken its first step and the cluster has heard of it: from
-    /// then on, what the state says of this node is true.
+    /// Waits until the agent has taken its first step and the cluster has accepted its reports. From then on,
+    /// the cluster state is accurate for this node.
     pub async fn settled(&mut self) {
         self.stepped().await;
         while !self.reporter.is_idle() {
@@ -60,15 +60,14 @@ struct Loop<C, G> {
     containers: Arc<C>,
     gate: Arc<G>,
     acted_file: PathBuf,
-    /// The last write of it failed: said once, not with every change on a full disk.
+    /// The last write of `acted_file` failed. Avoids a warning on every change while the disk is full.
     is_forgetful: bool,
     reporter: Reporter,
     probes: HashMap<InstanceId, AbortOnDropHandle<()>>,
     seen: mpsc::UnboundedSender<(InstanceId, u32, Seen)>,
 }
 
-/// Starts the agent. It runs until `shutdown`, then leaves everything as it is: what becomes
-/// of the containers then is the node's decision.
+/// Starts the agent. On `shutdown` it leaves the containers running; the node decides whether to stop them.
 pub fn spawn<C: Containers, G: Gate>(
     config: Config,
     containers: Arc<C>,
@@ -82,8 +81,8 @@ pub fn spawn<C: Containers, G: Gate>(
 ) -> (Agent, impl Future<Output = ()> + Send) {
     let reporter = Reporter::default();
     let (settled_tx, settled) = watch::channel(false);
-    // Unbounded: each running attempt has at most a handful of things to say, and a full
-    // channel would have to drop an exit.
+    // Unbounded: each running attempt produces only a few events, and a full channel would have to drop an
+    // exit.
     let (seen_tx, seen_rx) = mpsc::unbounded_channel();
     let memory = read_memory(&config.acted_file);
     let agent = Agent { reporter: reporter.clone(), settled };
@@ -156,7 +155,7 @@ impl<C: Containers, G: Gate> Loop<C, G> {
         Moment { wall: clock::now(), steady: self.begun.elapsed() }
     }
 
-    /// Returns after which time to wake if nothing happens.
+    /// Steps the engine. Returns how long to sleep if no event arrives.
     fn take_step(&mut self) -> Option<Duration> {
         let now = self.now();
         let (effects, wake_at) = self.engine.step(now);
@@ -250,15 +249,14 @@ impl<C: Containers, G: Gate> Loop<C, G> {
     }
 }
 
-/// The view that an earlier life of this node had acted on: until the agent has one as new,
-/// nothing is stopped.
+/// The view version that the previous node process last acted on. The agent stops nothing until its view is
+/// at least as new.
 pub fn acted(file: &std::path::Path) -> ViewVersion {
     read_memory(file).acted
 }
 
-/// What an earlier life has left; nothing when the file is not there or not ours: then nothing
-/// was acted on that could be undone. The first line is the view, each other an instance and
-/// its last attempt.
+/// Reads the persisted state. A missing or unrecognized file yields the default: no earlier action needs
+/// protecting. The first line is the view version; each other line is an instance and its last attempt.
 fn read_memory(file: &std::path::Path) -> Memory {
     let text = std::fs::read_to_string(file).unwrap_or_default();
     let pair = |line: &str| {
@@ -274,8 +272,8 @@ fn read_memory(file: &std::path::Path) -> Memory {
     }
 }
 
-/// Not synced on purpose: it guards living containers against an older view after a restart
-/// of this process, and a power cut leaves no containers to guard. [`keep_attempt`] is for the rest.
+/// Deliberately not synced: the file protects running containers from a stale view after a process restart,
+/// and no container survives a power cut. [`keep_attempt`] covers run-once processes.
 fn write_memory(file: &std::path::Path, memory: &Memory) -> std::io::Result<()> {
     let temporary = file.with_extension("tmp");
     let mut text = format!("{} {}\n", memory.acted.incarnation, memory.acted.index);
@@ -285,22 +283,21 @@ fn write_memory(file: &std::path::Path, memory: &Memory) -> std::io::Result<()> 
     std::fs::write(&temporary, text).and_then(|()| std::fs::rename(&temporary, file))
 }
 
-/// Returns when the attempt, which was just remembered, is so through a power cut too: what runs once must
-/// not be taken for new then.
+/// Syncs the attempt just recorded to disk, so that a run-once process is not rerun after a power cut.
 async fn keep_attempt(file: PathBuf, instance: InstanceId, attempt: u32) -> Result<(), String> {
     let keep = move || {
         if read_memory(&file).attempts.get(&instance) != Some(&attempt) {
             return Err(std::io::Error::other("it was not written"));
         }
         std::fs::File::open(&file)?.sync_all()?;
-        // Its name, too.
+        // Sync the directory entry too.
         file.parent().map_or(Ok(()), |folder| std::fs::File::open(folder)?.sync_all())
     };
     let kept = tokio::task::spawn_blocking(keep).await.map_err(|error| error.to_string())?;
     kept.map_err(|error| format!("its node could not record the start: {error}"))
 }
 
-/// What to say of the file now, if that is not what was said last.
+/// The message to log if writes have just started or stopped failing.
 fn transition(was_failing: &mut bool, fails: bool) -> Option<&'static str> {
     let before = std::mem::replace(was_failing, fails);
     match (before, fails) {

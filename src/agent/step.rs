@@ -15,26 +15,28 @@ pub enum Action {
     Start { instance: InstanceId, attempt: u32 },
     /// Leave routing, wait for what is in flight, signal, wait, kill, remove.
     Stop { instance: InstanceId, attempt: u32 },
-    /// It failed its health checks for too long: end it now, its restart follows.
+    /// Kill an instance that failed its health checks for too long. A restart follows.
     Kill { instance: InstanceId, attempt: u32 },
     /// It passed its first health check: run its uptests before it gets traffic.
     RunUptests { instance: InstanceId, attempt: u32 },
-    /// Tell the cluster what is known of it.
+    /// Report the instance's status to the cluster.
     Report { instance: InstanceId },
-    /// The cluster has forgotten it, and nothing of it is left.
+    /// Drop an instance that is no longer assigned and has no container.
     Forget { instance: InstanceId },
 }
 
-/// What to do now, and when to look again if nothing happens before.
+/// The actions to perform now, and when to step again if no event arrives first.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Step {
     pub actions: Vec<Action>,
     pub wake_at: Option<Timestamp>,
 }
 
-/// Makes the tracks' next moves. `confirmed`: what may be started of exclusive processes, each time
-/// anew: this node's view may be old, and another copy may run elsewhere. `may_stop` is false until the view has reached the index
-/// that this node last acted on: an old view stops nothing.
+/// Advances every track.
+///
+/// `confirmed` lists the exclusive instances that may start. Every start needs a confirmation, because this
+/// node's view may be stale and another copy may run elsewhere. `may_stop` is false until the view reaches
+/// the index that this node last acted on, so a stale view stops nothing.
 pub fn step(
     assigned: &Assignments,
     tracks: &mut BTreeMap<InstanceId, Track>,
@@ -61,8 +63,8 @@ pub fn step(
             Desired::Stop if may_stop => stop(track, &mut step),
             Desired::Stop => {}
         }
-        // A report that was lost on its way (a leader that died) is said again, and what was said
-        // in vain since the cluster had heard more from an earlier life of this node.
+        // Report again if the cluster is behind: a report was lost in a leader failure, or was ignored
+        // because the previous node process had sent a later one.
         let heard = &assignment.instance.observed;
         let said = track.observed();
         if (heard.attempt, heard.step) < (said.attempt, said.step) {
@@ -73,7 +75,7 @@ pub fn step(
     for id in unknown {
         let track = tracks.get_mut(&id).expect("its key was just read");
         if !track.may_exist() {
-            // An old view may only not know it yet; its number is still needed.
+            // A stale view may not list the instance yet, and its attempt number is still needed.
             if may_stop {
                 step.actions.push(Action::Forget { instance: id });
             }
@@ -105,7 +107,7 @@ fn run(assignment: &Assignment, track: &mut Track, may_start: bool, now: Timesta
                 step.report(id);
             }
         }
-        // The servers' word will wake it.
+        // A lease confirmation triggers the next step.
         State::Idle { not_before } if not_before <= now && !may_start => {}
         State::Idle { not_before } if not_before <= now => {
             track.begin_attempt();
@@ -149,7 +151,7 @@ fn stop(track: &mut Track, step: &mut Step) {
             step.actions.push(Action::Stop { instance: id, attempt: track.attempt });
             step.report(id);
         }
-        // Once it is up or has failed, it is stopped.
+        // A preparing instance is stopped once it is up or has failed.
         State::Preparing | State::Stopping | State::Gone => {}
     }
 }

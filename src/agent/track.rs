@@ -9,38 +9,37 @@ use crate::model::time::Timestamp;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-/// An attempt that was ready for this long makes earlier failures history: the time in
-/// which a crash that repeats itself would have repeated itself.
+/// Being ready for this long resets the failure count: a recurring crash would have recurred by then.
 const HEALTHY_WHILE: Duration = Duration::from_secs(30);
 /// Restart backoff grows from 1 s to 5 min.
 const FIRST_DELAY: Duration = Duration::from_secs(1);
 const LONGEST_DELAY: Duration = Duration::from_secs(300);
-/// Liveness is laxer than readiness: an instance is taken out of routing after `unhealthy` bad answers
-/// in a row, whatever they are. It is killed after three times as many that were none at all, or said that
-/// it can't go on: whoever answers lives, and what ails all instances at once, such as a lost database,
-/// is not mended by starting all of them anew. A process with a `liveness` of its own is killed by that alone.
+/// Liveness is more lenient than readiness. An instance leaves routing after `unhealthy` consecutive bad
+/// results of any kind. It is killed after three times as many consecutive `Answer::Failed` results. An
+/// instance that responds is alive, and restarts do not fix a shared cause such as a lost database. If a
+/// process has its own `liveness` check, that check replaces this rule.
 const LIVENESS_FACTOR: u32 = 3;
-/// A reason that a check gave stands at least for so long before another takes its place.
+/// Minimum time before one health check message replaces another.
 const SAID_FOR: Duration = Duration::from_secs(5);
 
-/// What cannot be asked is ready once it has run for this long: a program that lacks a file or
-/// a setting says so, and ends, well within it.
+/// A process that cannot be probed is ready after running this long. A program that lacks a file or a setting
+/// exits well within this time.
 const UNASKED_SETTLES: Duration = Duration::from_secs(1);
 
-/// How far the current attempt is.
+/// The lifecycle state of the current attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum State {
-    /// Nothing runs; may be started from this moment on.
+    /// Not running. May start at `not_before`.
     Idle { not_before: Timestamp },
-    /// Being made.
+    /// The container is being created.
     Preparing,
     /// The container runs.
     Up,
-    /// Told to stop.
+    /// A stop was requested.
     Stopping,
-    /// Killed for its health; its exit is awaited.
+    /// Killed as unhealthy; waiting for the exit.
     Killed,
-    /// Stopped for good, nothing left.
+    /// Permanently stopped and cleaned up.
     Gone,
 }
 
@@ -69,19 +68,19 @@ pub enum Seen {
     StartFailed {
         why: String,
     },
-    /// Its first process ended, and what was left of it was removed.
+    /// The main process exited and the container was removed.
     Exited {
         exit: Exit,
         log_tail: Vec<String>,
     },
     Probed(Answer),
-    /// The answer to its `liveness`.
+    /// The result of the `liveness` check.
     Lives(Answer),
     /// Its uptests have ended.
     Uptested {
         failure: Option<UptestResult>,
     },
-    /// A stop that we asked for is complete, and nothing is left.
+    /// A requested stop is complete and the container was removed.
     Stopped,
 }
 
@@ -96,18 +95,18 @@ pub struct Track {
     failures: u32,
     last_exit: Option<Exit>,
     message: String,
-    /// Since when, where a check said it.
+    /// When a health check last set `message`.
     said_at: Option<Timestamp>,
     started_at: Option<Timestamp>,
     ready_since: Option<Timestamp>,
     /// Whether a probe of this attempt has ever found it up.
     proved: bool,
-    /// In a row: answers that were not well, and those among the last ones that were failures.
+    /// Consecutive bad results, and consecutive `Answer::Failed` results.
     unwell: u32,
     failed: u32,
-    /// In a row, while it gets no requests: good answers.
+    /// Consecutive good results while out of routing.
     well: u32,
-    /// In a row: answers to its `liveness` that were failures.
+    /// Consecutive failures of the `liveness` check.
     dead: u32,
     kill_reason: Option<String>,
     kill_sent: bool,
@@ -115,24 +114,24 @@ pub struct Track {
     /// The output of the uptest that this attempt is killed for.
     uptest_output: Option<Vec<String>>,
     log_tail: Vec<String>,
-    /// Adopted, and nothing was seen of it yet: all that is known was heard from the cluster.
+    /// Adopted with no local event yet, so all its state comes from the cluster.
     is_hearsay: bool,
-    /// The latest attempt that the cluster has heard of: the next has a higher number.
+    /// The highest attempt number known to be used. The next attempt gets a higher one.
     heard_attempt: u32,
 }
 
 impl Track {
-    /// An instance that this agent has not dealt with, and of which nothing runs here.
-    /// `observed` is what the cluster last heard: numbering goes on from there.
+    /// Tracks an instance that is new to this agent and has no container here. Numbering continues from
+    /// `observed`, the cluster's last report.
     pub fn absent(instance: InstanceId, observed: &Observed, now: Timestamp) -> Self {
         let was_up = observed.attempt > 0 && observed.phase != Phase::Backoff;
         let retry_at = observed.retry_at.filter(|_| observed.phase == Phase::Backoff).unwrap_or(now);
-        // The clock may have been set back since: no pause is longer than its own length.
+        // The clock may have been set back, so cap the wait at the full backoff.
         let not_before = retry_at.min(now.saturating_add(backoff(observed.failures)));
         Track {
             instance,
             attempt: observed.attempt,
-            // What was said of it last is not so any more: news, whether or not it may start at once.
+            // A report of readiness is now wrong. Supersede it even if the instance cannot start yet.
             step: observed.step.saturating_add(u32::from(observed.ready)),
             state: State::Idle { not_before },
             ready: false,
@@ -158,8 +157,8 @@ impl Track {
         }
     }
 
-    /// A container that was found running. What was last reported of this very attempt
-    /// stands, so an instance that was ready stays in routing without a gap.
+    /// Tracks a container that was found running. The last report for the same attempt still applies, so a
+    /// ready instance stays in routing without a gap.
     pub fn adopted(
         instance: InstanceId,
         attempt: u32,
@@ -168,7 +167,7 @@ impl Track {
         now: Timestamp,
     ) -> Self {
         let known = observed.attempt == attempt;
-        // As above: it has not started later than now.
+        // The clock may have been set back, so cap the start time at now.
         let started_at = observed.started_at.filter(|_| known).map(|at| at.min(now));
         Track {
             attempt,
@@ -178,7 +177,7 @@ impl Track {
             address,
             started_at,
             ready_since: started_at.filter(|_| known && observed.ready),
-            // What has been up once is judged as such, whether or not it is ready now.
+            // An attempt that was up once stays proved, even if it is not ready now.
             proved: known && observed.phase == Phase::Running,
             message: String::new(),
             is_hearsay: true,
@@ -186,9 +185,8 @@ impl Track {
         }
     }
 
-    /// Takes in what the cluster has heard of the instance. An earlier life of this node may
-    /// have said more than the view knew with which this life began: then this life's words
-    /// would be taken for old ones.
+    /// Merges the cluster's record of the instance. The previous node process may have sent reports newer
+    /// than this process's first view. Without catching up, new reports would be discarded as stale.
     pub fn catch_up(&mut self, heard: &Observed, now: Timestamp) {
         if heard.phase == Phase::Running && self.uptests == Uptests::Unstarted {
             self.uptests = Uptests::Passed;
@@ -203,8 +201,8 @@ impl Track {
             match self.state {
                 State::Idle { .. } => *self = Track::absent(self.instance, heard, now),
                 State::Gone => (self.attempt, self.step) = (heard.attempt, heard.step),
-                // What runs under the lower number is never heard of, and never entered: it is
-                // started anew under a higher one.
+                // An attempt with a lower number gets no traffic and its reports are ignored. Restart it with
+                // a higher number.
                 State::Preparing | State::Up => {
                     if self.state == State::Up {
                         self.kill("superseded by a later attempt".into());
@@ -223,7 +221,7 @@ impl Track {
         self.step = if said == *heard { heard.step } else { heard.step.saturating_add(1) };
     }
 
-    /// The node's clock was set by so much: what is noted in its time is meant in the new one.
+    /// Shifts the stored timestamps after the wall clock was adjusted by `by_ms`.
     pub fn shift(&mut self, by_ms: i64) {
         let shift = |at: &mut Timestamp| at.unix_ms = at.unix_ms.saturating_add_signed(by_ms);
         if let State::Idle { not_before } = &mut self.state {
@@ -237,12 +235,12 @@ impl Track {
         self.address
     }
 
-    /// An earlier life of this node has begun this attempt: the next has a higher number.
+    /// Records that `attempt` was already started, so that the next one gets a higher number.
     pub fn begin_after(&mut self, attempt: u32) {
         self.heard_attempt = self.heard_attempt.max(attempt);
     }
 
-    /// Where a container that was adopted listens, once that can be known.
+    /// Sets the address of an adopted container once it is known.
     pub fn learn_address(&mut self, address: SocketAddr) {
         if self.state == State::Up && self.address.is_none() {
             self.address = Some(address);
@@ -250,12 +248,12 @@ impl Track {
         }
     }
 
-    /// Nothing of it is here and it is not to be started again.
+    /// Whether the instance is cleaned up and will not restart.
     pub fn is_gone(&self) -> bool {
         self.state == State::Gone
     }
 
-    /// Whether a container of it may exist.
+    /// Whether the instance may have a container.
     pub fn may_exist(&self) -> bool {
         !matches!(self.state, State::Idle { .. } | State::Gone)
     }
@@ -280,14 +278,14 @@ impl Track {
         self.step += 1;
     }
 
-    /// Whether an attempt of it was ever begun, in this life of the node or before.
+    /// Whether this or an earlier node process ever started an attempt.
     pub fn has_begun(&self) -> bool {
         self.attempt.max(self.heard_attempt) > 0
     }
 
-    /// It runs once, has begun, and is not here: it is over. `heard`: what the cluster knows, which may be
-    /// how it ended. Else nobody does, and that is a failure: it may have stopped anywhere. `true` if a report
-    /// is due.
+    /// Finishes a run-once instance that was started but has no container. The cluster's record, `heard`, may
+    /// say how it ended. An unknown outcome counts as a failure, since it may have stopped at any point.
+    /// Returns `true` if a report is due.
     pub fn end_unseen(&mut self, heard: &Observed) -> bool {
         if heard.phase == Phase::Stopped {
             self.state = State::Gone;
@@ -330,8 +328,8 @@ impl Track {
         self.step += 1;
     }
 
-    /// Takes in what was seen of the current attempt. `true` if a report is due. Sets the
-    /// state `Killed` when liveness is spent; the caller then kills.
+    /// Handles an event for the current attempt. Returns `true` if a report is due. Sets the state to
+    /// `Killed` when the liveness threshold is reached; the caller performs the kill.
     pub fn see(&mut self, seen: Seen, process: Option<&ProcessSpec>, now: Timestamp) -> bool {
         let before = (self.state, self.ready, self.message.clone(), self.uptests);
         self.is_hearsay = false;
@@ -342,7 +340,7 @@ impl Track {
                 if self.state == State::Preparing {
                     self.state = State::Up;
                 }
-                // Nobody waits for it to serve: it is up when it runs, and never ready.
+                // A run-once process serves nothing: it is up once it runs, and never ready.
                 self.proved = process.is_some_and(|process| process.once);
             }
             Seen::StartFailed { why } => self.end(Exit::StartFailed(why), Vec::new(), process, now),
@@ -369,20 +367,20 @@ impl Track {
         changed
     }
 
-    /// Whether there is anything to ask it by.
+    /// Whether the process has a port or a command to probe.
     pub fn is_asked(process: &ProcessSpec) -> bool {
         process.port.or(process.health.target.port).is_some()
             || matches!(process.health.check, Check::Command { .. })
     }
 
-    /// For a process that has nothing to be asked by: ready when it has run for a moment. When
-    /// to look again, or `None`. A caller that finds it ready then has to report it.
+    /// Marks a process that cannot be probed as ready after `UNASKED_SETTLES`. Returns when to call again, if
+    /// at all. The caller must report a change to ready.
     pub fn settle(&mut self, process: Option<&ProcessSpec>, now: Timestamp) -> Option<Timestamp> {
         let settles = process.is_some_and(|process| !process.once && !Track::is_asked(process));
         if !settles || self.ready || self.state != State::Up || self.uptests == Uptests::Running {
             return None;
         }
-        // Adopted, and started by a node that did not say when: long enough ago.
+        // An adopted container with no start time counts as having run long enough.
         let at = self.started_at.map_or(now, |started| started.saturating_add(UNASKED_SETTLES));
         if at > now {
             return Some(at);
@@ -400,7 +398,7 @@ impl Track {
         process.uptests.is_some() && self.uptests != Uptests::Passed
     }
 
-    /// It could serve now. Its grace is over, however long the tests take.
+    /// The instance could serve now, so the grace period no longer applies, however long the tests take.
     fn await_uptests(&mut self) {
         self.proved = true;
         (self.unwell, self.failed, self.well) = (0, 0, 1);
@@ -425,7 +423,7 @@ impl Track {
         }
     }
 
-    /// `but`: what it says itself that is not as it should be.
+    /// `but` is the problem that a degraded instance reports, or empty.
     fn become_ready(&mut self, but: String, now: Timestamp) {
         self.proved = true;
         (self.unwell, self.failed) = (0, 0);
@@ -436,7 +434,7 @@ impl Track {
         }
     }
 
-    /// What its checks say may be another text each time, and each is a change for all of the cluster.
+    /// Sets the message, rate-limited: check output may differ every time, and each change is replicated.
     fn say(&mut self, why: &str, now: Timestamp) {
         let is_fresh = self.said_at.is_some_and(|at| now.since(at) < SAID_FOR);
         if self.message != why && (self.message.is_empty() || !is_fresh) {
@@ -468,7 +466,7 @@ impl Track {
             Answer::Well => return self.become_ready(String::new(), now),
             Answer::Degraded(why) => return self.become_ready(why, now),
             Answer::Maintenance(why) => {
-                // Its own wish, so at once; and it is up, so its grace is over.
+                // The instance asked for this, so leave routing now. It is up, so its grace period ends.
                 self.proved = true;
                 (self.unwell, self.failed) = (0, 0);
                 if self.needs_uptests(process) && self.uptests == Uptests::Unstarted {
@@ -501,7 +499,7 @@ impl Track {
         }
     }
 
-    /// It answers well again, and not yet often enough in a row.
+    /// Counts a good result. Returns whether the `healthy` threshold is still unmet.
     fn is_doubted(&mut self, process: &ProcessSpec) -> bool {
         self.well = self.well.saturating_add(1);
         self.well < process.health.healthy
@@ -526,10 +524,10 @@ impl Track {
         self.kill_reason = Some(why);
     }
 
-    /// The attempt is over by itself.
+    /// Handles an attempt's exit or failed start.
     fn end(&mut self, exit: Exit, log_tail: Vec<String>, process: Option<&ProcessSpec>, now: Timestamp) {
         if self.state == State::Stopping {
-            // The stop's own end is still to come.
+            // `Seen::Stopped` is still to come.
             self.last_exit = Some(exit);
             return;
         }
@@ -550,8 +548,8 @@ impl Track {
         self.log_tail = log_tail;
     }
 
-    /// Takes in the last lines of a log of an attempt that is not ready: why it is not is
-    /// often said there. `true` if a report is due.
+    /// Stores the last log lines of an unready attempt, which often show the cause. Returns `true` if a
+    /// report is due.
     pub fn hear(&mut self, log_tail: Vec<String>) -> bool {
         let news = self.state == State::Up && !self.ready && self.log_tail != log_tail;
         if news {
@@ -561,12 +559,12 @@ impl Track {
         news
     }
 
-    /// Nothing was ever begun: it waits for its first start, not for another.
+    /// Whether the instance is waiting for its first start rather than a restart.
     fn is_new(&self) -> bool {
         self.attempt == 0 && self.failures == 0
     }
 
-    /// What the cluster is told.
+    /// The status to report to the cluster.
     pub fn observed(&self) -> Observed {
         let phase = match self.state {
             State::Idle { .. } if self.is_new() => Phase::Pending,

@@ -1,9 +1,9 @@
 //! Reconciles this node's volumes: a pure decision and the loop that applies it.
 //!
-//! A node deletes nothing on hearsay. A folder knows at which log index its volume was made, so a
-//! view that is as new and does not have it says that it was removed; an older one only does not
-//! know it yet. A cluster that was restored from a backup is another incarnation, and what it
-//! does not know may be what was made after that backup: that is held for a while.
+//! A node deletes a volume only on evidence of its removal. Each directory records the log index at which its
+//! volume was created. If a view at least that new lacks the volume, it was removed; an older view just
+//! predates it. A cluster restored from a backup is a new incarnation and may lack volumes created after the
+//! backup, so those are retained for a while.
 
 use super::containers::Host;
 use crate::clock;
@@ -15,30 +15,30 @@ use std::io;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// How long a volume is held that a restored cluster does not know. A week: whoever restores a
-/// cluster has other worries for some days, and it is rare enough not to fill disks.
+/// How long to retain a volume that a restored cluster does not know. A week: the operator is busy for days
+/// after a restore, and restores are too rare to fill disks.
 pub const HELD_FOR: Duration = Duration::from_secs(7 * 86_400);
 
-/// What is to be done with a folder.
+/// The action to take on a volume directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fate {
     Keep,
-    /// The cluster was restored and has it: from now on it is this incarnation's.
+    /// The restored cluster has the volume: assign it to the current incarnation.
     Vouch,
-    /// It was removed by name.
+    /// The volume was explicitly removed.
     Delete,
-    /// This cluster does not know it, and another did.
+    /// The volume is from another cluster or incarnation and unknown to this one: retain it.
     Hold,
 }
 
-/// What a view says of a folder.
+/// Decides what to do with a volume directory, given a view.
 pub fn fate(claim: &Claim, own: NodeId, view: &Assignments) -> Fate {
     let known = view.volumes.iter().any(|record| claim.is_of(record));
     let (seen, version) = (claim.incarnation, view.version);
     if version.incarnation < seen || version.incarnation == 0 {
         return Fate::Keep;
     }
-    // Brought from elsewhere by hand, from another cluster perhaps: nothing was said of this one.
+    // A directory copied in manually may be from another cluster, so this view proves nothing about it.
     let is_told_of = version.incarnation == seen && !claim.is_from_elsewhere(own);
     match (known, is_told_of) {
         (true, true) => Fate::Keep,
@@ -49,10 +49,10 @@ pub fn fate(claim: &Claim, own: NodeId, view: &Assignments) -> Fate {
     }
 }
 
-/// How often what could not be done is tried again, and the trash looked at.
+/// How often to retry failed work and check the trash.
 const AGAIN: Duration = Duration::from_secs(10);
 
-/// Keeps what lies here at what the views say, for ever. What is in use waits.
+/// Reconciles local volumes with each view. Volumes in use are left for a later pass.
 pub async fn keep(host: Host, mut views: watch::Receiver<Assignments>) {
     let mut was_failing = false;
     loop {
@@ -82,7 +82,7 @@ fn tidy(host: &Host, view: &Assignments, now: Timestamp) -> io::Result<()> {
             Fate::Vouch => volumes.vouch(&claim, view.version.incarnation)?,
             fate @ (Fate::Delete | Fate::Hold) => {
                 let key = claim.key();
-                // Tried again when what uses it has ended.
+                // If the volume is in use, a later pass retries.
                 if host.unless_in_use(&key, || volumes.set_aside(&key, fate == Fate::Hold, now))? {
                     tracing::info!(volume = %key, ?fate, "a volume was removed");
                 }
@@ -91,7 +91,7 @@ fn tidy(host: &Host, view: &Assignments, now: Timestamp) -> io::Result<()> {
     }
     for record in view.volumes.iter().filter(|record| volumes.is_staged(record)) {
         host.unless_in_use(&record.key, || match volumes.claim(&record.key)? {
-            // The folder of the replaced content has to go first.
+            // The directory with the replaced content must be removed first.
             Some(claim) if !claim.is_of(record) => Ok(()),
             _ => volumes.prepare(record, view.version.incarnation).map(drop),
         })?;
@@ -129,21 +129,21 @@ mod tests {
         let table = [
             (view(3, 60, &[50]), Fate::Keep),
             (view(3, 60, &[]), Fate::Delete),
-            // Another of the name, made since.
+            // A newer volume with the same name.
             (view(3, 60, &[55]), Fate::Delete),
-            // Older than the volume: from a snapshot, or what a worker had kept.
+            // The view predates the volume: it is from a snapshot or a worker's cache.
             (view(3, 49, &[]), Fate::Keep),
             (view(3, 49, &[20]), Fate::Keep),
             // No view at all.
             (Assignments::default(), Fate::Keep),
             (view(0, 70, &[]), Fate::Keep),
-            // Restored: it knows it, it does not, and a view from before that arrives late.
+            // After a restore: known, unknown, and a late view from before the restore.
             (view(4, 10, &[50]), Fate::Vouch),
             (view(4, 90, &[]), Fate::Hold),
             (view(4, 90, &[70]), Fate::Hold),
             (view(2, 99, &[]), Fate::Keep),
         ];
-        // Of another node, whose cluster counts from the same: never deleted for what this one says.
+        // Another node's volume with the same incarnation number is never deleted based on this view.
         assert_eq!(fate(&claim, NodeId(2), &view(3, 60, &[])), Fate::Hold);
         assert_eq!(fate(&claim, NodeId(2), &view(3, 60, &[50])), Fate::Vouch);
         for (view, expected) in table {

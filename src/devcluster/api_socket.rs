@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::net::{UnixListener, UnixStream};
 
 pub const NAME: &str = "api.sock";
-/// Descriptors may be short for a moment.
+/// Delay after a failed accept, such as a brief shortage of file descriptors.
 const RETRY: Duration = Duration::from_millis(50);
 
 /// Forwards connections for as long as it is polled.

@@ -8,9 +8,9 @@ use std::time::Duration;
 use tokio::net::UnixStream;
 use tonic::transport::{Channel, Endpoint};
 
-/// A node that takes longer is asked again, or not counted.
+/// Request timeout. A slower node is retried or skipped.
 const ANSWER_WITHIN: Duration = Duration::from_secs(3);
-/// A token that a start needs, and no longer.
+/// Just long enough for startup.
 const TOKEN_LIFE_S: u64 = 600;
 
 async fn channel(socket: &Path) -> anyhow::Result<Channel> {
@@ -22,7 +22,8 @@ async fn channel(socket: &Path) -> anyhow::Result<Channel> {
     Ok(Endpoint::from_static("http://nodectl.internal").connect_with_connector(connector).await?)
 }
 
-/// By way of its folder: the path of a socket may have 107 bytes, a data folder's more.
+/// Connects through the directory's descriptor: a socket path is limited to 107 bytes, and a data directory's
+/// path may be longer.
 pub async fn connect(socket: &Path) -> std::io::Result<UnixStream> {
     let (Some(folder), Some(name)) = (socket.parent(), socket.file_name()) else {
         return Err(std::io::ErrorKind::InvalidInput.into());
@@ -43,7 +44,7 @@ pub async fn status(socket: &Path) -> anyhow::Result<v1::ClusterStatusReply> {
     .await
 }
 
-/// A token for one server or worker.
+/// Creates a single-use join token for a server or worker.
 pub async fn token(socket: &Path) -> anyhow::Result<String> {
     in_time(async {
         let mut client = v1::tokens_client::TokensClient::new(channel(socket).await?);

@@ -21,10 +21,10 @@ pub enum Error {
     NobodyElse,
 }
 
-/// The machines, by their places in `all`, that `targets` name.
+/// Returns the indexes in `all` of the machines that `targets` name.
 ///
 /// # Errors
-/// A name that there is not, with those that there are.
+/// A name is unknown. The error lists the valid names.
 pub fn resolve(
     all: &[MachineName],
     leader: Option<&str>,
@@ -32,7 +32,7 @@ pub fn resolve(
 ) -> Result<BTreeSet<usize>, Error> {
     let nodes = || list(all.iter().map(|known| known.name.clone()));
     let zones = || list(all.iter().map(|known| known.zone.clone()));
-    // `node-1,node-2` as well as two words.
+    // Accept `node-1,node-2` as well as separate arguments.
     let names = targets.iter().flat_map(|target| target.split(',')).filter(|name| !name.is_empty());
     let mut found = BTreeSet::new();
     for given in names {
@@ -57,11 +57,11 @@ fn list(names: impl Iterator<Item = String>) -> String {
     names.collect::<BTreeSet<_>>().into_iter().collect::<Vec<_>>().join(", ")
 }
 
-/// Who no longer reaches whom, as (sender, receiver), when `targets` are cut off from `from`, or
-/// from everybody else. One way: the targets are not heard.
+/// Returns the (sender, receiver) links to cut to separate `targets` from `from`, or from all other machines
+/// if `from` is empty. With `one_way`, only traffic from the targets is cut.
 ///
 /// # Errors
-/// There is nobody to be cut off from.
+/// The other side of the partition is empty.
 pub fn cuts(
     count: usize,
     targets: &BTreeSet<usize>,

@@ -1,4 +1,4 @@
-//! The gRPC service behind `nodectl chaos`: one call after another.
+//! The gRPC service behind `nodectl chaos`. Actions run one at a time.
 
 use super::machines::Machines;
 use crate::proto::v1;
@@ -13,10 +13,10 @@ use tonic::{Request, Response, Status};
 /// Binds the socket, which its owner alone may open.
 ///
 /// # Errors
-/// The folder cannot be written.
+/// The directory is not writable.
 pub fn bind(folder: &Path, name: &str) -> std::io::Result<UnixListener> {
     let dir = std::fs::File::open(folder)?;
-    // The path of a socket may have 107 bytes, a data folder's more.
+    // A socket path is limited to 107 bytes, and a data directory's path may be longer.
     let path = PathBuf::from(format!("/proc/self/fd/{}", dir.as_raw_fd())).join(name);
     match std::fs::remove_file(&path) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error),

@@ -10,16 +10,16 @@ use std::time::Duration;
 use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
 
-/// Where each node's proxy serves people.
+/// The HTTP port of each node's proxy.
 pub const HTTP_PORT: u16 = 80;
-/// On a network within one kernel; a machine that died is silent.
+/// Short, because the network is local and a dead machine never responds.
 const CONNECT_WITHIN: Duration = Duration::from_millis(500);
-/// A slow one may lose the first packets, which are sent again after a second, three, and seven.
+/// A slowed machine may lose the first packets, which are retransmitted after 1, 3 and 7 seconds.
 const SLOWLY_WITHIN: Duration = Duration::from_secs(8);
-/// Descriptors may be short for a moment.
+/// Delay after a failed accept, such as a brief shortage of file descriptors.
 const RETRY: Duration = Duration::from_millis(50);
 
-/// Carries connections to `port` of the machines for as long as it is polled.
+/// Forwards connections to `port` on the machines for as long as it is polled.
 pub async fn run(listener: TcpListener, machines: Vec<Machine>, port: u16) {
     let (machines, next) = (Arc::new(machines), Arc::new(AtomicUsize::new(0)));
     loop {
@@ -42,7 +42,7 @@ async fn carry(mut person: TcpStream, machines: &[Machine], first: usize, port: 
     let _ = copy_bidirectional(&mut person, &mut proxy).await;
 }
 
-/// In turn, beginning with `first`.
+/// Tries each machine in turn, starting at index `first`.
 async fn connect(machines: &[Machine], first: usize, port: u16) -> Option<TcpStream> {
     let order = (0..machines.len()).map(|step| &machines[(first + step) % machines.len()]);
     for machine in order.filter(|machine| machine.answers()) {

@@ -17,57 +17,57 @@ use std::process::{Command, ExitCode, Stdio};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-/// The first line on the standard input of process 1.
+/// The first line on PID 1's standard input.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Start {
     pub name: String,
     pub data_dir: PathBuf,
     pub log: PathBuf,
-    /// The verb that enrols the node, with its arguments; once it is, it is run as it is.
+    /// The subcommand and arguments that enrol the node. Unused once it is enrolled.
     pub enrol: Vec<String>,
-    /// Read by that verb from its standard input.
+    /// Passed to that subcommand on standard input.
     pub token: Option<String>,
 }
 
-/// Each further line.
+/// A command to PID 1: each line after the first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Order {
-    /// Ctrl-C to the node, and an end.
+    /// Send SIGINT to the node, then exit.
     Stop,
-    /// A signal to the node process.
+    /// Send a signal to the node process.
     Signal(i32),
 }
 
-/// What is said on standard output, a line each.
+/// An event, written to standard output as one line.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Said {
-    /// By the keeper: process 1, as it is numbered outside.
+    /// Sent by the outer process: the host PID of the machine's PID 1.
     Init(i32),
     Started,
     /// The node process ended.
     Ended(String),
-    /// It could not even be enrolled: the machine is switched off.
+    /// Setup or enrollment failed, and the machine is shutting down.
     Failed(String),
 }
 
 const RESTART_AFTER: Duration = Duration::from_millis(200);
-/// One that ends again and again is not started faster than this.
+/// The longest restart delay, for a node in a crash loop.
 const RESTART_SLOWLY: Duration = Duration::from_secs(2);
 
 fn say(said: &Said) {
     let mut line = serde_json::to_string(said).expect("a value without maps");
     line.push('\n');
     let mut out = std::io::stdout().lock();
-    // Nobody who listens any more is told by the end of standard input.
+    // Ignore errors: if the parent is gone, EOF on standard input shuts the machine down.
     let _ = out.write_all(line.as_bytes()).and_then(|()| out.flush());
 }
 
-/// Dies with its parent, by whatever it dies.
+/// Has the kernel kill this process when its parent exits for any reason.
 fn die_with_parent() -> std::io::Result<()> {
     Ok(rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL))?)
 }
 
-/// Makes the namespaces, starts process 1 in them, and ends when it does.
+/// Creates the namespaces, starts PID 1 in them and waits for it to exit.
 pub fn outside_main() -> ExitCode {
     match keep() {
         Ok(()) => ExitCode::SUCCESS,
@@ -86,7 +86,7 @@ fn keep() -> anyhow::Result<()> {
         | CloneFlags::CLONE_NEWUTS
         | CloneFlags::CLONE_NEWIPC;
     unshare(all).context("could not make namespaces")?;
-    // The same program, sealed or not, as its parent started it.
+    // Re-execute the binary that the parent started, sealed or not.
     let mut init =
         Command::new("/proc/self/exe").arg(super::INSIDE).spawn().context("could not start process 1")?;
     say(&Said::Init(init.id() as i32));
@@ -94,7 +94,7 @@ fn keep() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Process 1 of a machine.
+/// The entry point of a machine's PID 1.
 pub fn inside_main() -> ExitCode {
     match live() {
         Ok(()) => ExitCode::SUCCESS,
@@ -148,7 +148,7 @@ fn live() -> anyhow::Result<()> {
     }
 }
 
-/// Whether it is to live: an order to stop may have come before it.
+/// Records the node process. Interrupts it and returns `false` if a stop was already requested.
 fn begin(node: &Mutex<Node>, process: Pid) -> bool {
     let mut now = node.lock().expect("no panic while it is locked");
     now.process = Some(process);
@@ -158,7 +158,7 @@ fn begin(node: &Mutex<Node>, process: Pid) -> bool {
     !now.is_stopping
 }
 
-/// A machine has its own processes, its own files of running programs, and its name.
+/// Gives the machine its own `/proc`, runtime directory and host name.
 fn furnish(name: &str) -> anyhow::Result<()> {
     use nix::mount::{MsFlags, mount};
     let none = None::<&str>;
@@ -166,7 +166,7 @@ fn furnish(name: &str) -> anyhow::Result<()> {
     let plain = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
     mount(Some("proc"), "/proc", Some("proc"), plain, none)?;
     std::fs::create_dir_all("/run/nodectl")?;
-    // What a machine forgets when it is switched off.
+    // A tmpfs, so that runtime state is lost at power-off.
     mount(Some("tmpfs"), "/run/nodectl", Some("tmpfs"), MsFlags::MS_NOSUID, Some("mode=755"))?;
     nix::unistd::sethostname(name)?;
     Ok(())
@@ -187,10 +187,10 @@ fn spawn(start: &Start, is_enrolled: bool) -> anyhow::Result<Pid> {
     command.stdout(log.try_clone()?).stderr(log).env_remove("NODECTL_ADDR").process_group(0);
     let mut child = command.spawn().context("could not start the node")?;
     if let (Some(token), Some(mut stdin)) = (token, child.stdin.take()) {
-        // One that ended before it read says so by its end.
+        // If the node exits before reading, its exit status reports the failure.
         let _ = stdin.write_all(token.as_bytes());
     }
-    // Waited for by its number, with all the others that process 1 inherits.
+    // `wait_for_end` reaps it by PID, along with the orphans that PID 1 inherits.
     Ok(Pid::from_raw(i32::try_from(child.id()).expect("the kernel's numbers are positive")))
 }
 
@@ -205,7 +205,7 @@ fn wait_for_end(process: Pid) -> anyhow::Result<String> {
     }
 }
 
-/// Until standard input ends, and with it the machine: the kernel kills what process 1 leaves.
+/// Executes commands until EOF on standard input, then exits. The kernel kills the remaining processes.
 fn obey(node: &Mutex<Node>) {
     for line in std::io::stdin().lock().lines() {
         let Ok(order) = line.map_err(drop).and_then(|line| serde_json::from_str(&line).map_err(drop)) else {

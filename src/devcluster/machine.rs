@@ -19,26 +19,26 @@ use tokio::sync::{mpsc, watch};
 
 pub const SWITCH: &str = "ndctl-stage";
 pub const PREFIX_LEN: u8 = 24;
-/// A machine whose processes don't end is stuck in the kernel.
+/// Processes that take longer to exit are stuck in the kernel.
 const END_WITHIN: Duration = Duration::from_secs(10);
 
-/// What a machine does.
+/// A machine's power state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum State {
     Dead,
     Running,
-    /// SIGSTOP of the node process, or of everything.
+    /// The node process, or the whole machine, is stopped with SIGSTOP.
     Paused {
         machine: bool,
     },
 }
 
-/// What became of its node process.
+/// The status of a machine's node process.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Process {
     pub starts: u32,
     pub is_running: bool,
-    /// It never became a node: why.
+    /// Why setup or enrollment failed, if it did.
     pub failure: Option<String>,
 }
 
@@ -57,11 +57,11 @@ pub struct Machine {
 struct Now {
     state: State,
     power: Option<Power>,
-    /// Whom it cannot reach, through every restart.
+    /// Peers that it cannot reach. Survives restarts.
     cuts: BTreeMap<Ipv4Addr, Cut>,
-    /// Of what it sends, through every restart.
+    /// Delay and loss of outgoing traffic. Survives restarts.
     lag: Lag,
-    /// Names of cables are not used twice: an old one goes when the kernel gets to it.
+    /// Counter for unique link names, because the kernel removes old links asynchronously.
     cables: u32,
 }
 
@@ -69,11 +69,11 @@ struct Now {
 struct Power {
     init: i32,
     cable: String,
-    /// Once it was slow.
+    /// Set once the machine has been slowed.
     detour: Option<Detour>,
     orders: mpsc::Sender<Order>,
     process: watch::Receiver<Process>,
-    /// Closed when the machine is off, down to its last process.
+    /// Closed when the machine's last process has exited.
     ended: watch::Receiver<()>,
 }
 
@@ -119,16 +119,16 @@ impl Machine {
         self.now().cuts.keys().copied().collect()
     }
 
-    /// Whether it makes sense to send people there.
+    /// Whether client connections should be forwarded to this machine.
     pub fn answers(&self) -> bool {
         matches!(self.state(), State::Running | State::Paused { machine: false })
     }
 
-    /// Switches the machine on. It must be called on the thread that lives as long as the stage:
-    /// the kernel ends the machine with it.
+    /// Powers the machine on. Call this on a thread that lives as long as the cluster: the kernel kills the
+    /// machine when that thread exits.
     ///
     /// # Errors
-    /// Its namespaces or its network cannot be made.
+    /// The namespaces or the network cannot be created.
     pub async fn switch_on(&self, enrol: Vec<String>, token: Option<String>) -> anyhow::Result<()> {
         sweep_cgroups(&self.data_dir)?;
         let mut keeper = Command::new("/proc/self/exe")
@@ -136,7 +136,7 @@ impl Machine {
             .envs(self.environment.clone())
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
-            // Ctrl-C is for the parent, which tells the nodes.
+            // Ctrl-C must reach only the parent, which then stops the nodes.
             .process_group(0)
             .kill_on_drop(true)
             .spawn()
@@ -168,7 +168,7 @@ impl Machine {
             token,
         };
         stdin.write_all(&line(&start)).await?;
-        // Orders are few, and whoever gives one waits for what comes of it.
+        // Commands are rare, and each sender waits for the outcome.
         let (orders, mut given) = mpsc::channel::<Order>(8);
         let (process, seen) = watch::channel(Process::default());
         let (off, ended) = watch::channel(());
@@ -181,7 +181,7 @@ impl Machine {
                         None => break,
                     },
                     Some(order) = given.recv() => {
-                        // A machine that is gone has closed its output.
+                        // Ignore errors: a dead machine closes its output, which ends this loop.
                         let _ = stdin.write_all(&line(&order)).await;
                     }
                 }
@@ -202,28 +202,28 @@ impl Machine {
         Ok(())
     }
 
-    /// The name of the latest cable.
+    /// The name of the machine's latest network link.
     fn cable(&self) -> String {
         format!("st{}x{}", self.address.octets()[3], self.now().cables)
     }
 
-    /// The machine dies: process 1 is killed, and the kernel kills all the rest.
+    /// Kills the machine's PID 1, which makes the kernel kill its other processes.
     ///
     /// # Errors
-    /// It is dead, or something in it does not end.
+    /// The machine is already dead, or one of its processes does not exit.
     pub async fn kill(&self) -> anyhow::Result<()> {
         let power = self.power()?;
         signal(power.init, Signal::SIGKILL)?;
         self.wait_until_off(power).await
     }
 
-    /// Ctrl-C to the node; then the machine is switched off.
+    /// Sends SIGINT to the node, then powers the machine off.
     ///
     /// # Errors
-    /// It does not end in time, and was killed.
+    /// The node did not stop in time and was killed.
     pub async fn stop(&self, within: Duration) -> anyhow::Result<()> {
         let Ok(mut power) = self.power() else { return Ok(()) };
-        // One that is paused could not hear it.
+        // A paused machine cannot handle the command.
         self.resume()?;
         let _ = power.orders.send(Order::Stop).await;
         let stopped = tokio::time::timeout(within, closed(&mut power.ended)).await;
@@ -241,7 +241,7 @@ impl Machine {
         sweep_cgroups(&self.data_dir)
     }
 
-    /// kill -9 of the node process.
+    /// Sends SIGKILL to the node process.
     ///
     /// # Errors
     /// The machine is dead.
@@ -259,7 +259,7 @@ impl Machine {
     pub async fn pause(&self, machine: bool) -> anyhow::Result<()> {
         let power = self.power()?;
         if machine {
-            // Until nothing new came: what is not stopped yet may fork.
+            // Repeat until no new process appears: one that is still running may fork.
             let mut stopped = BTreeSet::new();
             loop {
                 let new: Vec<i32> = tree(power.init).into_iter().filter(|pid| stopped.insert(*pid)).collect();
@@ -278,7 +278,7 @@ impl Machine {
         Ok(())
     }
 
-    /// The node process is stopped when this returns.
+    /// Waits until the node process is in the stopped state.
     async fn wait_for_stopped(&self, init: i32) -> anyhow::Result<()> {
         let deadline = tokio::time::Instant::now() + END_WITHIN;
         while node_of(init).is_none_or(|pid| letter(pid) != Some('T')) {
@@ -301,7 +301,7 @@ impl Machine {
         Ok(())
     }
 
-    /// From now on it does not reach `peer`; also after it was restarted.
+    /// Blocks traffic to `peer`. Survives restarts.
     ///
     /// # Errors
     /// The kernel refuses.
@@ -315,7 +315,7 @@ impl Machine {
         Ok(())
     }
 
-    /// Takes one cut back, or all.
+    /// Restores traffic to `peer`, or to all peers if `None`.
     ///
     /// # Errors
     /// The kernel refuses.
@@ -337,7 +337,7 @@ impl Machine {
         self.now().lag
     }
 
-    /// From now on what it sends is so slow; also after it was restarted.
+    /// Applies `lag` to outgoing traffic. Survives restarts.
     ///
     /// # Errors
     /// The kernel refuses.
@@ -358,7 +358,7 @@ impl Machine {
         wires::slow(SWITCH, cable, lag, seed).with_context(|| format!("could not slow {} down", self.name))
     }
 
-    /// The node process, as it is numbered outside.
+    /// The host PID of the node process.
     pub fn node_process(&self) -> Option<i32> {
         node_of(self.now().power.as_ref()?.init)
     }
@@ -395,7 +395,7 @@ fn signal(pid: i32, signal: Signal) -> nix::Result<()> {
     kill(Pid::from_raw(pid), signal)
 }
 
-/// `init` and all that descends from it: a process in it whose parent ended is its child.
+/// Returns `init` and its descendants, including orphans, which are reparented to it.
 fn tree(init: i32) -> BTreeSet<i32> {
     let mut children: BTreeMap<i32, Vec<i32>> = BTreeMap::new();
     for entry in std::fs::read_dir("/proc").into_iter().flatten().flatten() {
@@ -413,7 +413,7 @@ fn tree(init: i32) -> BTreeSet<i32> {
     found
 }
 
-/// What follows the name in /proc/PID/stat: the state, the parent.
+/// The fields after the name in `/proc/PID/stat`, starting with the state and the parent PID.
 fn stat(pid: i32) -> Option<String> {
     let text = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     Some(text.rsplit_once(") ")?.1.to_owned())
@@ -427,8 +427,7 @@ fn letter(pid: i32) -> Option<char> {
     stat(pid)?.chars().next()
 }
 
-/// The one child of process 1 that it started itself: those that it inherited are shims and the
-/// proxy.
+/// Finds the node process among PID 1's children. The others are inherited shims and the proxy.
 fn node_of(init: i32) -> Option<i32> {
     tree(init).into_iter().find(|pid| {
         let name = std::fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
@@ -436,7 +435,7 @@ fn node_of(init: i32) -> Option<i32> {
     })
 }
 
-/// Control groups are the one thing of a dead machine that the kernel does not take away.
+/// Removes a dead machine's cgroups, the only resource that the kernel does not clean up.
 fn sweep_cgroups(data_dir: &Path) -> anyhow::Result<()> {
     let Ok(identity) = std::fs::read_to_string(data_dir.join("identity")) else { return Ok(()) };
     let tag = identity.lines().find_map(|line| line.strip_prefix("node ")).and_then(|id| id.get(..6));

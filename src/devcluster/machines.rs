@@ -14,20 +14,20 @@ use std::sync::Arc;
 use std::time::Duration;
 use tonic::Status;
 
-/// In the stage's folder: opens the backups of its cluster.
+/// The file in the data directory with the key that decrypts the cluster's backups.
 const RECOVERY_KEY: &str = "recovery-key";
 /// The first machine's address is `.11`.
 const FIRST: u8 = 11;
 const MESH_PORT: u16 = 7400;
 const HOP_PORT: u16 = 7401;
-/// A machine that is busy with others' starts takes its time.
+/// Generous, because the host may be busy starting other nodes.
 const READY_WITHIN: Duration = Duration::from_secs(60);
 const LOOK_EVERY: Duration = Duration::from_millis(30);
-/// A few heartbeats: one that was there before the stage was stopped is not meant.
+/// A few heartbeat intervals, to exclude heartbeats from before the cluster was last stopped.
 const HEARD_WITHIN_MS: u64 = 5000;
-/// Longer than a leader's election and its detector.
+/// Longer than a leader election plus failure detection.
 const MISSED_WITHIN: Duration = Duration::from_secs(20);
-/// As long as a node may take to stop what it runs.
+/// Long enough for a node to stop its containers.
 const STOP_WITHIN: Duration = Duration::from_secs(45);
 
 #[derive(Clone)]
@@ -38,7 +38,7 @@ pub struct Machines {
 
 impl Machines {
     /// # Errors
-    /// The folders cannot be made, or there are more nodes in them than asked for.
+    /// The directories cannot be created, or contain more nodes than requested.
     pub fn new(options: Options) -> anyhow::Result<Self> {
         let mut all = Vec::new();
         let logs = options.data_dir.join("logs");
@@ -72,10 +72,10 @@ impl Machines {
         Ok(Self { all: Arc::new(all), options: Arc::new(options) })
     }
 
-    /// All of them, as they were left, or new.
+    /// Starts all machines, enrolling the new ones.
     ///
     /// # Errors
-    /// A node does not come up: which, and where its log is.
+    /// A node does not start. The error names it and its log file.
     pub async fn start(&self) -> anyhow::Result<()> {
         let (known, new): (Vec<usize>, Vec<usize>) =
             (0..self.all.len()).partition(|at| self.all[*at].is_enrolled());
@@ -101,7 +101,7 @@ impl Machines {
         self.ready(at).await
     }
 
-    /// From any node that gives one.
+    /// Gets a join token from any other node, and returns it with that node's address.
     async fn token(&self, joining: usize) -> anyhow::Result<(Ipv4Addr, String)> {
         let mut last = anyhow::anyhow!("no other node runs");
         for other in self.all.iter().filter(|other| other.name != self.all[joining].name) {
@@ -115,11 +115,11 @@ impl Machines {
 
     fn init_arguments(&self, at: usize) -> Vec<String> {
         let timing = if self.options.wide { "wan" } else { "lan" };
-        // What a machine says goes into its log: no token, and no key.
+        // The node's output goes to its log, so it must print no token or key.
         let mut arguments: Vec<String> =
             ["init", "--timing", timing, "--no-tokens"].map(str::to_owned).into();
         let key = self.options.data_dir.join(RECOVERY_KEY);
-        // Of a start that failed: its cluster never was.
+        // Remove a key left by a failed start, whose cluster was never created.
         let _ = std::fs::remove_file(&key);
         arguments.extend(["--recovery-key-file".to_owned(), key.display().to_string()]);
         arguments.extend(self.arguments(at));
@@ -127,7 +127,7 @@ impl Machines {
     }
 
     fn join_arguments(&self, at: usize, through: Ipv4Addr) -> Vec<String> {
-        // The token comes by standard input: arguments are for everyone to see.
+        // Pass the token on standard input: arguments are visible to all users.
         let mut arguments = vec!["join".to_owned(), through.to_string(), "--token".into(), "-".into()];
         // A machine whose disk was emptied keeps its name.
         arguments.push("--replace".into());
@@ -148,7 +148,7 @@ impl Machines {
         all
     }
 
-    /// Until the node answers, and knows the cluster and itself in it.
+    /// Waits until the node responds, knows a leader and sees itself in the cluster.
     async fn ready(&self, at: usize) -> anyhow::Result<()> {
         let machine = &self.all[at];
         let log = || format!("its log is {}{}", machine.log.display(), last_line(&machine.log));
@@ -181,7 +181,7 @@ impl Machines {
             let knows_itself = status.nodes.iter().any(|view| is_called(view, &status.answered_by));
             return !status.leader.is_empty() && knows_itself;
         }
-        // A worker answers nobody on its machine: the servers say whether they hear it.
+        // A worker has no local API socket, so ask a server about its heartbeats.
         for other in self.all.iter().filter(|other| other.name != machine.name && other.socket().exists()) {
             let Ok(status) = ask::status(&other.socket()).await else { continue };
             let is_heard = |view: &&v1::NodeView| {
@@ -194,17 +194,17 @@ impl Machines {
         false
     }
 
-    /// Ctrl-C to every node, all at once.
+    /// Stops all nodes concurrently with SIGINT.
     ///
     /// # Errors
-    /// Those that had to be killed.
+    /// A node had to be killed.
     pub async fn stop(&self) -> anyhow::Result<()> {
         let stops = self.all.iter().map(|machine| machine.stop(STOP_WITHIN));
         let ended = futures_util::future::join_all(stops).await;
         ended.into_iter().collect::<Result<Vec<()>, _>>().map(drop)
     }
 
-    /// The leader, by those that can be asked: of several answers the one of the latest term.
+    /// Asks the running nodes for the leader. The response with the highest term wins.
     async fn leader(&self) -> Option<String> {
         let asked = self.all.iter().filter(|machine| machine.state() == State::Running);
         let asked = asked.map(|machine| async move { ask::status(&machine.socket()).await.ok() });
@@ -213,10 +213,10 @@ impl Machines {
         with_leader.max_by_key(|status| status.term).map(|status| status.leader)
     }
 
-    /// Does what was asked; says what was done.
+    /// Performs a chaos request and returns messages that describe the result.
     ///
     /// # Errors
-    /// Unknown names, with those that there are; what cannot be done to a machine as it is.
+    /// A name is unknown (the error lists the valid ones), or a machine's state does not allow the action.
     pub async fn act(&self, request: v1::ChaosRequest) -> Result<Vec<String>, Status> {
         let what = request.what.ok_or_else(|| Status::invalid_argument("no action specified"))?;
         let leader = self.leader().await;
@@ -294,8 +294,8 @@ impl Machines {
         })
     }
 
-    /// Until the others see that it is down: then it may come back under its name. Without a
-    /// quorum they never do, and it gets another.
+    /// Waits until the cluster marks the node down, so that it can rejoin under the same name. Without a
+    /// quorum this times out, and the node gets another name.
     async fn wait_until_missed(&self, name: &str) {
         let missed = async {
             loop {
@@ -325,7 +325,7 @@ impl Machines {
         Ok(done)
     }
 
-    /// Both directions.
+    /// Restores a machine's links in both directions.
     fn heal(&self, at: usize) -> anyhow::Result<()> {
         let healed = self.all[at].address;
         self.all[at].mend(None)?;

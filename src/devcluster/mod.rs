@@ -3,17 +3,17 @@
 //! and injects faults.
 //!
 //! ```text
-//!  run          the story of a start and a stop (parent, in a network namespace of its own)
-//!   machines    which there are: enrolled, started, found ready; what is done to them
-//!   machine     one: its processes seen from outside, its cable, its cuts
-//!   inner       the same seen from inside: process 1, which starts the node and starts it again
-//!   chaos       names to machines, cuts between them (pure); control: its gRPC service
-//!   forward     people's connections to any proxy that lives
-//!   ask         what the parent asks a node
+//!  run          startup and shutdown (the parent, in its own network namespace)
+//!   machines    all machines: enrollment, startup, readiness and fault injection
+//!   machine     one machine from outside: its processes, network link and cuts
+//!   inner       one machine from inside: PID 1, which starts and restarts the node
+//!   chaos       resolves names to machines and partitions (pure); control: its gRPC service
+//!   forward     forwards client connections to any live proxy
+//!   ask         the parent's requests to nodes
 //! ```
 //!
-//! Nothing is made in the caller's namespaces but the listener: when the parent dies, however it
-//! dies, the kernel ends the machines and takes their network away.
+//! Only the listener is created in the caller's namespaces. When the parent exits for any reason, the kernel
+//! kills the machines and removes their network.
 
 mod api_socket;
 mod ask;
@@ -28,20 +28,20 @@ mod run;
 pub use inner::{inside_main, outside_main};
 pub use run::{Options, Up, main};
 
-/// The hidden verbs.
+/// The hidden subcommands.
 pub const OUTSIDE: &str = "stage-machine";
 pub const INSIDE: &str = "stage-init";
-/// In the data folder: where `chaos` asks.
+/// The socket in the data directory that `chaos` connects to.
 pub const SOCKET: &str = "chaos.sock";
 
-/// Tells a node where the stage takes people in for it: its own proxy's port is the machine's.
+/// Tells a node the HTTP port that clients use on the host. Its proxy's port is internal to the machine.
 pub const PEOPLE_PORT: &str = "NODECTL_PEOPLE_PORT";
 /// The same for HTTPS; unset if HTTPS is off.
 pub const PUBLIC_HTTPS_PORT: &str = "NODECTL_DEV_HTTPS_PORT";
-/// Tells a node the directory of the local CA that all nodes of a stage share.
+/// Tells a node the directory of the local CA that all nodes share.
 pub const LOCAL_CA_DIR: &str = "NODECTL_DEV_CA_DIR";
 
-/// The API's socket of a node in the data folder of a stage.
+/// A node's data directory within the cluster's data directory.
 pub fn node_dir(data_dir: &std::path::Path, name: &str) -> std::path::PathBuf {
     data_dir.join("nodes").join(name)
 }

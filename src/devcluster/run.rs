@@ -16,7 +16,7 @@ use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// What a stage is started with.
+/// Options of a development cluster.
 #[derive(Clone, Debug)]
 pub struct Options {
     pub data_dir: PathBuf,
@@ -24,16 +24,16 @@ pub struct Options {
     pub nodes: u8,
     /// 1 to `nodes`.
     pub zones: u8,
-    /// Where people reach any node's proxy.
+    /// The HTTP listen address, forwarded to any node's proxy.
     pub http: SocketAddr,
     pub https: HttpsListen,
-    /// Of the machines' network, which is theirs alone: its /24.
+    /// The /24 of the machines' private network.
     pub subnet: Ipv4Addr,
     pub wide: bool,
     pub certificate_life: Option<Duration>,
 }
 
-/// A stage whose nodes serve.
+/// A running development cluster.
 #[derive(Clone, Debug)]
 pub struct Up {
     pub http: SocketAddr,
@@ -53,11 +53,11 @@ pub struct NodeUp {
     pub log: PathBuf,
 }
 
-/// What a shell reports for a program that Ctrl-C ended.
+/// The exit status that shells report after Ctrl-C.
 const INTERRUPTED: u8 = 130;
 
 /// Runs the nodes until Ctrl-C or SIGTERM, then stops them; a second signal kills them. It must be
-/// called on the main thread: the kernel ends the machines with it.
+/// called on the main thread: the kernel kills the machines when the calling thread exits.
 pub fn main<F>(options: Options, on_up: impl FnOnce(Up) -> F) -> ExitCode
 where
     F: Future<Output = anyhow::Result<()>>,
@@ -84,8 +84,8 @@ fn run_in_foreground(options: Options, on_up: OnUp<'_>) -> ExitCode {
     }
 }
 
-/// What is made before there is a second thread: the listener where people are, then a network
-/// of our own.
+/// Setup that must precede any second thread: binds the listeners on the host's network, then enters a new
+/// network namespace.
 fn prepare(options: &Options) -> anyhow::Result<(File, Listeners, tokio::runtime::Runtime)> {
     if !rustix::process::geteuid().is_root() {
         bail!("nodes need root for their containers and namespaces: try again with sudo");
@@ -100,7 +100,7 @@ fn prepare(options: &Options) -> anyhow::Result<(File, Listeners, tokio::runtime
         .context("could not make a network namespace")?;
     let [a, b, c, _] = options.subnet.octets();
     wires::make_switch(SWITCH, Ipv4Addr::new(a, b, c, 1), PREFIX_LEN).context("could not make a network")?;
-    // One thread: it is the one with which the machines end.
+    // Single-threaded, because the machines die with the thread that started them.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     Ok((lock, listeners, runtime))
 }
@@ -125,7 +125,7 @@ fn bind_https(options: &Options) -> anyhow::Result<Option<std::net::TcpListener>
     }
 }
 
-/// One stage at a time in a folder, which is not a node's own.
+/// Locks the data directory against a second cluster. Refuses a standalone node's directory.
 fn lock(data_dir: &Path) -> anyhow::Result<File> {
     if data_dir.join("identity").exists() {
         bail!("{} belongs to a standalone node: choose another with --data-dir", data_dir.display());
@@ -159,7 +159,7 @@ where
     let tls_listener = listeners.https.map(TcpListener::from_std).transpose()?;
     let https = tls_listener.as_ref().map(TcpListener::local_addr).transpose()?;
     let http = listener.local_addr()?;
-    // A port that was left to the kernel is known now.
+    // Use the bound addresses, in case the kernel chose a port.
     let machines =
         Machines::new(Options { http, https: https.map_or(HttpsListen::Off, HttpsListen::At), ..options })?;
     let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
@@ -181,7 +181,7 @@ where
     let forward_tls =
         tls_listener.map(|listener| forward::run(listener, machines.all.to_vec(), HttpsListen::PORT));
     let ended = tokio::select! {
-        // People may come before all nodes are there.
+        // Clients may connect before all nodes are up.
         () = forward::run(listener, machines.all.to_vec(), forward::HTTP_PORT) => Ok(()),
         Some(()) = OptionFuture::from(forward_tls) => Ok(()),
         () = api_socket::run(api, machines.all.to_vec()) => Ok(()),

@@ -10,14 +10,14 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 use std::time::Duration;
 use time::OffsetDateTime;
 
-/// The name, in every server's certificate, of whichever answers.
+/// The DNS name shared by all server certificates.
 pub const SERVERS: &str = "servers.nodectl.invalid";
 
 /// How long a node's certificate is valid.
 pub const SHORT_LIVED: Duration = Duration::from_secs(24 * 3600);
-/// Clocks of a cluster may be so far apart that what one issues is not yet valid for another.
+/// Allows for clock skew, which could make a new certificate not yet valid on another node.
 const BACKDATED: Duration = Duration::from_secs(2 * 3600);
-/// The authority itself: outlives machines, and can be replaced under the same key.
+/// Lifetime of the CA certificate. It outlives machines and can be reissued with the same key.
 const AUTHORITY_DAYS: u64 = 20 * 366;
 
 /// Issues certificates.
@@ -27,10 +27,10 @@ pub struct Authority {
 }
 
 impl Authority {
-    /// A new one, for a new cluster.
+    /// Generates the CA of a new cluster.
     ///
     /// # Errors
-    /// The machine gives no randomness.
+    /// The system's random source fails.
     pub fn generate(cluster: u128, now: Timestamp) -> Result<Self, Error> {
         let key = KeyPair::generate()?;
         let mut params = CertificateParams::default();
@@ -44,7 +44,7 @@ impl Authority {
     }
 
     /// # Errors
-    /// The two do not belong together, or are no certificate and key.
+    /// The certificate or key is malformed, or they do not match.
     pub fn from_parts(certificate: CertificateDer<'static>, key_der: &[u8]) -> Result<Self, Error> {
         let key = KeyPair::try_from(key_der)?;
         use x509_parser::prelude::FromDer;
@@ -69,13 +69,13 @@ impl Authority {
         super::keyring::armour("CERTIFICATE", &self.certificate)
     }
 
-    /// PKCS #8. Only for a keyring.
+    /// The private key as PKCS #8. Only for storing in a keyring.
     pub fn key_der(&self) -> &[u8] {
         self.issuer.key().serialized_der()
     }
 
-    /// A certificate for whoever holds the key of `request` (PKCS #10, DER). Nothing of the
-    /// request is taken over but its key: who it is, is said here.
+    /// Issues a certificate for the key in `request` (PKCS #10, DER). Only the public key is taken from the
+    /// request; `identity` sets the names.
     ///
     /// # Errors
     /// The request is malformed, or not signed with the key in it.
@@ -93,7 +93,7 @@ impl Authority {
         let uri = identity.to_string();
         params.subject_alt_names = vec![SanType::URI(uri.as_str().try_into()?)];
         if identity.role == Role::Server {
-            // For clients that know no such names and check a host's, as those of metrics do.
+            // For clients that verify a host name rather than a URI name, such as metrics scrapers.
             params.subject_alt_names.push(SanType::DnsName(SERVERS.try_into()?));
         }
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
@@ -123,7 +123,7 @@ impl Authority {
         Ok(params.signed_by(key, &self.issuer)?.der().clone())
     }
 
-    /// Key and certificate at once, for one whose key may be made here: a server's own, its proxy's.
+    /// Generates a key and its certificate, for local use by a server or its proxy.
     ///
     /// # Errors
     /// As [`Authority::issue`].
@@ -139,7 +139,7 @@ impl Authority {
     }
 }
 
-/// A key that was made here, and the request to vouch for it.
+/// A locally generated key and its certificate signing request.
 pub struct Request {
     key: KeyPair,
     der: Vec<u8>,
@@ -147,7 +147,7 @@ pub struct Request {
 
 impl Request {
     /// # Errors
-    /// The machine gives no randomness.
+    /// The system's random source fails.
     pub fn generate() -> Result<Self, Error> {
         let key = KeyPair::generate()?;
         let der = CertificateParams::default().serialize_request(&key)?.der().to_vec();
@@ -159,7 +159,7 @@ impl Request {
         &self.der
     }
 
-    /// What was issued for this request, with its key.
+    /// Combines the issued certificate with this request's key.
     ///
     /// # Errors
     /// The certificate is not for this key, or names no identity.
@@ -193,6 +193,6 @@ pub(super) fn back(now: Timestamp) -> Timestamp {
 
 pub(super) fn at(time: Timestamp) -> OffsetDateTime {
     let seconds = i64::try_from(time.unix_ms / 1000).unwrap_or(i64::MAX);
-    // Past the year 9999 there is no such time; nobody asks for it.
+    // Fails only after the year 9999, which no caller requests.
     OffsetDateTime::from_unix_timestamp(seconds).unwrap_or(OffsetDateTime::UNIX_EPOCH)
 }

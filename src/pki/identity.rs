@@ -6,14 +6,14 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use std::fmt;
 use std::sync::Arc;
 
-/// What the holder of a certificate is. What each may do is in the API's table.
+/// The role of a certificate's holder. The API's table defines each role's permissions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Role {
     /// A node that holds the replicated state.
     Server,
-    /// A node that holds what it runs.
+    /// A node that holds only the state of its own workloads.
     Worker,
-    /// A node's proxy: opens hops and nothing else.
+    /// A node's proxy, which may only open hops.
     Proxy,
     /// The login of a cluster administrator.
     Operator,
@@ -49,7 +49,7 @@ impl fmt::Display for Role {
     }
 }
 
-/// Whom the cluster's authority vouches for. A node and its proxy have the node's id.
+/// An identity certified by the cluster CA. A node and its proxy share the node's id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Identity {
     pub cluster: u128,
@@ -73,15 +73,15 @@ impl Identity {
             role: Role::ALL.into_iter().find(|known| known.as_str() == role)?,
             id: u128::from_str_radix(id, 16).ok()?,
         };
-        // One spelling for one identity.
+        // Accept only the canonical spelling.
         (parts.next().is_none() && identity.to_string() == uri).then_some(identity)
     }
 }
 
-/// The identity in a certificate. Says nothing of who signed it.
+/// Returns the identity in a certificate. Does not verify the signature.
 ///
 /// # Errors
-/// It is no certificate, or names no identity of ours, or several.
+/// The certificate is malformed or does not name exactly one nodectl identity.
 pub fn identity_of(certificate: &CertificateDer<'_>) -> Result<Identity, Error> {
     let parsed = webpki::EndEntityCert::try_from(certificate)
         .map_err(|error| Error::refused(format!("the certificate cannot be read ({error})")))?;
@@ -92,10 +92,10 @@ pub fn identity_of(certificate: &CertificateDer<'_>) -> Result<Identity, Error> 
     }
 }
 
-/// From when and until when a certificate is valid.
+/// Returns the start and end of a certificate's validity period.
 ///
 /// # Errors
-/// It is no certificate.
+/// The certificate is malformed.
 pub fn validity_of(certificate: &CertificateDer<'_>) -> Result<(Timestamp, Timestamp), Error> {
     use x509_parser::prelude::FromDer;
     let (_, parsed) = x509_parser::certificate::X509Certificate::from_der(certificate)
@@ -121,7 +121,7 @@ struct Inner {
 }
 
 impl Credentials {
-    /// `chain` is sent to peers: own certificate first, then the authority's. `roots` is whom to trust.
+    /// `chain` is sent to peers: own certificate first, then the CA's. `roots` are the trusted CAs.
     ///
     /// # Errors
     /// The first certificate names no identity.
@@ -155,8 +155,7 @@ impl Credentials {
         self.0.not_after
     }
 
-    /// When to ask for the next certificate: two thirds of its life in, so that an authority that
-    /// can't be reached for a while cuts nobody off.
+    /// When to renew: after two thirds of the lifetime, so that a temporary CA outage locks no node out.
     pub fn renew_at(&self, issued: Timestamp) -> Timestamp {
         let issued = issued.max(self.0.not_before);
         let life = self.0.not_after.unix_ms.saturating_sub(issued.unix_ms);

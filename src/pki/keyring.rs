@@ -11,7 +11,7 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// Wraps the keys that secrets are encrypted with. Made with the cluster; every server has it.
+/// Wraps the keys that encrypt secrets. Generated with the cluster; every server has it.
 #[derive(Clone, PartialEq, Eq)]
 pub struct ClusterKey(pub [u8; 32]);
 
@@ -27,7 +27,7 @@ impl std::fmt::Debug for ClusterKey {
     }
 }
 
-/// The folder with the keys of one node.
+/// The directory that holds one node's keys.
 #[derive(Clone, Debug)]
 pub struct Keyring {
     dir: PathBuf,
@@ -42,7 +42,7 @@ const RECIPIENT: &str = "recovery.pub";
 
 impl Keyring {
     /// # Errors
-    /// The folder cannot be made.
+    /// The directory cannot be created.
     pub fn open(dir: &Path) -> Result<Self, Error> {
         fs::DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(|source| Error::Io {
             doing: "make the keyring",
@@ -73,10 +73,10 @@ impl Keyring {
         Credentials::new(chain, key, roots).map_err(|error| damaged(error.to_string()))
     }
 
-    /// Replaces the node's own credentials, whole or not at all.
+    /// Atomically replaces the node's own credentials.
     ///
     /// # Errors
-    /// The disk's.
+    /// A file cannot be written.
     pub fn put_credentials(&self, credentials: &Credentials) -> Result<(), Error> {
         let mut text = String::new();
         for certificate in credentials.chain() {
@@ -100,10 +100,10 @@ impl Keyring {
         Ok(roots)
     }
 
-    /// The authority, on a server.
+    /// Loads the CA. Only servers have it.
     ///
     /// # Errors
-    /// This is no server's keyring, or it is damaged.
+    /// The keyring is not a server's, or is damaged.
     pub fn authority(&self) -> Result<Arc<Authority>, Error> {
         let path = self.dir.join(AUTHORITY_KEY);
         let key = PrivatePkcs8KeyDer::from_pem_slice(&self.read(AUTHORITY_KEY)?)
@@ -113,7 +113,7 @@ impl Keyring {
     }
 
     /// # Errors
-    /// This is no server's keyring, or it is damaged.
+    /// The keyring is not a server's, or is damaged.
     pub fn cluster_key(&self) -> Result<ClusterKey, Error> {
         let path = self.dir.join(CLUSTER_KEY);
         let bytes = self.read(CLUSTER_KEY)?;
@@ -121,10 +121,10 @@ impl Keyring {
         key.map(ClusterKey).map_err(|_| Error::Damaged { path, problem: "it is not 32 bytes long".into() })
     }
 
-    /// The cluster key of a node that is a cluster of its own; made when it is first asked for.
+    /// The cluster key of a standalone node, generated on first use.
     ///
     /// # Errors
-    /// It is damaged, or the disk's.
+    /// The key is damaged, or cannot be read or written.
     pub fn own_cluster_key(&self) -> Result<ClusterKey, Error> {
         if !self.dir.join(CLUSTER_KEY).exists() {
             self.write(CLUSTER_KEY, &ClusterKey::generate().0)?;
@@ -132,10 +132,10 @@ impl Keyring {
         self.cluster_key()
     }
 
-    /// What secrets are sealed to on their way to this node (X25519); made when it is first asked for.
+    /// The X25519 key that protects secrets in transit to this node, generated on first use.
     ///
     /// # Errors
-    /// It is damaged, or the disk's.
+    /// The key is damaged, or cannot be read or written.
     pub fn sealing_key(&self) -> Result<[u8; 32], Error> {
         let path = self.dir.join(SEALING_KEY);
         if !path.exists() {
@@ -145,23 +145,23 @@ impl Keyring {
         key.map_err(|_| Error::Damaged { path, problem: "it is not 32 bytes long".into() })
     }
 
-    /// What a server has and a worker has not.
+    /// Stores the CA and the cluster key, which only servers hold.
     ///
     /// # Errors
-    /// The disk's.
+    /// A file cannot be written.
     pub fn put_server_keys(&self, authority: &Authority, cluster: &ClusterKey) -> Result<(), Error> {
         self.write(AUTHORITY, armour("CERTIFICATE", authority.certificate()).as_bytes())?;
         self.write(AUTHORITY_KEY, armour("PRIVATE KEY", authority.key_der()).as_bytes())?;
         self.write(CLUSTER_KEY, &cluster.0)
     }
 
-    /// The public half of the recovery key that was made with the cluster, until the state has it.
+    /// The public recovery key generated with the cluster, kept here until the cluster state has it.
     pub fn recipient(&self) -> Option<[u8; 32]> {
         self.read(RECIPIENT).ok()?.as_slice().try_into().ok()
     }
 
     /// # Errors
-    /// The disk's.
+    /// The file cannot be written.
     pub fn put_recipient(&self, key: &[u8; 32]) -> Result<(), Error> {
         self.write(RECIPIENT, key)
     }

@@ -61,7 +61,7 @@ impl LocalCa {
     }
 }
 
-/// The first writer wins, and nobody reads a partial file.
+/// Creates the file atomically if it is missing, then reads it. The first writer wins.
 fn read_or_create(
     dir: &Path,
     path: &Path,

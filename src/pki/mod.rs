@@ -6,7 +6,7 @@
 //!   token ─ pins the CA's key ─► the joiner checks it before it sends the secret
 //!   tls.rs: TLS 1.3, both sides show a certificate of this CA, whose URI name is the identity
 //! ```
-//! Whether an identity may do something is not known here: `api` asks the state.
+//! Authorization is not done here: `api` checks it against the cluster state.
 
 mod authority;
 mod identity;
@@ -29,7 +29,7 @@ pub use tls::{
 pub use token::{Kind, Token, hash_of_secret};
 pub(crate) use web::WebIssuer;
 
-/// Why a certificate, a key or a token was refused; fit to show.
+/// Why a certificate, key or token was refused. Safe to show to users.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error("{0}")]

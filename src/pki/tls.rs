@@ -15,11 +15,11 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// How long after its end a certificate still asks for its successor: a node that was switched
-/// off over a holiday comes back by itself, if it was not removed meanwhile.
+/// How long after expiry a certificate can still be used for renewal. A node that was off over a holiday
+/// rejoins by itself, unless it was removed.
 const RENEWABLE: Duration = Duration::from_secs(90 * 86_400);
 
-/// The credentials of the day: replaced while connections go on.
+/// The current credentials, which can be replaced while connections stay open.
 #[derive(Clone, Debug)]
 pub struct Rotating(Arc<watch::Sender<Credentials>>);
 
@@ -38,25 +38,25 @@ impl Rotating {
     }
 }
 
-/// The other side of a connection, as its certificate shows it.
+/// The peer of a connection, as identified by its certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Peer {
     pub identity: Identity,
-    /// The certificate's time is over: good for asking for a new one and nothing else.
+    /// The certificate has expired and may only be used for renewal.
     pub expired: bool,
 }
 
-/// Who showed this chain. The chain was verified in the handshake.
+/// Identifies the peer from a chain that the handshake has already verified.
 ///
 /// # Errors
-/// It names nobody.
+/// The chain names no identity.
 pub fn peer_of(chain: &[CertificateDer<'_>]) -> Result<Peer, Error> {
     let own = chain.first().ok_or_else(|| Error::refused("there is no certificate"))?;
     let (_, not_after) = validity_of(own)?;
     Ok(Peer { identity: identity_of(own)?, expired: not_after < clock::now() })
 }
 
-/// Whom a client wants to reach.
+/// The peer that a client expects to reach.
 #[derive(Clone, Debug)]
 pub struct Expect {
     pub roles: Vec<Role>,
@@ -68,9 +68,9 @@ fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 
-/// For a listener. With `require_certificate` false one without a certificate is let in too, and
-/// what it may do is for the listener to say; a certificate of another authority never is. With
-/// `renewal` one whose certificate has expired is let in, and [`Peer::expired`] says so.
+/// TLS configuration for a listener. If `require_certificate` is false, clients without a certificate are
+/// accepted and the listener must authorize them. Certificates from another CA are always rejected. With
+/// `renewal`, an expired certificate is accepted and [`Peer::expired`] is set.
 ///
 /// # Errors
 /// The credentials cannot be used.
@@ -92,7 +92,7 @@ pub fn server_config(
     Ok(config)
 }
 
-/// For one who knows the cluster and shows who it is.
+/// TLS configuration for a client that has cluster credentials.
 ///
 /// # Errors
 /// The credentials cannot be used.
@@ -109,7 +109,7 @@ pub fn client_config(credentials: &Credentials, expect: Expect) -> Result<Client
     Ok(config)
 }
 
-/// For one who knows the cluster's authority by its pin alone, out of a token.
+/// TLS configuration for a client that has only the CA pin from a token.
 ///
 /// # Errors
 /// Never in practice: the provider supports TLS 1.3.
@@ -203,8 +203,8 @@ fn verify_chain(
         })
 }
 
-/// What went wrong with a connection, in words: rustls tells of certificates, and of our own reasons, in names of
-/// its own.
+/// Describes a connection error for users. rustls would print certificate errors, including ours, as variant
+/// names.
 pub fn reason(error: &std::io::Error) -> String {
     let inner = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
     let Some(rustls::Error::InvalidCertificate(fault)) = inner else { return error.to_string() };
@@ -230,7 +230,7 @@ fn refused(error: Error) -> rustls::Error {
     CertificateError::Other(rustls::OtherError(Arc::new(error))).into()
 }
 
-/// What all verifiers do alike: signatures are checked by the provider that is kept in the named field.
+/// Implements the signature methods common to all verifiers, using the provider in the named field.
 macro_rules! signatures {
     ($($provider:ident).+) => {
         fn verify_tls12_signature(
@@ -314,7 +314,7 @@ impl ServerCertVerifier for FromServers {
     signatures!(verifier.provider);
 }
 
-/// Verifies a server by the pin of its authority, and keeps what it learnt of the cluster.
+/// Verifies a server against a CA pin, and records its identity and CA certificate.
 #[derive(Debug)]
 pub struct Pinned {
     pin: [u8; 32],
@@ -323,7 +323,7 @@ pub struct Pinned {
 }
 
 impl Pinned {
-    /// Who answered, and the cluster's authority; after the handshake.
+    /// The server's identity and the CA certificate. `None` before the handshake.
     pub fn found(&self) -> Option<(Identity, CertificateDer<'static>)> {
         self.found.lock().expect("no panic while it is locked").clone()
     }

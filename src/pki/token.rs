@@ -10,7 +10,7 @@ use std::str::FromStr;
 
 const VERSION: &str = "nodectl1";
 
-/// What a token lets in.
+/// The kind of access that a token grants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Kind {
     Server,
@@ -42,11 +42,11 @@ impl fmt::Display for Kind {
     }
 }
 
-/// A token as its holder has it.
+/// A complete token, including its secret.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Token {
     pub kind: Kind,
-    /// Names it to operators: `token ls`, `token revoke`.
+    /// The public id, used by `token ls` and `token revoke`.
     pub id: String,
     secret: [u8; 20],
     /// SHA-256 of the public key (SubjectPublicKeyInfo) of the cluster's authority.
@@ -65,23 +65,23 @@ impl Token {
         })
     }
 
-    /// Whether it lets into the cluster of that authority.
+    /// Whether the token belongs to the cluster with this CA.
     pub fn is_for(&self, authority: &CertificateDer<'_>) -> bool {
         pin_of(authority).is_ok_and(|pin| pin == self.pin)
     }
 
-    /// What is sent in proof.
+    /// The secret that the holder sends to authenticate.
     pub fn secret(&self) -> &[u8] {
         &self.secret
     }
 
-    /// What the cluster keeps of it.
+    /// The hash that the cluster stores.
     pub fn secret_hash(&self) -> [u8; 32] {
         hash_of_secret(&self.secret)
     }
 }
 
-/// What the cluster keeps of a secret: it is random and long, so a plain hash does.
+/// Hashes a token secret for storage. It is long and random, so a fast hash is enough.
 pub fn hash_of_secret(secret: &[u8]) -> [u8; 32] {
     *blake3::Hasher::new_derive_key("nodectl 2026 token secret").update(secret).finalize().as_bytes()
 }
@@ -89,7 +89,7 @@ pub fn hash_of_secret(secret: &[u8]) -> [u8; 32] {
 /// SHA-256 of a certificate's public key.
 ///
 /// # Errors
-/// It is no certificate.
+/// The certificate is malformed.
 pub(super) fn pin_of(certificate: &CertificateDer<'_>) -> Result<[u8; 32], Error> {
     use x509_parser::prelude::FromDer;
     let (_, parsed) = x509_parser::certificate::X509Certificate::from_der(certificate)
@@ -97,7 +97,7 @@ pub(super) fn pin_of(certificate: &CertificateDer<'_>) -> Result<[u8; 32], Error
     Ok(sha2::Sha256::digest(parsed.public_key().raw).into())
 }
 
-/// Only its public half: a token in a log must not let anybody in.
+/// Omits the secret, so that a logged token grants no access.
 impl fmt::Debug for Token {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Token({} {})", self.kind, self.id)
@@ -109,7 +109,7 @@ fn lower(encoding: &Encoding, bytes: &[u8]) -> String {
 }
 
 impl Token {
-    /// The whole token, secret and all: for its holder's eyes.
+    /// Formats the whole token, including the secret. Show it only to its holder.
     pub fn reveal(&self) -> String {
         let (secret, pin) = (lower(&BASE32_NOPAD, &self.secret), lower(&BASE32_NOPAD, &self.pin));
         format!("{VERSION}-{}-{}-{secret}-{pin}", self.kind, self.id)
