@@ -1,6 +1,6 @@
-//! The process that faces the internet: the same binary, started as `nodectl proxy`, without
-//! privileges, and with no keys but those for hops and HTTPS. It serves its last routing table whether or not a node
-//! process is there.
+//! The internet-facing process: the same binary, started as `nodectl proxy`, without privileges and with no
+//! keys except those for hops and HTTPS. It keeps serving its last routing table when the node process is
+//! down.
 //!
 //! ```text
 //!  node process (root)                         proxy process (its own user, no privileges)
@@ -11,9 +11,9 @@
 //!                                                 ▼  │ hops: HTTP/2 over mTLS
 //!                                          the proxies of other nodes
 //! ```
-//! Read `control/supervisor.rs` for the node's side, `process.rs` for the proxy's, then `worker.rs`,
-//! `http/forward.rs` and `upstream/exchange.rs` for a request's way, `hop/` for the way to another node. What a
-//! rule matches is in `model::routes`; where tables come from is not known here. `edge/` and `tls/`
+//! Read `control/supervisor.rs` for the node's side and `process.rs` for the proxy's. Then follow a request
+//! through `worker.rs`, `http/forward.rs` and `upstream/exchange.rs`, and to another node through `hop/`.
+//! Rule matching is in `model::routes`; this module does not know where tables come from. `edge/` and `tls/`
 //! handle a public connection before its first request.
 
 mod access;
@@ -48,55 +48,54 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// The user that the proxy becomes when the node is root: far above what distributions,
-/// systemd's dynamic users (61184–65519), container runtimes (524,288 and up, in blocks) and
-/// 65534 (shared with whatever else has nothing better) use.
+/// The proxy's user id when the node runs as root. Far above the ids used by distributions, systemd's dynamic
+/// users (61184–65519), container runtimes (524,288 and up, in blocks) and the shared 65534.
 pub const DEFAULT_UID: u32 = 1_879_000_001;
 
-/// What the node wants of its proxy.
+/// The proxy configuration that the node requests.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// A folder of this node alone, for the control socket, the pid file and the log.
+    /// A directory private to this node, for the control socket, the pid file and the log.
     pub run_dir: PathBuf,
     /// nodectl's own binary.
     pub program: PathBuf,
-    /// Where to listen; port 0 picks a free one.
+    /// HTTP listen addresses; port 0 picks a free port.
     pub http: Vec<SocketAddr>,
-    /// Where to take hops of other nodes' proxies; nobody is served there until
-    /// [`Supervisor::set_identity`] was called. Empty: nowhere.
+    /// Listen addresses for hops from other nodes' proxies; may be empty. No hop is served before
+    /// [`Supervisor::set_identity`] is called.
     pub hop: Vec<SocketAddr>,
-    /// The gateway of this node's containers: their connections to apps' addresses, and their
-    /// questions for names, are taken at ports of it that [`Supervisor::inside`] says. It need not
-    /// be there yet. `None`: there are no containers.
+    /// The gateway address of this node's containers, which need not exist yet. The proxy accepts their
+    /// connections to apps and their DNS queries there, on the ports in [`Supervisor::inside`]. `None` if the
+    /// node has no containers.
     pub inside: Option<IpAddr>,
-    /// User and group that the proxy becomes if the node is root; else it stays what it is.
+    /// The user and group id that the proxy switches to if the node is root; ignored otherwise.
     pub uid: u32,
-    /// Threads, each with its own listening sockets; 0 means one for each processor.
+    /// Number of threads, each with its own listening sockets; 0 means one per CPU.
     pub workers: usize,
     pub limits: Limits,
 }
 
-/// How long the proxy waits, and for how much.
+/// The proxy's timeouts and connection limit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// From the first byte of a request's head to its last: a slow client is closed.
+    /// Time from the first to the last byte of a request head; slower clients are disconnected.
     pub head_timeout: Duration,
-    /// A connection without a request.
+    /// Time that a connection may stay open without a request.
     pub idle_timeout: Duration,
-    /// Without one byte of a body that the client owes, or of a response that it should read.
+    /// Time that a client may go without sending a byte of its body or reading a byte of the response.
     pub stall_timeout: Duration,
     pub connect_timeout: Duration,
-    /// From the request sent to the head of the response.
+    /// Time from sending the request to receiving the response head.
     pub response_timeout: Duration,
-    /// Clients' connections at a time; 0 means as many as open files allow.
+    /// Maximum concurrent client connections; 0 derives it from the open file limit.
     pub max_connections: usize,
-    /// How long a proxy that was asked to end finishes what it has.
+    /// Time allowed for requests in flight to finish at shutdown.
     pub shutdown_drain: Duration,
-    /// How long a request waits for an instance that is on its way.
+    /// Time that a request waits for an expected instance to become ready.
     pub instance_timeout: Duration,
-    /// How often each peer is asked whether it is there.
+    /// Interval between pings to each peer.
     pub ping_interval: Duration,
-    /// A peer that was silent for this long is not chosen while there are others.
+    /// A peer that is silent for this long is avoided while others are available.
     pub suspect_after: Duration,
 }
 
@@ -105,7 +104,7 @@ impl Default for Limits {
         Self {
             // A head is one packet; fifteen seconds cover the worst mobile link.
             head_timeout: Duration::from_secs(15),
-            // As nginx; browsers give up on their own after about a minute or two.
+            // As in nginx; browsers close idle connections after a minute or two anyway.
             idle_timeout: Duration::from_secs(75),
             stall_timeout: Duration::from_secs(60),
             // Backends are on this machine or one hop away.
@@ -113,7 +112,7 @@ impl Default for Limits {
             response_timeout: Duration::from_secs(60),
             max_connections: 0,
             shutdown_drain: Duration::from_secs(10),
-            // Longer than a start takes, shorter than people and most programs wait.
+            // Longer than a typical start, shorter than users and most programs wait.
             instance_timeout: Duration::from_secs(10),
             ping_interval: Duration::from_millis(250),
             suspect_after: Duration::from_secs(1),
@@ -133,12 +132,12 @@ impl Limits {
     }
 }
 
-/// A proxy answers in milliseconds; a machine that swaps takes longer.
+/// A proxy responds in milliseconds; this allows for a machine that is swapping.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
-/// For its first answer its program is read from the disk, too.
+/// Longer than [`ANSWER_TIMEOUT`], because startup also reads the binary from disk.
 const READY_WITHIN: Duration = Duration::from_secs(30);
 
-/// Why the node has no proxy, or no answer from it.
+/// An error starting the proxy or communicating with it.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error("port {port} is in use{by}: choose another with --http, or stop the process using it", port = .address.port())]

@@ -1,5 +1,5 @@
-//! One worker: a thread with its own runtime, listeners, connections, table and pools. It
-//! shares nothing with the others; the control thread tells it what changes.
+//! One worker: a thread with its own runtime, listeners, connections, table and pools. It shares nothing with
+//! other workers; the control thread sends it updates.
 
 use super::control::{convert, wire};
 use super::edge::Edge;
@@ -26,19 +26,18 @@ use std::time::Duration;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::task::{AbortHandle, LocalSet};
 
-/// Gates that stay closed although a late table lists the instance; ids are never used again
-/// within an incarnation, so what is older than this has left every table.
+/// Number of closed gates remembered, in case a late table still lists their instances. Ids are never reused
+/// within an incarnation, so older instances have left every table.
 const REMEMBERED_GATES: usize = 4096;
-/// With all places taken, clients that are idle, or say what they want byte by byte, have this
-/// long, so that they can't keep others out.
+/// The idle and head timeout at the connection limit, so that idle or slow clients cannot lock others out.
 const IDLE_WHEN_FULL: Duration = Duration::from_secs(2);
-/// What the control thread asks.
+/// A message from the control thread.
 pub enum ToWorker {
     Table {
         table: Arc<RoutingTable>,
         done: oneshot::Sender<()>,
     },
-    /// `closed` is told when nothing is in flight.
+    /// `closed` is signalled when nothing is in flight.
     CloseGate {
         instance: InstanceId,
         attempt: u32,
@@ -56,7 +55,7 @@ pub enum ToWorker {
         query: AccessQuery,
         reply: oneshot::Sender<Vec<AccessEntry>>,
     },
-    /// For handshakes from now on.
+    /// The identity for future handshakes.
     Identity(Arc<Tls>),
     Edge(Arc<Edge>),
     /// All listeners that were added after the start.
@@ -64,19 +63,19 @@ pub enum ToWorker {
         worker_index: usize,
         listeners: ListenerSet,
     },
-    /// Whether a peer is taken not to be there.
+    /// Whether a peer is suspected to be down.
     Suspect {
         node: NodeId,
         suspected: bool,
     },
-    /// From now on clients are served; before, they wait in the listeners' queues.
+    /// Start accepting. Until then, clients wait in the listen backlog.
     Accept,
     Drain {
         drained: oneshot::Sender<()>,
     },
 }
 
-/// How the control thread reaches a worker. Unbounded: the node's own link is the bound.
+/// The control thread's channel to a worker. Unbounded, because the link to the node limits the rate.
 #[derive(Clone, Debug)]
 pub struct Handle(mpsc::UnboundedSender<ToWorker>);
 
@@ -99,15 +98,15 @@ pub struct Worker {
     edge: RefCell<Arc<Edge>>,
     /// Each connection to a public TCP port holds a clone, which counts them.
     pub public_streams: Rc<()>,
-    /// Of the table.
+    /// The backends in the current table.
     backends: RefCell<HashMap<Key, Rc<Backend>>>,
-    /// Left the table with requests in flight.
+    /// Backends that left the table with requests in flight.
     leaving: RefCell<Vec<Weak<Backend>>>,
     closed: RefCell<VecDeque<Key>>,
     services: RefCell<HashMap<ProcessKey, ServiceState>>,
     connections: RefCell<HashMap<u64, Connection>>,
     next_connection: Cell<u64>,
-    /// A connection ended: there is a place, or the drain goes on.
+    /// Notified when a connection ends, which frees a slot or advances the drain.
     ended: Notify,
     draining: Cell<bool>,
     drain_begins: Notify,
@@ -123,22 +122,22 @@ pub struct Worker {
     /// Wakes open TCP connections, which most tables do not concern.
     pub policy_changed: Notify,
     pub hops: Hops,
-    /// Of what came by hops. The service that a request is for counts it where it came in.
+    /// Counters for incoming hops. The proxy that received a request counts it for its service.
     pub hop_counters: Rc<ServiceCounters>,
-    /// What uploads keep for being sent again, in bytes.
+    /// Bytes of request bodies buffered for retries.
     pub kept_bytes: Rc<Cell<usize>>,
     pub inside: inside::ContainerConnections,
-    /// There is a new one.
+    /// Notified for each new table.
     pub table_changed: Notify,
     pub lot: Arc<PendingQueue>,
-    /// Requests of this worker in the lot.
+    /// The number of this worker's requests in the pending queue.
     pub waiting: Rc<Cell<usize>>,
 }
 
 #[derive(Debug)]
 struct Connection {
     watched: Arc<Watched>,
-    /// Asks it to end after what it is doing.
+    /// Asks the connection to close after its current requests.
     finish: Rc<Notify>,
     task: AbortHandle,
 }
@@ -148,11 +147,11 @@ struct Connection {
 pub struct Listeners {
     pub http: Vec<TcpListener>,
     pub hop: Vec<TcpListener>,
-    /// Where containers' connections to apps' addresses are led.
+    /// Listeners for containers' connections to app addresses.
     pub inside: Vec<TcpListener>,
 }
 
-/// A worker's thread. `up` hears whether it listens.
+/// Runs a worker thread. Calls `up` with the result of setting up its listeners.
 pub fn main(
     listeners: Listeners,
     limits: Limits,
@@ -186,7 +185,7 @@ pub fn main(
     });
 }
 
-/// Does what the control thread says, until it is gone.
+/// Handles messages from the control thread until the channel closes.
 async fn obey(
     worker: Rc<Worker>,
     mut http: Vec<tokio::net::TcpListener>,
@@ -196,7 +195,7 @@ async fn obey(
 ) {
     let mut added = AcceptLoops::default();
     while let Some(ask) = asks.recv().await {
-        // Whoever asked may have gone: all replies are let go.
+        // The requester may be gone, so failed replies are ignored.
         match ask {
             ToWorker::Table { table, done } => {
                 worker.take_table(&table);
@@ -255,10 +254,10 @@ pub async fn accept(worker: Rc<Worker>, listener: tokio::net::TcpListener, proto
         };
         match accepted {
             Ok((stream, peer)) => dispatch(&worker, protocol, stream, peer.ip()),
-            // The client had gone before it was its turn.
+            // The client disconnected before it was accepted.
             Err(e)
                 if matches!(e.kind(), io::ErrorKind::ConnectionAborted | io::ErrorKind::ConnectionReset) => {}
-            // No descriptors or no memory: it stays in the queue; trying at once would spin.
+            // Out of descriptors or memory. The connection stays queued, so retrying at once would spin.
             Err(e) => {
                 tracing::warn!(error = %e, "could not accept");
                 tokio::time::sleep(Duration::from_millis(100)).await;
@@ -347,15 +346,15 @@ impl Worker {
         HeaderValue::from_bytes(&text).expect("digits are visible ASCII")
     }
 
-    /// A backend refused or broke a new connection: others are preferred for a while, and the
-    /// node hears.
+    /// Records that a backend refused or broke a new connection: prefers others for a while, and notifies the
+    /// node.
     pub fn refused(&self, backend: &Backend, reason: impl FnOnce() -> String) {
         if backend.refused() {
             self.tell_trouble(backend, reason());
         }
     }
 
-    /// A hint to the node: lost when it does not keep up.
+    /// Sends the node a hint, which is dropped if the node is not keeping up.
     pub fn tell_trouble(&self, backend: &Backend, reason: String) {
         let trouble = wire::Trouble { instance: backend.key.0.0, attempt: backend.key.1, reason };
         let _ = self.hints.try_send(wire::Body::Trouble(trouble));
@@ -371,7 +370,7 @@ impl Worker {
     fn take_table(&self, table: &RoutingTable) {
         let held = self.table.borrow().as_ref().map(|table| table.version.incarnation);
         if held.is_some_and(|held| held < table.version.incarnation) {
-            // A restored cluster counts its instances from an earlier number on.
+            // A restored cluster reuses instance ids.
             self.closed.borrow_mut().clear();
         }
         self.hops.take_peers(table);
@@ -379,7 +378,7 @@ impl Worker {
         let mut before = self.backends.take();
         let mut now = HashMap::new();
         let (mut services, mut former) = (HashMap::new(), self.services.take());
-        // Nobody is new to a worker that knows nobody yet.
+        // Backends in a worker's first table get no slow start.
         let knows_others = held.is_some();
         let fresh = Table::build(
             table,
@@ -394,7 +393,7 @@ impl Worker {
                     Some(_) => before.remove(&key).expect("it was just found"),
                     None => match now.get(&key) {
                         Some(backend) => Rc::clone(backend),
-                        // A gate is this node's: what is elsewhere has its own.
+                        // Gates apply to this node's instances; other nodes have their own.
                         None => Rc::new(Backend::new(listed, way, closed.contains(&key), knows_others)),
                     },
                 };
@@ -426,7 +425,7 @@ impl Worker {
         self.table_changed.notify_waiters();
     }
 
-    /// Lets go who waits for somebody that is there by now.
+    /// Releases waiting requests whose service now has a ready instance.
     fn look_at_queues(&self) {
         if self.waiting.get() > 0
             && let Some(table) = self.table()
@@ -438,13 +437,13 @@ impl Worker {
         }
     }
 
-    /// An instance of this node whose gate is open.
+    /// Returns the local backend for `key` if its gate is open.
     pub fn here(&self, key: Key) -> Option<Rc<Backend>> {
         let backend = self.backends.borrow().get(&key).cloned();
         backend.filter(|backend| backend.is_here() && backend.is_open())
     }
 
-    /// A backend, also if it has left the table.
+    /// Returns the backends for `key`, including those that have left the table.
     fn all_of(&self, key: Key) -> Vec<Rc<Backend>> {
         let leaving = self.leaving.borrow();
         let left = leaving.iter().filter_map(Weak::upgrade).filter(|backend| backend.key == key);
@@ -482,7 +481,7 @@ impl Worker {
             services: services.iter().map(|(key, of)| (key.clone(), of.counters.snapshot())).collect(),
             instances: backends
                 .iter()
-                // Those of other nodes are counted there.
+                // Remote instances are counted on their own nodes.
                 .filter(|(_, backend)| backend.is_here())
                 .map(|(key, backend)| {
                     (*key, InstanceStats { requests: backend.requests.get(), in_flight: backend.in_flight() })
@@ -495,15 +494,16 @@ impl Worker {
         }
     }
 
-    /// Whether hardly any place is left, and most are taken by who waits for this service.
+    /// Whether connections are near the limit, and most of the limit is taken by requests waiting for this
+    /// service.
     pub fn is_crowded_by(&self, counters: &ServiceCounters) -> bool {
         let most = self.limits.max_connections;
         self.connections.borrow().len() >= most - most / LAST_PART
             && counters.unanswered.get() > most as u64 / 2
     }
 
-    /// Whether such a service answers nobody: then whoever comes for it is turned away, so that it does not keep all
-    /// others from being asked. One that answers only has many friends.
+    /// Whether to reject a request because its service is crowding the worker and has stopped responding,
+    /// which would starve other services. A service that still responds is merely busy.
     pub async fn turns_away(&self, counters: &ServiceCounters) -> bool {
         let before = counters.answers.get();
         while self.is_crowded_by(counters) && counters.answers.get() == before {
@@ -519,7 +519,7 @@ impl Worker {
         self.connections.borrow().len() >= self.limits.max_connections
     }
 
-    /// A task for a connection that was accepted, with its entry.
+    /// Spawns and registers the task for an accepted connection.
     pub fn spawn_connection<F: Future<Output = ()> + 'static>(
         self: &Rc<Self>,
         serve: impl FnOnce(ConnectionRegistration, Arc<Watched>, Rc<Notify>) -> F,
@@ -533,7 +533,7 @@ impl Worker {
         self.connections.borrow_mut().insert(number, Connection { watched, finish, task });
     }
 
-    /// Closes who is too slow, and what is idle for too long.
+    /// Closes connections that are too slow or have been idle too long.
     fn sweep(&self) {
         let over = |ms: u64, limit: Duration| u128::from(ms) > limit.as_millis();
         let most = if self.is_full() { IDLE_WHEN_FULL } else { Duration::MAX };
@@ -544,7 +544,7 @@ impl Worker {
             let in_phase = watched.in_phase_ms();
             let stalled = over(watched.write_waits_ms(), self.limits.stall_timeout)
                 || match watched.phase() {
-                    // Part of a next request, while this one is answered, has time.
+                    // A partial next request does not time out while the current one is being served.
                     Phase::Head => !watched.is_active() && over(in_phase, head_timeout),
                     Phase::Body => over(in_phase, self.limits.stall_timeout),
                     Phase::Between | Phase::Raw => false,
@@ -570,12 +570,12 @@ impl Worker {
         }
     }
 
-    /// Ends when a connection does.
+    /// Waits until any connection ends.
     pub async fn next_end(&self) {
         self.ended.notified().await;
     }
 
-    /// A connection of a client or a peer ended: there is a place, or the drain goes on.
+    /// Signals that a client or peer connection ended, which frees a slot or advances the drain.
     pub fn one_ended(&self) {
         self.ended.notify_waiters();
     }
@@ -584,7 +584,7 @@ impl Worker {
         self.draining.get()
     }
 
-    /// Ends when every connection has.
+    /// Asks all connections to finish, and waits until they have.
     async fn drain(&self) {
         self.draining.set(true);
         self.drain_begins.notify_waiters();
@@ -618,12 +618,9 @@ impl Drop for ConnectionRegistration {
     }
 }
 
-/// Retries that a broken backend may cost: one for ten answers, and a hundred to begin with,
-/// so that a service that is down is not sent twice the load. Refused connections are free, and so
-/// are kept ones that died.
-/// Of a worker's places this part is kept from an app that has most of the others.
+/// One in this many of a worker's connection slots is withheld from an app that holds most of the others.
 const LAST_PART: usize = 10;
-/// An app that has not answered anybody for so long, while somebody waited, answers nobody.
+/// An app is unresponsive once it has sent no response for this long while requests were waiting.
 const SILENT_MS: u64 = 2_000;
 const BUDGET_MAX: u32 = 1000;
 const BUDGET_RETRY: u32 = 10;
@@ -633,7 +630,9 @@ impl Worker {
         self.budget.set((self.budget.get() + 1).min(BUDGET_MAX));
     }
 
-    /// Whether there is enough for one more retry; takes it.
+    /// Takes one retry from the budget; returns false if there is not enough.
+    /// The budget allows one retry per ten responses and starts at a hundred, so that a service that is down
+    /// does not get twice the load. Refused connections and dead pooled connections are free.
     pub fn budget_spent(&self) -> bool {
         match self.budget.get().checked_sub(BUDGET_RETRY) {
             Some(left) => {

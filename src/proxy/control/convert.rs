@@ -16,7 +16,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Something on the wire is no value of the model.
+/// A wire value that is not valid in the model.
 #[derive(Debug, thiserror::Error)]
 pub enum Malformed {
     #[error(transparent)]
@@ -86,7 +86,7 @@ fn internals_from_wire(wire: Vec<wire::Internal>) -> Result<BTreeMap<AppKey, Int
             main: wire.main.as_deref().map(ProcessName::new).transpose()?,
             tcp: tcp.collect::<Result<_, Malformed>>()?,
             callers: CallerPolicy::decode(&wire.callers_json).map_err(Malformed::Policy)?,
-            // The firewall limits egress, so the proxy is not told.
+            // The firewall limits egress, so the proxy does not receive it.
             egress: None,
         };
         Ok((app_from_wire(&wire.app)?, internal))
@@ -195,7 +195,7 @@ fn service_from_wire(service: wire::Service) -> Result<(ProcessKey, Service), Ma
     let here = service.backends.into_iter().map(here);
     let mut backends =
         here.chain(service.remote.into_iter().map(there)).collect::<Result<Vec<_>, Malformed>>()?;
-    // As they were sent: in the order of their ids.
+    // Restore the original order, by id.
     backends.sort();
     let shares = service.shares.into_iter().map(|(release, share)| (ReleaseNumber(release), share)).collect();
     let (expected, leaving, sticky) = (service.expected, service.leaving, service.sticky);
@@ -332,7 +332,7 @@ pub fn limits_from_wire(limits: &wire::Limits) -> Limits {
         response_timeout: duration(limits.response_timeout_ms),
         max_connections: limits.max_connections as usize,
         shutdown_drain: duration(limits.shutdown_drain_ms),
-        // 0 from a node that knows no hops.
+        // A node without hop support sends 0.
         ping_interval: or(limits.ping_interval_ms, Limits::default().ping_interval),
         suspect_after: or(limits.suspect_after_ms, Limits::default().suspect_after),
         instance_timeout: or(limits.instance_timeout_ms, Limits::default().instance_timeout),

@@ -16,10 +16,10 @@ use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 /// The kernel's own bound on one message (SCM_MAX_FD).
 pub const MAX_DESCRIPTORS: usize = 253;
 
-/// Sends the first part of `bytes` with `descriptors`; gives how many bytes went.
+/// Sends the first part of `bytes` with `descriptors`; returns the number of bytes sent.
 ///
 /// # Errors
-/// As sendmsg(2); `WouldBlock` on a socket that does not block.
+/// As sendmsg(2); `WouldBlock` on a non-blocking socket.
 pub fn send_first(socket: impl AsFd, bytes: &[u8], descriptors: &[BorrowedFd<'_>]) -> io::Result<usize> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_DESCRIPTORS))];
     let mut control = SendAncillaryBuffer::new(&mut space);
@@ -43,10 +43,10 @@ pub fn send_frame(
     socket.write_all(&bytes[sent..])
 }
 
-/// The next frame, and the descriptors that came with it (close-on-exec).
+/// Receives the next frame and its descriptors (close-on-exec).
 ///
 /// # Errors
-/// The socket ended, broke or timed out, or something else talks on it.
+/// The socket closed, failed or timed out, or the data is not a valid frame.
 pub fn receive_frame(socket: &UnixStream) -> io::Result<(Option<wire::Body>, Vec<OwnedFd>)> {
     let mut descriptors = Vec::new();
     let mut header = [0; wire::HEADER_BYTES];

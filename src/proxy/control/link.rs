@@ -17,7 +17,7 @@ pub struct Link {
     writer: OwnedWriteHalf,
     pub frames: mpsc::Receiver<io::Result<Option<wire::Body>>>,
     reader: AbortHandle,
-    /// What the proxy was sent last on this connection; deltas are made against it.
+    /// The last table sent on this connection, and the base of the next delta.
     sent: Option<Arc<RoutingTable>>,
     sent_listeners: ListenerSet,
 }
@@ -32,7 +32,7 @@ impl Link {
     /// Takes over a copy of a connected socket; tasks run on the current runtime.
     ///
     /// # Errors
-    /// The socket can't be copied or watched.
+    /// The socket cannot be duplicated or registered with the runtime.
     pub fn open(stream: &std::os::unix::net::UnixStream) -> io::Result<Self> {
         let stream = stream.try_clone()?;
         stream.set_nonblocking(true)?;
@@ -69,7 +69,7 @@ impl Link {
         }
     }
 
-    /// The difference to what was sent before, or the whole table the first time.
+    /// Sends a delta against the last table, or the whole table the first time.
     pub async fn send_table(&mut self, table: Option<Arc<RoutingTable>>) -> io::Result<()> {
         let Some(table) = table else { return Ok(()) };
         match &self.sent {

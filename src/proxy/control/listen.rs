@@ -8,19 +8,19 @@ use std::net::{IpAddr, SocketAddr, TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// As many as the kernel allows by default (net.core.somaxconn): what waits while a proxy is
-/// being started again must fit.
+/// The kernel's default maximum (`net.core.somaxconn`). It must hold the connections that arrive while the
+/// proxy restarts.
 const BACKLOG: i32 = 4096;
 
-/// `workers` sockets for each address, in order of addresses.
+/// Binds `workers` sockets for each address, in address order.
 ///
 /// # Errors
-/// The port is taken (by whom, where /proc tells) or the address is not ours.
+/// The port is in use (the error names the process if /proc shows it) or the address is not local.
 pub fn bind_all(addresses: &[SocketAddr], workers: usize) -> Result<Vec<TcpListener>, Error> {
     let mut listeners = Vec::with_capacity(addresses.len() * workers);
     for &wanted in addresses {
-        // SO_REUSEPORT would let two nodes of one user share a port and each get half of the
-        // requests; a first socket without it finds out.
+        // SO_REUSEPORT would let two nodes of one user share a port and each get half of the requests;
+        // binding once without it detects the conflict.
         if wanted.port() != 0 {
             drop(bind(wanted, Mode::Alone).map_err(|e| explain(wanted, e))?);
         }
@@ -34,13 +34,13 @@ pub fn bind_all(addresses: &[SocketAddr], workers: usize) -> Result<Vec<TcpListe
     Ok(listeners)
 }
 
-/// `workers` sockets at `port` of an address that may not be there yet, or at any port of it if
-/// somebody holds that one.
+/// Binds `workers` sockets to an address that may not exist yet, on `port` or, if that is in use, on any free
+/// port.
 ///
 /// # Errors
-/// There are no descriptors left, or the like.
+/// Binding failed, for example because no descriptors are left.
 pub fn bind_inside(address: IpAddr, port: u16, workers: usize) -> io::Result<Vec<TcpListener>> {
-    // As in `bind_all`: a first socket that shares with nobody finds out.
+    // As in `bind_all`, an exclusive bind detects a conflict.
     let port = match bind((address, port).into(), Mode::AloneAhead) {
         Ok(_) => port,
         Err(e) if e.kind() == io::ErrorKind::AddrInUse => 0,
@@ -55,7 +55,7 @@ pub fn bind_inside(address: IpAddr, port: u16, workers: usize) -> io::Result<Vec
     Ok(listeners)
 }
 
-/// The sockets for names, likewise.
+/// Binds the DNS sockets in the same way as [`bind_inside`].
 ///
 /// # Errors
 /// As [`bind_inside`].
@@ -75,7 +75,7 @@ pub fn bind_names(address: IpAddr, port: u16) -> io::Result<(UdpSocket, TcpListe
     Ok((udp, tcp))
 }
 
-/// Lets a socket be bound to an address that is not there yet.
+/// Lets a socket bind to an address that does not exist yet.
 fn ahead(socket: &Socket, address: IpAddr) -> io::Result<()> {
     match address {
         IpAddr::V4(_) => socket.set_freebind_v4(true),
@@ -87,9 +87,9 @@ fn ahead(socket: &Socket, address: IpAddr) -> io::Result<()> {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Mode {
     Alone,
-    /// With other workers' of the same port.
+    /// Shares the port with the other workers' sockets.
     Shared,
-    /// These two: to an address that may not be there yet.
+    /// This mode and the next bind to an address that may not exist yet.
     AloneAhead,
     SharedAhead,
 }
@@ -127,7 +127,7 @@ fn explain(address: SocketAddr, source: io::Error) -> Error {
     }
 }
 
-/// `nginx, process 812`, as far as this user may look.
+/// Describes the process that listens on `port`, such as `nginx, process 812`, if this user can see it.
 fn holder(port: u16) -> Option<String> {
     let inodes: Vec<String> = ["/proc/net/tcp", "/proc/net/tcp6"]
         .iter()
@@ -195,7 +195,7 @@ mod tests {
         let (udp, tcp) = bind_names(local, port).unwrap();
         assert!(udp.local_addr().unwrap().port() != port && tcp.local_addr().unwrap().port() != port);
         drop(holds_udp);
-        // An address that is not there yet.
+        // An address that does not exist yet.
         assert!(bind_inside("192.0.2.1".parse().unwrap(), 0, 1).is_ok());
     }
 

@@ -23,14 +23,14 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::AbortHandle;
 
-/// A node knows its first table within some milliseconds of its start; one that does not is in
-/// trouble, and its clients should hear an answer.
+/// A node has its first table within milliseconds of starting. After this long something is wrong, and
+/// clients should get a response rather than keep waiting.
 const TABLE_WITHIN: Duration = Duration::from_secs(10);
 
-/// What the process has when it comes up.
+/// The state of the control thread.
 pub struct Control {
     pub sockets: Sockets,
-    /// Where names inside come from.
+    /// Publishes the table to the DNS thread.
     pub names: watch::Sender<Option<Arc<RoutingTable>>>,
     /// Read by the workers and the DNS thread.
     pub callers: watch::Sender<Callers>,
@@ -38,7 +38,7 @@ pub struct Control {
     pub table: Option<Arc<RoutingTable>>,
     pub node_uid: u32,
     pub limits: Limits,
-    /// Who this proxy is among proxies; handed on to the pinger.
+    /// This proxy's TLS identity for hops, shared with the pinger.
     pub tls: watch::Sender<Option<Arc<Tls>>>,
     pub edge: Arc<Edge>,
     /// Added after the start; see `proxy/edge/listeners.rs`.
@@ -59,7 +59,7 @@ pub struct InitialState {
 /// The connection to the node.
 struct Link {
     number: u64,
-    /// Answers on their way; bounded, since a node that does not read gets no more.
+    /// Outgoing frames. Bounded, in case the node stops reading.
     out: mpsc::Sender<wire::Body>,
     tasks: [AbortHandle; 2],
 }
@@ -70,11 +70,11 @@ impl Drop for Link {
     }
 }
 
-/// Runs until asked to end; calls `ready` once it can be told of tables. Clients wait in the
-/// listeners' queues until there is one, [`TABLE_WITHIN`] at most.
+/// Runs until shutdown, calling `ready` once it can receive tables. Clients wait in the listen backlog for
+/// the first table, at most [`TABLE_WITHIN`].
 ///
 /// # Errors
-/// The control socket or the signals can't be had.
+/// The control socket or the signal handlers cannot be set up.
 pub async fn run(
     mut control: Control,
     first: InitialState,
@@ -85,7 +85,7 @@ pub async fn run(
     let listener = tokio::net::UnixListener::from_std(control.sockets.control.try_clone()?)?;
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
-    // Caught and let go: a closed terminal is no reason to end. (SIGPIPE is ignored by std.)
+    // Caught and ignored, so that closing a terminal does not stop the proxy. (std ignores SIGPIPE.)
     let mut hangup = signal(SignalKind::hangup())?;
     let (mut pinger, mut verdicts) = Pinger::new(&control.limits, control.tls.subscribe());
     if let Some(identity) = first.identity {
@@ -108,7 +108,7 @@ pub async fn run(
         pinger.update(&table);
         control.serve(table).await;
     }
-    // Not before there is a table: who waited while there was no proxy must find it.
+    // Accept only with a table, so that clients queued while there was no proxy can be routed.
     let mut is_open = control.table.is_some();
     if is_open {
         control.tell_all(|| ToWorker::Accept);
@@ -164,7 +164,7 @@ pub async fn run(
             }
             Some(hint) = hints.recv() => {
                 if let Some(link) = &link {
-                    // A hint: the node loses nothing when it does not keep up.
+                    // Only a hint, so it can be dropped if the node is not keeping up.
                     let _ = link.out.try_send(hint);
                 }
             }
@@ -178,12 +178,12 @@ pub async fn run(
 }
 
 impl Control {
-    /// Whether the process at the other end runs as the node did that started this proxy.
+    /// Whether the peer runs as root or as the user of the node that started this proxy.
     fn is_node(&self, stream: &UnixStream) -> bool {
         stream.peer_cred().is_ok_and(|peer| peer.uid() == self.node_uid || peer.uid() == 0)
     }
 
-    /// Says hello, with a copy of every listener.
+    /// Sends `Hello`, with a copy of every listener.
     async fn greet(
         &self,
         stream: UnixStream,
@@ -267,7 +267,7 @@ impl Control {
                 self.share_listeners();
                 None
             }
-            // What only a proxy says, or a later version.
+            // Frames that only a proxy sends, or that a later version added.
             _ => None,
         };
         if let Some(answer) = answer {
@@ -357,13 +357,13 @@ impl Control {
             ToWorker::Table { table: Arc::clone(&table), done }
         });
         for worker in served {
-            // Lost only with the worker.
+            // Fails only if the worker is gone.
             let _ = worker.await;
         }
         version
     }
 
-    /// Closes the gate on every worker; the answer follows when nothing is in flight.
+    /// Closes the gate on every worker, and replies when nothing is in flight or the drain times out.
     fn close_gate(&self, gate: wire::CloseGate, out: mpsc::Sender<wire::Body>) {
         let (instance, attempt) = (InstanceId(gate.instance), gate.attempt);
         let mut waits = Vec::new();
@@ -421,7 +421,7 @@ impl Control {
         }
     }
 
-    /// No new connections; what is there ends, or is ended after `patience`.
+    /// Stops accepting, and waits up to `patience` for open connections to finish.
     async fn drain(&mut self, patience: Duration) {
         self.sockets.http.clear();
         self.sockets.hop.clear();

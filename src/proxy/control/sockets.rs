@@ -1,9 +1,9 @@
 //! The public and internal sockets passed to the proxy. The node owns them, so queued connections
 //! survive a proxy restart.
 //!
-//! Inside, the firewall leads containers to ports of the gateway's address: what they see is port
-//! 53, and apps' addresses. So it does not matter which ports these are, and a name server of the
-//! host's that holds port 53 of every address is in nobody's way.
+//! Containers connect to port 53 and to app addresses, and the firewall redirects them to ports on the
+//! gateway address. The actual port numbers therefore do not matter, and a DNS server on the host that binds
+//! port 53 on every address causes no conflict.
 
 use super::{listen, wire};
 use std::io;
@@ -11,20 +11,20 @@ use std::net::{IpAddr, SocketAddr, TcpListener, UdpSocket};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixListener;
 
-/// At the gateway's address, unless somebody holds it: any other then.
+/// The preferred port on the gateway address for connections to apps. If it is in use, any free port is used.
 pub const INSIDE_PORT: u16 = 7402;
-/// Likewise, for names.
+/// The preferred DNS port, with the same fallback.
 pub const NAMES_PORT: u16 = 7403;
 
 #[derive(Debug)]
 pub struct Sockets {
     pub control: UnixListener,
-    /// One for each worker and address, address by address; as the next two.
+    /// One socket per worker and address, grouped by address. The next two fields have the same layout.
     pub http: Vec<TcpListener>,
     pub hop: Vec<TcpListener>,
-    /// Where containers' connections to apps' addresses are led.
+    /// Listeners for containers' connections to app addresses.
     pub inside: Vec<TcpListener>,
-    /// Where they ask for names.
+    /// Sockets for containers' DNS queries.
     pub names_udp: Vec<UdpSocket>,
     pub names_tcp: Vec<TcpListener>,
 }
@@ -34,11 +34,11 @@ pub struct Sockets {
 pub struct Inside {
     /// For connections to apps' addresses.
     pub tcp: u16,
-    /// For names, by packets and by streams; `None`: they could not be had.
+    /// The UDP and TCP ports for DNS; `None` if they could not be bound.
     pub names: Option<(u16, u16)>,
 }
 
-/// How many there are of each kind, as a frame says that comes with them.
+/// The number of sockets of each kind, according to the frame that carries them.
 #[derive(Clone, Copy, Debug)]
 pub struct Counts {
     http: usize,
@@ -71,14 +71,14 @@ impl Counts {
 }
 
 impl Sockets {
-    /// In the order in which [`Sockets::unpack`] takes them.
+    /// Returns the descriptors in the order that [`Sockets::unpack`] expects.
     pub fn descriptors(&self) -> Vec<BorrowedFd<'_>> {
         let first = self.http.iter().chain(&self.hop).chain(&self.inside).map(AsFd::as_fd);
         let names = self.names_udp.iter().map(AsFd::as_fd).chain(self.names_tcp.iter().map(AsFd::as_fd));
         std::iter::once(self.control.as_fd()).chain(first).chain(names).collect()
     }
 
-    /// `None`: they are not as many as was said.
+    /// Returns `None` if the number of descriptors does not match `counts`.
     pub fn unpack(passed: Vec<OwnedFd>, counts: Counts) -> Option<Self> {
         let Counts { http, hop, inside, names_udp, names_tcp } = counts;
         if passed.len() != 1 + http + hop + inside + names_udp + names_tcp {
@@ -98,7 +98,7 @@ impl Sockets {
         addresses(&self.http)
     }
 
-    /// Where hops are taken, each once.
+    /// The hop listen addresses, each once.
     pub fn hop_addresses(&self) -> Vec<SocketAddr> {
         addresses(&self.hop)
     }
@@ -124,7 +124,8 @@ impl Sockets {
         self.names_tcp.clear();
     }
 
-    /// Without them a node serves on: the world reaches its apps, and they do not reach each other.
+    /// Binds the sockets for containers. On failure the node still serves public traffic, but its apps cannot
+    /// reach each other.
     pub fn bind_inside(&mut self, gateway: Option<IpAddr>, workers: usize) {
         let Some(gateway) = gateway else { return };
         match listen::bind_inside(gateway, INSIDE_PORT, workers) {
@@ -144,7 +145,7 @@ fn addresses(of: &[TcpListener]) -> Vec<SocketAddr> {
     addresses
 }
 
-/// As frames name them.
+/// Returns the sockets' addresses as frames list them.
 pub fn names(of: &[TcpListener]) -> Vec<String> {
     of.iter().filter_map(|socket| socket.local_addr().ok()).map(|address| address.to_string()).collect()
 }

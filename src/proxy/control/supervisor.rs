@@ -32,11 +32,11 @@ const REMEMBERED_GATES: usize = 1024;
 /// Gentle, because it only finds a proxy that lives but does not answer.
 const PING_EVERY: Duration = Duration::from_secs(2);
 
-/// A node knows its first table within some milliseconds of its start; one that does not is in
-/// trouble, and its clients should hear an answer.
+/// A node has its first table within milliseconds of starting. After this long something is wrong, and
+/// clients should get a response rather than keep waiting.
 const TABLE_WITHIN: Duration = Duration::from_secs(10);
 
-/// What the supervisor tells whoever listens.
+/// An event that the supervisor broadcasts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
     /// A backend refused a connection or broke it: a hint for a probe, not a verdict.
@@ -47,11 +47,11 @@ pub enum Event {
     Died { pid: u32 },
     /// A new proxy process serves.
     Started { pid: u32 },
-    /// It could not be started; the next try follows after `retry_in`.
+    /// The proxy could not be started; the next attempt follows after `retry_in`.
     StartFailed { error: String, retry_in: Duration },
 }
 
-/// The answer to a closed gate.
+/// The result of closing a gate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GateClosed {
     /// Requests that were still running when the time ran out; 0 when all ended.
@@ -79,7 +79,7 @@ pub struct Supervisor {
     addresses: Vec<SocketAddr>,
     hop_addresses: Vec<SocketAddr>,
     inside: Option<Inside>,
-    /// What `Limits` give those who are connected, and a while for the process to end.
+    /// The drain time from `Limits`, plus time for the process to exit.
     shutdown_within: Duration,
 }
 
@@ -88,7 +88,7 @@ impl Supervisor {
     /// Call it inside a tokio runtime; the supervising task is spawned there.
     ///
     /// # Errors
-    /// The port is taken, the folder can't be used, or the process would not start.
+    /// The port is in use, the directory is unusable, or the process did not start.
     pub async fn start_or_adopt(config: Config) -> Result<Supervisor, Error> {
         let (config, program, mut living, sockets) = blocking(move || {
             let program = handover::program_digest(&config.program);
@@ -172,15 +172,15 @@ impl Supervisor {
         self.table.subscribe()
     }
 
-    /// Says who the proxy is among the proxies of its cluster: credentials of the role proxy, with
-    /// this node's id. Again when they were renewed: what is under way goes on, and handshakes
-    /// from now on use the new ones. Without, no hop is taken and none is made.
+    /// Sets the proxy's identity for hops: credentials with the proxy role and this node's id. Call it again
+    /// after renewal; open connections continue, and new handshakes use the new credentials. Without an
+    /// identity, the proxy neither accepts nor makes hops.
     pub fn set_identity(&self, credentials: Credentials) {
         self.credentials.send_replace(Some(credentials));
     }
 
-    /// Stops new requests to an instance, and ends when those in flight have, or after
-    /// `drain`. The request is on its way once the future is polled.
+    /// Stops new requests to an instance, then waits up to `drain` for those in flight. Nothing is sent until
+    /// the future is polled.
     pub fn close_gate(
         &self,
         instance: InstanceId,
@@ -195,10 +195,10 @@ impl Supervisor {
         }
     }
 
-    /// Counts since each proxy process started: they begin again at 0 when it is replaced.
+    /// Returns the proxy's counters, which restart at 0 when the process is replaced.
     ///
     /// # Errors
-    /// There is no proxy that answers.
+    /// No proxy responded.
     pub async fn stats(&self) -> Result<Stats, Error> {
         let (reply, answer) = oneshot::channel();
         question(&self.asks, SupervisorRequest::Stats { reply }, answer, ANSWER_TIMEOUT).await
@@ -213,8 +213,8 @@ impl Supervisor {
         question(&self.asks, SupervisorRequest::AccessLog { query, reply }, answer, ANSWER_TIMEOUT).await
     }
 
-    /// What the proxy counted for releases that share their app's requests. It is asked only if there
-    /// are any.
+    /// Returns the counters of releases that split their app's traffic. Queries the proxy only if there are
+    /// any.
     ///
     /// # Errors
     /// As [`Self::stats`].
@@ -239,7 +239,7 @@ impl Supervisor {
         Ok(sums)
     }
 
-    /// Of the proxy process; `None` while there is none.
+    /// The proxy's process id; `None` while no proxy is running.
     pub fn pid(&self) -> Option<u32> {
         *self.pid.borrow()
     }
@@ -253,34 +253,32 @@ impl Supervisor {
         self.events.subscribe()
     }
 
-    /// Where it listens, with the ports that were picked for 0.
+    /// The HTTP listen addresses, with port 0 replaced by the actual port.
     pub fn addresses(&self) -> &[SocketAddr] {
         &self.addresses
     }
 
-    /// Where it takes hops, likewise.
+    /// The hop listen addresses, with port 0 replaced by the actual port.
     pub fn hop_addresses(&self) -> &[SocketAddr] {
         &self.hop_addresses
     }
 
-    /// The ports at the gateway of its containers; `None` without containers, or when none could
-    /// be had.
+    /// The ports on the container gateway; `None` without containers, or if binding failed.
     pub fn inside(&self) -> Option<Inside> {
         self.inside
     }
 
-    /// Lets the proxy finish what it has (bounded by `Limits::shutdown_drain`) and end, and
-    /// closes its sockets.
+    /// Drains the proxy (for at most `Limits::shutdown_drain`), stops it and closes its sockets.
     pub async fn shutdown(&self) {
         self.edge.listeners.send_replace(ListenerSet::new());
         let (reply, answer) = oneshot::channel();
         if self.asks.send(SupervisorRequest::Shutdown { reply }).await.is_ok() {
-            // An error means that the task is gone, and with it what should be shut down. What was sent while
-            // it went lies in the channel, unanswered.
+            // A send error means that the task is gone, so there is nothing to shut down. A request sent
+            // while the task was exiting stays in the channel unanswered.
             tokio::select! {
                 _ = answer => {}
                 () = self.asks.closed() => {}
-                // One that can't even be started has nothing to finish.
+                // A proxy that keeps failing to start has nothing to drain.
                 () = tokio::time::sleep(self.shutdown_within) => {}
             }
         }
@@ -325,7 +323,7 @@ async fn blocking<T: Send + 'static>(
 
 struct Task {
     config: Arc<Config>,
-    /// `None` once they were closed to end.
+    /// `None` once they were closed for shutdown.
     sockets: Option<Arc<Sockets>>,
     asked: mpsc::Receiver<SupervisorRequest>,
     table: watch::Receiver<Option<Arc<RoutingTable>>>,
@@ -347,13 +345,13 @@ struct Task {
     next_request: u64,
 }
 
-/// Why talking to a proxy came to its end.
+/// The reason that a session with a proxy ended.
 enum End {
     /// The process is gone.
     Exited,
-    /// It runs another build, and was told to drain.
+    /// The process runs another build and was asked to drain.
     Retired,
-    /// It lives, but the connection broke.
+    /// The process is alive, but the connection broke.
     LinkLost(io::Error),
     /// The handle was dropped: leave the proxy running.
     HandleGone,
@@ -368,7 +366,7 @@ impl Task {
                 End::HandleGone => return,
                 End::Shutdown(reply) => {
                     self.shut_down(living).await;
-                    // The asker may have gone; the proxy has, either way.
+                    // The caller may be gone; the proxy has stopped either way.
                     let _ = reply.send(());
                     return;
                 }
@@ -380,7 +378,7 @@ impl Task {
         }
     }
 
-    /// Talks to one process until it ends, over as many connections as that takes.
+    /// Supervises one process until it ends, reconnecting as needed.
     async fn keep(&mut self, living: &mut ProxyProcess) -> End {
         let Ok(mut exited) = spawn::watch_end(&living.pidfd) else { return End::Exited };
         loop {
@@ -392,7 +390,7 @@ impl Task {
             tracing::debug!(pid = living.pid, %error, "lost the connection to the proxy");
             tokio::select! {
                 _ = &mut exited => return End::Exited,
-                // A proxy that lives accepts at once; this bounds the rate if it does not.
+                // A live proxy accepts at once; this limits the retry rate if it does not.
                 () = tokio::time::sleep(Duration::from_millis(50)) => {}
             }
             let (config, pid) = (Arc::clone(&self.config), living.pid);
@@ -416,7 +414,7 @@ impl Task {
         for gate in remembered.chain(waiting).collect::<Vec<_>>() {
             link.send(wire::Body::CloseGate(gate)).await?;
         }
-        // Before the table: what it leads to elsewhere needs it.
+        // Send the identity before the table, whose remote backends need it.
         self.send_identity(&mut link).await?;
         self.send_edge(&mut link).await?;
         self.send_callers(&mut link).await?;
@@ -528,7 +526,7 @@ impl Task {
                 wire::Body::CloseGate(gate)
             }
             SupervisorRequest::Stats { reply } => {
-                // Forget those who no longer wait.
+                // Drop the entries of callers that stopped waiting.
                 self.waiting_stats.retain(|_, reply| !reply.is_closed());
                 self.waiting_stats.insert(request, reply);
                 wire::Body::AskStats(wire::Number { value: request })
@@ -542,12 +540,12 @@ impl Task {
         }
     }
 
-    /// Takes in what the proxy said; gives the table if it asked for the whole of it.
+    /// Handles a frame from the proxy. Returns the table if the proxy asked for it in full.
     fn handle(&mut self, body: Option<wire::Body>) -> Option<Option<Arc<RoutingTable>>> {
         match body {
             Some(wire::Body::GateClosed(closed)) => {
                 if let Some((_, reply)) = self.waiting_gates.remove(&closed.request) {
-                    // Who asked may have given up.
+                    // The caller may have given up.
                     let _ = reply.send(GateClosed { in_flight: closed.in_flight });
                 }
             }
@@ -588,7 +586,7 @@ impl Task {
         let _ = self.events.send(event);
     }
 
-    /// A new process in the place of one that ended; `None` when the node no longer wants one.
+    /// Replaces a process that exited. Returns `None` if the node no longer wants a proxy.
     async fn replace(&mut self, dead: ProxyProcess, lived: Duration) -> Option<ProxyProcess> {
         self.pid.send_replace(None);
         self.callers_applied.send_replace(NOT_NEEDED);
@@ -599,7 +597,7 @@ impl Task {
             // Reaps; the pidfd said that it ended.
             let _ = child.wait();
         }
-        // What was in flight ended with the process.
+        // Requests in flight ended with the process.
         for (_, (_, reply)) in std::mem::take(&mut self.waiting_gates) {
             let _ = reply.send(GateClosed { in_flight: 0 });
         }
@@ -608,7 +606,7 @@ impl Task {
         if served && self.table.borrow().is_none() && !self.wait_for_a_table().await {
             return None;
         }
-        // At once after a good life; slower and slower when it crashes as it starts.
+        // Restart at once after a long run; back off if the proxy crashes at startup.
         let delay = if lived > Duration::from_secs(5) { Duration::ZERO } else { Duration::from_millis(20) };
         self.start_next(delay).await
     }
@@ -670,9 +668,9 @@ impl Task {
         }
     }
 
-    /// What an adopted proxy led to died with it, and this node does not know it yet. Until it
-    /// does, clients wait in the listening sockets: a proxy without a table would send them
-    /// away. `false`: no proxy is wanted any more.
+    /// Waits for the node's first table, because an adopted proxy's table was lost when it died. Meanwhile
+    /// clients wait in the listen backlog; a proxy without a table would reject them. Returns `false` if a
+    /// proxy is no longer wanted.
     async fn wait_for_a_table(&mut self) -> bool {
         let patience = tokio::time::sleep(TABLE_WITHIN);
         tokio::pin!(patience);
@@ -696,7 +694,7 @@ impl Task {
                                     let _ = reply.send(());
                                     return false;
                                 }
-                                // Remembered for the next proxy; in this one nothing is in flight.
+                                // Gates are remembered for the next proxy; nothing is in flight now.
                                 Some(ask) => {
                                     self.frame_for(ask);
                                     for (_, (_, reply)) in std::mem::take(&mut self.waiting_gates) {
@@ -714,9 +712,9 @@ impl Task {
     async fn shut_down(&mut self, mut living: ProxyProcess) {
         let (config, sockets) = (Arc::clone(&self.config), self.sockets.take());
         let ended = blocking(move || {
-            // Ours first: new clients are refused at once when the proxy closes its copies.
+            // Close our copies first, so that new clients are refused as soon as the proxy closes its own.
             drop(sockets);
-            // The last link was closed by its end; without a new one the proxy is ended at once.
+            // The last link is closed. Without a new one, the proxy would be stopped without a drain.
             if let Ok((link, _)) = spawn::reconnect(&config, living.pid) {
                 living.link = link;
             }

@@ -15,7 +15,7 @@ use prost::{Message, Oneof};
 use std::io;
 use tokio::io::{AsyncRead, AsyncReadExt};
 
-/// Raised when a frame's meaning changes so that the other side must not go on.
+/// Incremented when a frame's meaning changes incompatibly.
 pub const PROTOCOL: u32 = 1;
 /// A table of a hundred thousand backends takes about 6 MB.
 pub const MAX_FRAME_BYTES: usize = 64 << 20;
@@ -64,7 +64,7 @@ pub struct Backend {
     /// `127.0.0.1:80`, `[::1]:80`.
     #[prost(string, tag = "3")]
     pub address: String,
-    // 4 was a weight; proxies that know it take the least loaded of all without.
+    // Tag 4 was a weight. Without it, older proxies pick the least loaded backend.
     #[prost(uint64, tag = "5")]
     pub release: u64,
 }
@@ -104,7 +104,7 @@ pub struct Service {
     pub backends: Vec<Backend>,
     #[prost(bool, tag = "3")]
     pub expected: bool,
-    /// Beside those that are here: a proxy that knows no hops serves those alone.
+    /// Separate from `backends`, so that a proxy without hop support serves only the local ones.
     #[prost(message, repeated, tag = "4")]
     pub remote: Vec<Remote>,
     #[prost(btree_map = "uint64, uint32", tag = "5")]
@@ -125,7 +125,7 @@ pub struct Table {
     pub rules: Vec<Rule>,
     #[prost(message, repeated, tag = "3")]
     pub services: Vec<Service>,
-    /// 16 bytes; none from a node that knows no others.
+    /// 16 bytes; empty from a node that knows no other nodes.
     #[prost(bytes = "vec", tag = "4")]
     pub node: Vec<u8>,
     /// Empty: none.
@@ -137,7 +137,7 @@ pub struct Table {
     pub internal: Vec<Internal>,
 }
 
-/// What an app's address inside leads to.
+/// The targets of an app's internal address.
 #[derive(Clone, PartialEq, Message)]
 pub struct Internal {
     #[prost(message, required, tag = "1")]
@@ -197,17 +197,17 @@ pub struct Delta {
     pub internal_removed: Vec<App>,
 }
 
-/// `pki::Credentials` of the role proxy: they open hops and nothing else.
+/// `pki::Credentials` with the proxy role, which is valid only for hops.
 #[derive(Clone, PartialEq, Message)]
 #[prost(skip_debug)]
 pub struct Identity {
-    /// Certificates in DER, the proxy's own first, which says of which cluster and node it is.
+    /// DER certificates. The first is the proxy's own, and names its cluster and node.
     #[prost(bytes = "vec", repeated, tag = "1")]
     pub chain: Vec<Vec<u8>>,
     /// PKCS #8 in DER. It is never logged, nor written anywhere.
     #[prost(bytes = "vec", tag = "2")]
     pub key: Vec<u8>,
-    /// The cluster's authority; more than one while it is replaced.
+    /// The cluster's CA certificates; more than one during rotation.
     #[prost(bytes = "vec", repeated, tag = "3")]
     pub roots: Vec<Vec<u8>>,
 }
@@ -235,7 +235,7 @@ impl std::fmt::Debug for Edge {
 /// The identities of all containers of the node.
 #[derive(Clone, PartialEq, Message)]
 pub struct Callers {
-    /// Comes back in the answer.
+    /// Echoed in the response.
     #[prost(uint64, tag = "1")]
     pub version: u64,
     /// `model::routes::policy::Callers`.
@@ -266,7 +266,7 @@ pub struct CloseGate {
     pub attempt: u32,
     #[prost(uint64, tag = "3")]
     pub drain_ms: u64,
-    /// Comes back in the answer.
+    /// Echoed in the response.
     #[prost(uint64, tag = "4")]
     pub request: u64,
 }
@@ -293,22 +293,22 @@ pub struct Hello {
     pub protocol: u32,
     #[prost(uint32, tag = "2")]
     pub pid: u32,
-    /// Of the table that is served; absent until there was one.
+    /// The version of the table being served; absent before the first table.
     #[prost(message, optional, tag = "3")]
     pub table: Option<Version>,
     /// One for each descriptor, in order; an address occurs once for each worker.
     #[prost(string, repeated, tag = "4")]
     pub listeners: Vec<String>,
-    /// nodectl's version, for people.
+    /// The nodectl version, for display.
     #[prost(string, tag = "5")]
     pub release: String,
-    /// Of the descriptors after those of `listeners`: where hops are taken.
+    /// The hop listeners, whose descriptors follow those of `listeners`.
     #[prost(string, repeated, tag = "6")]
     pub hops: Vec<String>,
-    /// After those of `hops`: where containers' connections are led.
+    /// The listeners for containers' connections, whose descriptors follow those of `hops`.
     #[prost(string, repeated, tag = "50")]
     pub inside: Vec<String>,
-    /// After those: where they ask for names, by packets and by streams.
+    /// The DNS sockets, UDP then TCP, whose descriptors follow those of `inside`.
     #[prost(string, repeated, tag = "51")]
     pub names_udp: Vec<String>,
     #[prost(string, repeated, tag = "52")]
@@ -343,7 +343,7 @@ pub struct ServiceStats {
     pub by_class: Vec<u64>,
     #[prost(uint64, tag = "3")]
     pub in_flight: u64,
-    /// One for each bound of `stats::BOUNDS_US`, and one above the last; to the response's head.
+    /// Time to the response head: one bucket per bound in `LATENCY_BOUNDS_US`, and one above the last.
     #[prost(uint64, repeated, tag = "4")]
     pub latency: Vec<u64>,
     #[prost(uint64, tag = "5")]
@@ -436,8 +436,8 @@ pub struct Limits {
     pub instance_timeout_ms: u64,
 }
 
-/// The first and only frame on the proxy's standard input: what to become. The control
-/// listener and the TCP listeners travel with it, in this order.
+/// The first and only frame on the proxy's standard input: its startup configuration. The control listener
+/// and the TCP listeners travel with it, in that order.
 #[derive(Clone, PartialEq, Message)]
 pub struct Boot {
     #[prost(uint32, tag = "1")]
@@ -454,12 +454,12 @@ pub struct Boot {
     pub limits: Limits,
     #[prost(uint32, tag = "7")]
     pub protocol: u32,
-    /// Of the sockets after those of `listeners`.
+    /// The hop listeners, whose descriptors follow those of `listeners`.
     #[prost(string, repeated, tag = "8")]
     pub hops: Vec<String>,
     #[prost(message, optional, tag = "9")]
     pub identity: Option<Identity>,
-    /// Of the sockets after those of `hops`, as in [`Hello`].
+    /// The sockets that follow those of `hops`, as in [`Hello`].
     #[prost(string, repeated, tag = "50")]
     pub inside: Vec<String>,
     #[prost(string, repeated, tag = "51")]
@@ -553,10 +553,10 @@ pub fn encode(body: Body) -> Vec<u8> {
     bytes
 }
 
-/// The length of the frame behind a header.
+/// Returns the length of the frame that follows a header.
 ///
 /// # Errors
-/// It is no header of ours, or the frame is larger than any that we send.
+/// The header is invalid, or the frame exceeds [`MAX_FRAME_BYTES`].
 pub fn frame_length(header: [u8; HEADER_BYTES]) -> io::Result<usize> {
     let (magic, length) = header.split_at(4);
     if magic != MAGIC {
@@ -572,7 +572,7 @@ pub fn frame_length(header: [u8; HEADER_BYTES]) -> io::Result<usize> {
 /// The message in a frame; `None` for a kind that this version does not know, to be ignored.
 ///
 /// # Errors
-/// The bytes are no frame.
+/// The bytes are not a valid frame.
 pub fn decode(bytes: &[u8]) -> io::Result<Option<Body>> {
     let frame = Frame::decode(bytes).map_err(|e| io::Error::new(io::ErrorKind::InvalidData, e))?;
     Ok(frame.body)
@@ -581,7 +581,7 @@ pub fn decode(bytes: &[u8]) -> io::Result<Option<Body>> {
 /// The next message. Not cancel safe: let one task do the reading.
 ///
 /// # Errors
-/// The stream ended or broke, or something else talks on it.
+/// The stream closed or failed, or the data is not a valid frame.
 pub async fn read(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<Body>> {
     let mut header = [0; HEADER_BYTES];
     stream.read_exact(&mut header).await?;

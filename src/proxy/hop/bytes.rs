@@ -2,9 +2,9 @@
 //! end of stream with a trailer, so a reset or lost connection is never mistaken for a clean close.
 //! (hyper reports CANCEL as the end of a body.)
 //!
-//! Not CONNECT (RFC 9113 §8.5): hyper gives an upgraded stream for it, whose drop is a clean end.
-//! Each direction's window holds its own writer back. A reset is passed on as soon as the stream
-//! may carry a byte: to an app that reads nothing it comes when it reads again.
+//! CONNECT (RFC 9113 §8.5) is not used: hyper returns an upgraded stream for it, and dropping that is a clean
+//! close. Each direction's window applies backpressure to its own writer. A reset is forwarded only when the
+//! stream can carry a byte, so an app that is not reading sees it when it reads again.
 
 use super::super::stats::{ServiceCounters, count};
 use super::super::stream::{connect, ends_well};
@@ -28,7 +28,7 @@ use tokio::net::TcpStream;
 
 const BUFFER_BYTES: usize = 16 * 1024;
 
-/// A stream to an instance elsewhere, whose app has taken the connection.
+/// A stream to a remote instance whose app has accepted the connection.
 #[derive(Debug)]
 pub struct Opened {
     feed: Feed,
@@ -36,8 +36,8 @@ pub struct Opened {
     _stream: Stream,
 }
 
-/// Asks a peer for a connection to an instance of its own; `None`: another may be asked, for the app
-/// has seen nothing of the client.
+/// Asks a peer for a connection to one of its instances. On `None` the app has seen no client data, so
+/// another backend may be tried.
 pub async fn open(worker: &Rc<Worker>, backend: &Rc<Backend>, peer: &Rc<Peer>) -> Option<Opened> {
     let timeout = worker.limits().connect_timeout;
     let tls = worker.hops.tls();
@@ -58,7 +58,7 @@ pub async fn open(worker: &Rc<Worker>, backend: &Rc<Backend>, peer: &Rc<Peer>) -
     let answered = tokio::select! {
         answered = sender.try_send_request(request) => answered,
         () = peer.doubted(), if peer.is_good() => return None,
-        // The owner gives its app that long to take the connection; the rest is the way there and back.
+        // One timeout for the owner to connect to its app; the rest is for the round trip.
         () = tokio::time::sleep(timeout * 3) => return None,
     };
     let response = match answered {
@@ -68,18 +68,18 @@ pub async fn open(worker: &Rc<Worker>, backend: &Rc<Backend>, peer: &Rc<Peer>) -
             return None;
         }
     };
-    // What answers without the word is no proxy that knows of streams.
+    // A response without the marker header comes from a proxy that does not support streams.
     head::is_stream(response.headers()).then(|| Opened { feed, body: response.into_body(), _stream: stream })
 }
 
-/// Carries bytes between a client's connection and the stream, until both directions have ended;
-/// else the client's connection is reset, and the stream's other end hears of it.
+/// Copies bytes between a client connection and the stream until both directions end. On error, resets the
+/// client connection and notifies the other end of the stream.
 pub async fn join(client: TcpStream, opened: Opened, counters: Rc<ServiceCounters>) {
     let Opened { feed, body, _stream } = opened;
     carry(client, feed, body, (&counters.bytes_in, &counters.bytes_out)).await;
 }
 
-/// The owner's side: the gate, then a connection to the app.
+/// The owner's side: checks the gate, then connects to the app.
 pub(super) async fn take(
     worker: &Rc<Worker>,
     parts: &http::request::Parts,
@@ -124,11 +124,11 @@ async fn carry(mut connection: TcpStream, feed: Feed, body: Incoming, bytes: (&C
     match futures_util::try_join!(from(read, &feed, bytes.0), to(write, body, bytes.1)) {
         Ok(_) => ends_well(&connection),
         Err(_) => {
-            // With a reset: see `stream.rs`.
+            // Dropping sends a reset: see `stream.rs`.
             drop(connection);
             let feed = feed.borrow_mut().take();
             if let Some(feed) = feed {
-                // Lost when the other end has gone first.
+                // Fails if the other end has already closed.
                 let _ = feed.send(Err(io::ErrorKind::ConnectionReset.into())).await;
             }
         }
@@ -147,7 +147,7 @@ async fn from(
         buffer.reserve(BUFFER_BYTES);
         let length = tokio::select! {
             length = read.read_buf(&mut buffer) => length?,
-            // Its other end has been reset.
+            // The other end reset the stream.
             () = to.closed() => return Err(gone()),
         };
         count(bytes, length as u64);

@@ -5,20 +5,19 @@
 //!           send.rs          nodectl-hop:             take.rs          HTTP/1.1
 //!           pool: peer.rs    INSTANCE.ATTEMPT
 //! ```
-//! A hop names (instance, attempt), never an address. The owner admits or refuses it before the
-//! app has seen a byte; what it refuses, or could not hand over, it answers with a header that
-//! only a proxy may send (`head.rs`), and with the version of its table: so the sender knows for
-//! sure that nothing was processed, and asks another instance, whatever the method. (RST_STREAM
-//! with REFUSED_STREAM says the same, but carries no version and no reason; who gets that from
-//! HTTP/2 itself, with too many streams or at an end, treats it alike.)
+//! A hop names (instance, attempt), never an address. The owner admits or refuses it before the app has seen
+//! a byte. If the owner refuses a request or cannot deliver it, it responds with a header that only a proxy
+//! may send (`head.rs`) and with its table version. The sender then knows that nothing was processed and
+//! retries on another instance, whatever the method. (RST_STREAM with REFUSED_STREAM means the same but
+//! carries no version or reason. The sender handles it alike when HTTP/2 itself sends it, at the stream limit
+//! or at shutdown.)
 //!
-//! Bodies need no round trip for that: the owner takes nothing from a stream that it has not
-//! admitted, so no more than its window is on the way, and that much the sender keeps.
+//! Request bodies need no extra round trip: the owner reads nothing from a stream before admitting it, so at
+//! most one flow-control window is in flight, and the sender buffers that much.
 //!
-//! A connection that left HTTP (WebSocket) is a request whose body does not end: `raw.rs`; one that
-//! never was HTTP, to a TCP service, likewise: `bytes.rs`.
-//! Who is known, and who is connected, is in `hops.rs`. Whether a peer is there is found out for the whole process by `ping.rs`. Who may speak at
-//! all is in `identity.rs`.
+//! An upgraded connection (WebSocket) travels as a request with an unbounded body (`raw.rs`), as does a
+//! connection to a TCP service (`bytes.rs`). `hops.rs` tracks known and connected peers, `ping.rs` detects
+//! peer failures for the whole process, and `identity.rs` authenticates peers.
 
 mod bytes;
 mod head;
@@ -47,24 +46,24 @@ use hyper::server::conn::http2 as server;
 use hyper_util::rt::TokioTimer;
 use std::time::Duration;
 
-/// What one stream may have on the way. As at the edge: a quarter of a megabyte for each round
-/// trip is more than most uploads need, and little enough to be kept for a second attempt.
+/// Flow-control window per stream, as at the edge. 256 KiB per round trip is more than most uploads need, and
+/// small enough to buffer for a retry.
 pub const STREAM_WINDOW: u32 = 256 * 1024;
-/// At a time on one connection; a sender opens another before.
+/// Concurrent streams per connection; a sender opens another connection before reaching this.
 const MAX_STREAMS: u32 = 256;
-/// Room for every stream's: else a few slow readers would hold up all others of the connection.
+/// Covers every stream's window, so that a few slow readers cannot block the rest of the connection.
 const CONNECTION_WINDOW: u32 = MAX_STREAMS * STREAM_WINDOW;
-/// What the edge lets in, and what it adds.
+/// The largest head that the edge accepts, plus the headers it adds.
 const MAX_REQUEST_HEAD: u32 = 128 * 1024;
-/// An app's head may be as large as hyper reads them, some 400 KB.
+/// An app's response head can be as large as hyper accepts, about 400 KB.
 const MAX_RESPONSE_HEAD: u32 = 512 * 1024;
-/// Clients that go away take their streams with them, thousands at once when one of them is
-/// another proxy; beyond this a peer makes us work for nothing (CVE-2023-44487).
+/// A client that disconnects resets its streams, thousands at once if it is another proxy. Beyond this limit,
+/// resets only waste our work (CVE-2023-44487).
 const MAX_RESET_STREAMS: usize = 1024;
-/// A connection whose other end has vanished: the pings of `ping.rs` find that out earlier, this
-/// frees what it held.
+/// Keep-alive interval and timeout. `ping.rs` detects a dead peer sooner; this frees the connection's
+/// resources.
 const KEEP_ALIVE: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(10));
-/// Both sides of TLS and the way there and back twice; ours take milliseconds.
+/// Covers TLS on both sides and two round trips, which normally take milliseconds.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 
 fn server_builder() -> server::Builder<LocalExecutor> {

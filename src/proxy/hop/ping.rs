@@ -1,8 +1,7 @@
-//! Fast failure detection for routing. One connection to
-//! each peer that has backends here, for the whole process, not for each worker; one HTTP/2 PING
-//! on it each interval. Silence, a refusal or a reset make the peer suspected, for this proxy
-//! alone and without asking anybody; the next answer makes it trusted again. What the workers
-//! make of it is in `peer.rs`.
+//! Fast failure detection for routing. The process (not each worker) keeps one connection to each peer that
+//! has backends in the table, and sends one HTTP/2 PING per interval. A timeout, refusal or reset marks the
+//! peer as suspected; the next response clears that. The decision is local to this proxy. `peer.rs` shows how
+//! workers use it.
 
 use super::HANDSHAKE_TIMEOUT;
 use super::identity::Tls;
@@ -21,19 +20,19 @@ use tokio::net::TcpStream;
 use tokio::sync::{mpsc, watch};
 use tokio::task::AbortHandle;
 
-/// One that can't be used is not looked for more often than this, however short the interval.
+/// Minimum delay before reconnecting to an unreachable peer, however short the interval.
 const AGAIN: Duration = Duration::from_millis(200);
 
-/// What is found out: whether the node is suspected.
+/// A node, and whether it is suspected.
 pub type Verdict = (NodeId, bool);
 
-/// Watches the peers that matter.
+/// Monitors the peers that have backends in the table.
 #[derive(Debug)]
 pub struct Pinger {
     watched: BTreeMap<NodeId, PingTask>,
     tls: watch::Receiver<Option<Arc<Tls>>>,
     interval: Duration,
-    /// From the ping on.
+    /// The timeout of one ping.
     patience: Duration,
     verdicts: mpsc::UnboundedSender<Verdict>,
 }
@@ -56,7 +55,7 @@ impl Pinger {
         limits: &Limits,
         tls: watch::Receiver<Option<Arc<Tls>>>,
     ) -> (Self, mpsc::UnboundedReceiver<Verdict>) {
-        // Bounded by the peers: each has one task, which tells changes only.
+        // Bounded by the number of peers: each has one task, which reports only changes.
         let (verdicts, found) = mpsc::unbounded_channel();
         let patience = limits.suspect_after.saturating_sub(limits.ping_interval);
         // A whole round trip must fit.
@@ -64,7 +63,7 @@ impl Pinger {
         (Self { watched: BTreeMap::new(), tls, interval: limits.ping_interval, patience, verdicts }, found)
     }
 
-    /// Watches who has backends in this table.
+    /// Starts and stops monitors to match the peers that have backends in `table`.
     pub fn update(&mut self, table: &RoutingTable) {
         let places = table.services.values().flat_map(|service| &service.backends);
         let wanted: BTreeSet<NodeId> = places
@@ -77,7 +76,7 @@ impl Pinger {
         self.watched.retain(|node, watched| {
             let keep = wanted.contains(node) && hops(node) == Some(&watched.hops);
             if !keep {
-                // Whoever has it again later begins without a grudge.
+                // Clear the suspicion, in case the peer returns in a later table.
                 let _ = self.verdicts.send((*node, false));
             }
             keep
@@ -124,7 +123,7 @@ impl PeerMonitor {
                 Ok(session) => {
                     self.find(false);
                     if self.keep(session, &mut tls).await {
-                        // Its credentials are over, or ours: once more, with the new ones.
+                        // The peer's credentials expired or ours changed: reconnect with the new ones.
                         continue;
                     }
                 }
@@ -135,7 +134,7 @@ impl PeerMonitor {
         }
     }
 
-    /// Tells news.
+    /// Reports the verdict if it changed.
     fn find(&mut self, suspected: bool) {
         if self.suspected != suspected {
             self.suspected = suspected;
@@ -145,7 +144,7 @@ impl PeerMonitor {
         }
     }
 
-    /// A connection on which the first ping was answered.
+    /// Connects to the peer and waits for the response to a first ping.
     async fn meet(&self, tls: &Arc<Tls>) -> io::Result<Session> {
         let mut error = io::Error::new(io::ErrorKind::NotFound, "it has no address for hops");
         for address in &self.addresses {
@@ -175,7 +174,7 @@ impl PeerMonitor {
         Err(error)
     }
 
-    /// Pings until there is no answer (`false`), or other credentials are due (`true`).
+    /// Pings until the peer stops responding (`false`) or credentials expire or change (`true`).
     async fn keep(&self, mut session: Session, tls: &mut watch::Receiver<Option<Arc<Tls>>>) -> bool {
         loop {
             tokio::select! {
@@ -183,7 +182,7 @@ impl PeerMonitor {
                 _ = &mut session.end => return false,
                 changed = tls.changed() => return changed.is_ok(),
             }
-            // Ends at once, too, when the connection does.
+            // Also returns at once if the connection closes.
             let answered = tokio::time::timeout(self.patience, session.ping()).await;
             if !matches!(answered, Ok(Ok(()))) {
                 return false;
@@ -195,14 +194,14 @@ impl PeerMonitor {
     }
 }
 
-/// A connection for pings alone.
+/// A connection used only for pings.
 struct Session {
     ping: h2::PingPong,
-    /// Told when the connection has ended.
+    /// Resolves when the connection has ended.
     end: tokio::sync::oneshot::Receiver<()>,
     until: Timestamp,
     task: AbortHandle,
-    /// The connection ends with it.
+    /// Dropping this closes the connection.
     _requests: h2::client::SendRequest<Bytes>,
 }
 

@@ -24,10 +24,10 @@ use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::sync::{Notify, oneshot};
 
-/// (instance, attempt): what names a backend. An address alone never does.
+/// Identifies a backend by (instance, attempt). An address alone never does.
 pub type Key = (InstanceId, u32);
 
-/// A connection to an app, for one request after another.
+/// A connection to an app, used for one request at a time.
 #[derive(Debug)]
 pub struct Sender {
     requests: SendRequest<Outgoing>,
@@ -37,7 +37,7 @@ pub struct Sender {
 }
 
 impl Sender {
-    /// The answer; an error may have the request with it, if nothing of it was sent.
+    /// Sends a request and returns the response. The error contains the request if none of it was sent.
     pub fn try_send_request(
         &mut self,
         request: Request<Outgoing>,
@@ -59,25 +59,25 @@ impl Sender {
         self.requests.is_ready()
     }
 
-    /// Waits for the end of what came before.
+    /// Waits for the previous exchange to finish.
     pub async fn ready(&mut self) -> hyper::Result<()> {
         self.requests.ready().await
     }
 }
 
-/// Idle connections are kept this long. A request that meets the app's own close is sent again.
+/// Idle connections are kept this long. A request that races with the app's own close is retried.
 const IDLE_MS: u64 = 4_000;
 /// A request that cannot be sent twice must not meet that close (gunicorn: 2 s), so it reuses a connection
 /// only this soon. Under load all are that fresh; otherwise a new local connection costs little.
 const FRESH_MS: u64 = 250;
-/// Beyond this many idle connections to one backend a worker keeps no more.
+/// Maximum idle connections per backend and worker.
 const MAX_IDLE: usize = 256;
-/// A refusal sets a backend aside for this long, doubled with each that follows at once.
+/// Backoff after a refused connection, doubled for each consecutive refusal.
 const SET_ASIDE_MS: u64 = 200;
 const SET_ASIDE_MAX_MS: u64 = 10_000;
 
-/// The kernel takes a connection before its app does. One that was just made may not be the app's yet
-/// when it is signalled, and would be lost with it: for so long a gate waits for it as for a request.
+/// The kernel accepts a connection before the app does, so a new one would be lost if the app were signalled
+/// then. A closing gate waits for connections up to this age as it does for requests.
 const YOUNG: Duration = Duration::from_secs(1);
 
 /// How a backend is reached.
@@ -105,26 +105,26 @@ pub struct Backend {
     pub release: ReleaseNumber,
     pub requests: Cell<u64>,
     in_flight: Cell<u64>,
-    /// TCP connections: a load like requests, but their end is the app's own to decide, so a gate
-    /// that closes does not wait for them, unless they are young.
+    /// Open TCP connections. They count as load, but the app decides when they end, so a closing gate waits
+    /// only for those younger than [`YOUNG`].
     streams: Cell<u64>,
     young: Cell<u64>,
     idle: RefCell<Vec<(Sender, u64)>>,
     pub h2c: h2c::Pool,
-    /// The owner's gate: no request may be sent any more.
+    /// The owner's gate is closed: no more requests may be sent.
     closed: Cell<bool>,
     /// No longer in the table: connections are not kept.
     gone: Cell<bool>,
     refusals: Cell<u32>,
     set_aside_until_ms: Cell<u64>,
-    /// Its owner has said that it is gone: not asked again before there is a newer table.
+    /// The owner reported the instance gone; it is skipped until a newer table arrives.
     stale: Cell<bool>,
     pub health: Health,
     idles: Notify,
 }
 
 impl Backend {
-    /// `is_new`: it comes to others, which this worker knows already.
+    /// `is_new`: the backend joins others that this worker already knows, so it gets a slow start.
     pub fn new(backend: &routes::Backend, way: Way, closed: bool, is_new: bool) -> Self {
         Self {
             key: (backend.instance, backend.attempt),
@@ -151,7 +151,7 @@ impl Backend {
         !self.closed.get() && !self.stale.get()
     }
 
-    /// Whether nothing speaks against it: neither it nor its node has failed lately.
+    /// Whether the backend is open, and neither it nor its node has failed recently.
     pub fn is_good(&self) -> bool {
         let node = match &self.way {
             Way::Here(_) => true,
@@ -173,7 +173,7 @@ impl Backend {
         self.in_flight.get() + self.streams.get()
     }
 
-    /// What a gate that closes waits for.
+    /// The number of requests and young connections that a closing gate waits for.
     pub fn requests_in_flight(&self) -> u64 {
         self.in_flight.get() + self.young.get()
     }
@@ -211,21 +211,21 @@ impl Backend {
         self.idle.borrow_mut().clear();
     }
 
-    /// It left the table.
+    /// Marks the backend as removed from the table and drops its pooled connections.
     pub fn leave(&self) {
         self.gone.set(true);
         self.h2c.clear();
         self.idle.borrow_mut().clear();
     }
 
-    /// Ends when nothing is in flight that a gate waits for.
+    /// Waits until [`Self::requests_in_flight`] is zero.
     pub async fn idle(&self) {
         while self.requests_in_flight() > 0 {
             self.idles.notified().await;
         }
     }
 
-    /// A connection that is open and free; the one used last, so that others may age.
+    /// Takes the most recently used idle connection, so that the others can expire.
     pub fn take_idle(&self, is_repeatable: bool) -> Option<Sender> {
         let max_idle_ms = if is_repeatable { IDLE_MS } else { FRESH_MS };
         let mut idle = self.idle.borrow_mut();
@@ -238,7 +238,7 @@ impl Backend {
         }
     }
 
-    /// Keeps a connection whose exchange has ended.
+    /// Returns a connection to the pool after its exchange has ended.
     pub fn give_back(&self, sender: Sender) {
         let mut idle = self.idle.borrow_mut();
         if !self.gone.get() && !self.closed.get() && idle.len() < MAX_IDLE && !sender.is_closed() {
@@ -257,7 +257,7 @@ impl Backend {
         self.set_aside_until_ms.get() > tick::now_ms()
     }
 
-    /// It refused or broke a connection; gives whether that is news.
+    /// Records a refused or broken connection. Returns false if the backend was already in backoff.
     pub fn refused(&self) -> bool {
         let news = !self.is_set_aside();
         if news {
@@ -270,7 +270,7 @@ impl Backend {
         news
     }
 
-    /// It answered.
+    /// Records a response, which resets the backoff.
     pub fn answered(&self) {
         if self.refusals.get() > 0 {
             self.refusals.set(0);
@@ -278,10 +278,10 @@ impl Backend {
         }
     }
 
-    /// A new connection.
+    /// Opens a new connection.
     ///
     /// # Errors
-    /// Refused, reset, or not there within `timeout`.
+    /// The connection was refused, reset, or not established within `timeout`.
     pub async fn connect(&self, timeout: Duration) -> io::Result<Sender> {
         let (stream, heads) = Bounded::new(self.connect_stream(timeout).await?, false);
         let (requests, connection) = http1::Builder::new()
@@ -290,13 +290,13 @@ impl Backend {
             .await
             .map_err(io::Error::other)?;
         tokio::task::spawn_local(async move {
-            // What went wrong is told to whoever waits for an answer.
+            // Errors reach the request that is waiting for a response.
             let _ = connection.await;
         });
         Ok(Sender { requests, heads, upload: None })
     }
 
-    /// A new connection for one request that may leave HTTP.
+    /// Opens a new connection for one request that may upgrade to another protocol.
     ///
     /// # Errors
     /// As [`Backend::connect`].

@@ -4,8 +4,8 @@
 //! ```text
 //! pick a backend ─► here: a connection (pooled or new)  ─► answered ─► done
 //!       ▲           there: a stream to its owner's proxy │
-//!       │                                                ├ nothing was sent, or the owner refused it: any method
-//!       └────────────────── try another ─────────────────┴ broken, or its node is in doubt: what may happen twice
+//!       │                                                ├ unsent, or refused by the owner: any method
+//!       └────────────────── try another ─────────────────┴ broken, or node suspected: idempotent only
 //! ```
 
 use super::backend::{Backend, Key, Lease, Way};
@@ -28,16 +28,16 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-/// Backends that one request may be sent to and break; a bound for a day on which all are broken.
+/// Maximum attempts that may fail after the request was sent, in case all backends are broken.
 const MAX_BROKEN: usize = 5;
-/// Backends that may refuse one before anything was sent: a release of many instances that has
-/// just been replaced.
+/// Maximum attempts in total, most of them refused before anything was sent. Allows for a release with many
+/// instances that has just been replaced.
 const MAX_REFUSED: usize = 24;
-/// Nodes hear of a change within milliseconds of each other, so who knows more waits for the one
-/// who knows less: a second in all, if there is nobody else to ask.
+/// Backoff while an owner's table is behind ours. Nodes learn of a change within milliseconds of each other;
+/// the waits add up to a second, and apply only if no other backend is available.
 const FIRST_WAIT: Duration = Duration::from_millis(8);
 const LAST_WAIT: Duration = Duration::from_millis(600);
-/// Connections to one backend that may have closed just before they were used.
+/// Maximum attempts on one backend that find their connection closed just before use.
 const MAX_CLOSED: usize = 3;
 
 /// A request prepared for a backend, which can be sent more than once.
@@ -47,9 +47,9 @@ pub struct UpstreamRequest {
     pub uri: Uri,
     pub headers: HeaderMap,
     pub upload: Option<Rc<Upload>>,
-    /// It wants to leave HTTP.
+    /// The client asks for a protocol upgrade.
     pub upgrade: bool,
-    /// The release that its client has had before, and is to keep.
+    /// The release that served this client before, and should again.
     pub had: Option<ReleaseNumber>,
     /// The instance that its sticky cookie names.
     pub pinned: Option<InstanceId>,
@@ -102,17 +102,17 @@ impl UpstreamRequest {
         self.cause.replace(Some(cause));
     }
 
-    /// Attempts that may fail after the request was sent.
+    /// Maximum attempts that may fail after the request was sent.
     fn max_broken(&self) -> usize {
         self.settings.retries.map_or(MAX_BROKEN, |retries| usize::from(retries) + 1)
     }
 
-    /// Its body, from the beginning.
+    /// Returns the request body from its start.
     pub fn body(&self) -> Outgoing {
         self.upload.as_ref().map_or(Outgoing::Empty, Upload::begin)
     }
 
-    /// Whether all of it can be sent again.
+    /// Whether the whole request can be sent again.
     pub fn is_whole(&self) -> bool {
         self.upload.as_ref().is_none_or(|upload| upload.is_whole())
     }
@@ -122,12 +122,12 @@ impl UpstreamRequest {
         self.method.is_idempotent() && self.is_whole() && self.settings.retries != Some(0)
     }
 
-    /// The client broke off its own body.
+    /// Whether the client aborted its own request body.
     fn is_to_blame(&self) -> bool {
         self.upload.as_ref().is_some_and(|upload| upload.is_broken())
     }
 
-    /// A body of which nothing was taken: whoever broke off has not acted on it.
+    /// Whether the request has a body of which nothing was read, so no backend has acted on it.
     fn is_untouched_upload(&self) -> bool {
         self.upload.as_ref().is_some_and(|upload| !upload.is_touched())
     }
@@ -139,11 +139,11 @@ pub struct UpstreamResponse {
     pub response: Response<Incoming>,
     pub source: Source,
     pub lease: Lease,
-    /// The beginning of its body, where that was waited for.
+    /// The start of the response body, if it was read ahead.
     pub held: Vec<Bytes>,
-    /// To the backend's side, if it is to leave HTTP by a hop.
+    /// Carries bytes to the backend after an upgrade over a hop.
     pub feed: Option<hop::Feed>,
-    /// To be told what came of it.
+    /// Records the outcome in the per-release metrics.
     pub attempt: Attempt,
 }
 
@@ -153,26 +153,26 @@ impl UpstreamResponse {
     }
 }
 
-/// How an attempt ended without an answer.
+/// How an attempt ended without a response.
 #[derive(Debug)]
 pub enum Failure {
-    /// Nothing of it was processed: another backend may have it, whatever the method.
+    /// Nothing was processed, so another backend may be tried whatever the method.
     NotSent(Problem),
-    /// Nor was it: the app took no connection.
+    /// The app accepted no connection, so nothing was processed.
     Refused,
-    /// Nor was anything of this: its own proxy has not heard of it yet, since we know more.
+    /// The owner's table is behind ours and lacks the instance. Nothing was processed.
     NotYet,
-    /// A connection that was kept had closed: nobody's fault, and nothing was sent.
+    /// A pooled connection had closed. Nothing was sent, and the backend is not at fault.
     Closed,
-    /// It broke after something was sent: the app, a connection that was kept, its node.
+    /// The app, a pooled connection or the node failed after something was sent.
     Broken(By),
-    /// Its node is in doubt, and there is another that may have it.
+    /// The backend's node is suspected, and another backend can take the request.
     Doubted,
-    /// There is no use in another attempt.
+    /// Retrying would not help.
     Final(Problem),
 }
 
-/// Who broke off.
+/// The part that failed: the app, a pooled connection or the node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum By {
     App,
@@ -180,18 +180,18 @@ pub enum By {
     Node,
 }
 
-/// Why there is no answer.
+/// The reason that no backend responded.
 #[derive(Debug)]
 pub struct Failed {
     pub problem: Problem,
-    /// A backend may have acted on it.
+    /// A backend may have acted on the request.
     pub sent: bool,
-    /// There was nobody left to try, or enough have not taken it: who comes next may.
+    /// No backend was left to try, or too many refused; a future instance may accept the request.
     pub nobody_left: bool,
 }
 
 impl Failed {
-    /// What nobody has had may be tried again by its client, whatever it is: 503 says so.
+    /// Returns the problem to report. An unsent request gets 503, which tells the client it is safe to retry.
     pub fn for_client(self) -> Problem {
         match self.problem {
             Problem::Unreachable if !self.sent => Problem::NothingReady,
@@ -200,10 +200,11 @@ impl Failed {
     }
 }
 
-/// `began`: when, where it is counted; `None` at the end of a hop, since it was counted at its beginning.
+/// Sends a request, with retries. `began` is its start time for metrics; it is `None` at the receiving end of
+/// a hop, because the sending proxy counts the request.
 ///
 /// # Errors
-/// No backend has answered.
+/// No backend responded.
 pub async fn exchange(
     worker: &Rc<Worker>,
     backends: Backends<'_>,
@@ -214,9 +215,9 @@ pub async fn exchange(
     let mut drawn = backends.with(|balance| balance.draw(ask.had));
     let (mut tried, mut broken, mut closed, mut sent) = (Vec::new(), 0, 0, false);
     let mut problem = Problem::NothingReady;
-    // Those whose owners are a moment behind us, and how long to wait for the last of them.
+    // Backends whose owners have an older table than ours, and the next delay before retrying them.
     let (mut early, mut wait) = (Vec::new(), FIRST_WAIT);
-    // One that was kept has failed: the next try is on a new connection.
+    // Whether to bypass the pool, as after a pooled connection failed.
     let mut anew = ask.upgrade;
     for attempt in 0..MAX_REFUSED {
         if attempt > 0 {
@@ -290,13 +291,13 @@ pub async fn exchange(
                     tried.push(backend.key);
                 }
                 if by == By::App {
-                    // Whatever is wrong with this release, the one that most people have is the better bet.
+                    // This release may be faulty, so fall back to the one with the largest share.
                     drawn = Drawn::default();
                 }
-                // A kept connection that died costs nothing: the next try is on a new one, so it
-                // happens once to a request, and an app that closes after each answer is not down.
-                // Nor does a node that went, the first time: whoever is left has its whole load,
-                // and nobody gets the load of a request twice.
+                // A dead pooled connection costs no retry budget: the retry uses a new connection, so it
+                // happens once per request, and an app that closes after each response is not down. The first
+                // node failure is also free: the remaining nodes take over its load, and none receives the
+                // request twice.
                 let free = by == By::Kept || (by == By::Node && broken == 1);
                 let again = ask.may_happen_twice() || ask.is_untouched_upload();
                 if !again || broken >= ask.max_broken() || !(free || worker.budget_spent()) {
@@ -312,7 +313,7 @@ pub async fn exchange(
             break;
         }
     }
-    // While all instances are replaced, they may all be asked again and again before the first takes it.
+    // While all instances are being replaced, the attempts may run out before one accepts the request.
     Err(Failed { problem, sent, nobody_left: !sent })
 }
 
@@ -349,11 +350,11 @@ async fn send(
 }
 
 impl Failure {
-    /// Whether the app has had the request, or should have, and has not answered.
+    /// Whether the app received the request, or should have, and did not respond.
     fn is_of_app(&self, ask: &UpstreamRequest) -> bool {
         match self {
             Failure::Refused | Failure::Broken(By::App) => true,
-            // What goes again at once has lost nothing but a connection that was idle.
+            // An immediate retry loses nothing but an idle connection.
             Failure::Broken(By::Kept) => !ask.may_happen_twice(),
             Failure::Final(problem) => matches!(problem, Problem::TimedOut | Problem::Unreachable),
             _ => false,
@@ -361,7 +362,7 @@ impl Failure {
     }
 }
 
-/// Takes note of how a backend did; the node hears if it is left out from now on.
+/// Records a backend's result, and notifies the node if that ejects a local backend.
 fn note(worker: &Worker, backends: Backends<'_>, counters: &ServiceCounters, backend: &Backend, well: bool) {
     if backends.with(|balance| balance.answered(backend, well)) {
         count(&counters.left_out, 1);
@@ -450,8 +451,7 @@ fn is_io(error: &hyper::Error) -> bool {
     std::error::Error::source(error).is_some_and(|source| source.is::<std::io::Error>())
 }
 
-/// The answer, or `None` when there was none for `timeout`, beginning anew while the client
-/// still uploads.
+/// Returns the result of `sent`, or `None` after `timeout`. Upload progress restarts the timeout.
 pub async fn in_time<T>(
     sent: impl Future<Output = T>,
     timeout: Duration,

@@ -1,35 +1,35 @@
 //! Passive backend health: outlier ejection and slow start. Time is an argument.
 //!
-//! Envoy's outlier detection and HAProxy's slow start, with their ideas of how much is enough, and
-//! one difference: it is compared. Where a database is down everybody fails, and nobody is left out.
+//! Follows Envoy's outlier detection and HAProxy's slow start, including their thresholds, except that a
+//! backend is compared with the others. If a database is down, all backends fail and none is ejected.
 
 use std::cell::Cell;
 
-/// Failures in a row that are evidence, as Envoy's `consecutive_5xx`.
+/// Consecutive failures that mark a backend as failing, like Envoy's `consecutive_5xx`.
 const IN_A_ROW: u32 = 5;
-/// With as many answers of late, half of them failures are evidence too.
+/// With at least this many recent responses, a failure rate of 50% also marks a backend as failing.
 const ENOUGH: u32 = 20;
-/// The others do well when they fail at most once in so many answers: then five in a row are no
-/// bad luck of one.
+/// The other backends are healthy if at most one response in this many fails. At that rate, five consecutive
+/// failures are not chance.
 const ONE_IN: u64 = 10;
-/// Answers count half after so long.
+/// Response counts are halved at this interval.
 const HALF_LIFE_MS: u64 = 5_000;
-/// Doubled each time that it fails again soon after.
+/// Ejection time, doubled each time the backend fails again soon after returning.
 const LEFT_OUT_MS: u64 = 10_000;
 const LEFT_OUT_MAX_MS: u64 = 300_000;
 /// Caches and just-in-time compilers have seen the usual requests by then.
 const WARM_UP_MS: u64 = 10_000;
-/// Of a backend that is not new.
+/// The weight of a fully warmed-up backend.
 pub const WARM: u32 = 1024;
-/// What a new one has from the first moment: a tenth.
+/// The initial weight of a new backend.
 const COLD: u32 = WARM / 10;
 
-/// One worker's experience with one backend.
+/// One worker's health data for one backend.
 #[derive(Debug)]
 pub struct Health {
     well: Cell<u32>,
     badly: Cell<u32>,
-    /// When they were last halved.
+    /// When the counts were last halved.
     halved_ms: Cell<u64>,
     failed_in_a_row: Cell<u32>,
     left_out_until_ms: Cell<u64>,
@@ -37,7 +37,7 @@ pub struct Health {
     warm_at_ms: Cell<u64>,
 }
 
-/// How somebody has answered of late.
+/// Counts of recent successes and failures.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Record {
     pub well: u32,
@@ -49,8 +49,8 @@ impl Record {
         Record { well: self.well.saturating_add(other.well), badly: self.badly.saturating_add(other.badly) }
     }
 
-    /// Whether somebody who fails among those with this record stands out. Nobody knows how they would do
-    /// who were not asked: that is fine, too.
+    /// Whether backends with this record are healthy enough to make a failing one an outlier. An empty record
+    /// counts as healthy.
     pub fn is_fine(self) -> bool {
         let Record { well, badly } = self;
         u64::from(badly) * ONE_IN <= u64::from(badly) + u64::from(well)
@@ -58,7 +58,7 @@ impl Record {
 }
 
 impl Health {
-    /// Of one that comes to others which are there already (`is_new`), or that was always there.
+    /// `is_new` enables slow start, for a backend that joins existing ones.
     pub fn new(now_ms: u64, is_new: bool) -> Self {
         Self {
             well: Cell::new(0),
@@ -97,14 +97,14 @@ impl Health {
         }
     }
 
-    /// Whether it fails so often that it is worth a look at the others.
+    /// Whether the backend fails often enough to be compared with the others.
     pub fn fails(&self, now_ms: u64) -> bool {
         let Record { well, badly } = self.record(now_ms);
         self.failed_in_a_row.get() >= IN_A_ROW || (well.saturating_add(badly) >= ENOUGH && badly >= well)
     }
 
-    /// It gets nothing for a while, longer than the last time if that was a moment ago. Then one more
-    /// failure is enough, and it begins as a new one.
+    /// Ejects the backend for a while, longer than last time if that was recent. It returns with a slow
+    /// start, and one more failure is enough to eject it again.
     pub fn leave_out(&self, now_ms: u64) {
         let (last, until) = (self.left_out_for_ms.get(), self.left_out_until_ms.get());
         let again = last > 0 && now_ms.saturating_sub(until) < last;
@@ -121,7 +121,7 @@ impl Health {
         self.left_out_until_ms.get() > now_ms
     }
 
-    /// How much of its share it has, of [`WARM`]: it grows while it is new.
+    /// Returns the slow-start weight, which grows to [`WARM`].
     pub fn warmth(&self, now_ms: u64) -> u32 {
         match self.warm_at_ms.get().checked_sub(now_ms) {
             None | Some(0) => WARM,

@@ -9,21 +9,21 @@ use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 
-/// What may be read between a request and the head of its answer; a head that is read together with the beginning of a
-/// large body is within it.
+/// Maximum bytes read between a request and its response head. Leaves room for the start of a large body to
+/// be read along with the head.
 const MOST: usize = 1 << 20;
 
-/// How much may still come on a connection before the head that is waited for.
+/// The bytes that may still be read on a connection before the expected response head.
 #[derive(Clone, Debug)]
 pub struct Heads(Arc<AtomicUsize>);
 
 impl Heads {
-    /// A request is sent.
+    /// Starts the limit when a request is sent.
     pub fn expect(&self) {
         self.0.store(MOST, Relaxed);
     }
 
-    /// Its answer has begun: what follows has other bounds.
+    /// Lifts the limit once the response has begun; the body has other limits.
     pub fn found(&self) {
         self.0.store(usize::MAX, Relaxed);
     }

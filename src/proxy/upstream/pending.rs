@@ -2,14 +2,14 @@
 //! an exclusive process, after a node failure, or while a process that scaled to zero wakes up.
 //!
 //! ```text
-//!  nothing took it ─► a place in the lot (of all workers) ─► the queue (of one service, one worker)
+//!  not accepted ────► a slot (shared by all workers) ──────► the queue (per service and worker)
 //!                       │ none left                             │ an instance is ready: a few, then more
-//!                       ▼                                       ▼ with each answer
-//!                      503 ◄──────── time is over ───────────  sent, as any other
+//!                       ▼                                       ▼ with each response
+//!                      503 ◄────────── timeout ──────────────  sent as usual
 //! ```
-//! Nothing is read of a body meanwhile: HTTP/1 leaves it in the socket, of HTTP/2 a window's worth may be
-//! here already, and counts. Only the proxy to which the client came lets it wait: the owner at the end of a hop
-//! answers at once.
+//! The request body is not read while waiting. HTTP/1 leaves it in the socket; HTTP/2 may already have
+//! buffered one window, which counts toward the limit. Only the proxy that the client connected to queues a
+//! request: the owner at the end of a hop responds at once.
 
 use super::exchange::{Backends, Failed, UpstreamRequest, UpstreamResponse, exchange};
 use crate::model::ids::AppKey;
@@ -26,7 +26,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 
-/// Of one app, so that one that never starts leaves room for others.
+/// Maximum waiting requests per app, so that an app that never starts leaves room for others.
 const MOST_OF_AN_APP: usize = 100;
 /// The same for a process that scales to zero, where a queue is normal and a burst must not fail.
 const ON_DEMAND_REQUESTS_MAX: usize = 1024;
@@ -34,11 +34,11 @@ const ON_DEMAND_REQUESTS_MAX: usize = 1024;
 pub const ON_DEMAND_TIMEOUT: Duration = Duration::from_secs(45);
 const MOST: usize = 4096;
 const MOST_BYTES: usize = 64 << 20;
-/// How long one waits for those of before to finish, at most: they have 10 s, or as long as they asked for. With
-/// the 10 s of its own it is less than what a connection may stand still for.
+/// Maximum wait for the previous instances to stop; they get 10 s unless they ask for another time. With the
+/// request's own 10 s, this stays below the stall timeout.
 const MOST_FOR_OTHERS: Duration = Duration::from_secs(45);
-/// Let go at first: an instance that has just started is slow with its first answers. As many again with
-/// each look of the worker, since there are requests that are meant to be answered late.
+/// Requests released at first, because a new instance is slow with its first responses. Each poll by the
+/// worker releases as many again, since some requests are meant to be answered late.
 const FEW: usize = 4;
 
 /// Counts waiting requests across all workers. Only waiting requests take the lock.
@@ -88,23 +88,23 @@ impl Drop for QueueSlot {
     }
 }
 
-/// Those who wait for a service in one worker, in the order in which they came.
+/// The requests waiting for one service in one worker, in arrival order.
 #[derive(Debug, Default)]
 pub struct Queue {
     waiting: RefCell<VecDeque<oneshot::Sender<Turn>>>,
-    /// An instance is ready, and there are still some who wait: who comes now is behind them.
+    /// An instance is ready but requests are still waiting, so new requests queue behind them.
     moves: Cell<bool>,
-    /// Let go, and not answered yet.
+    /// Requests released and not yet answered.
     out: Cell<usize>,
     most_out: Cell<usize>,
-    /// When one of before was last seen to be leaving still.
+    /// When a previous instance was last seen still stopping.
     left: Cell<Option<Instant>>,
 }
 
-/// What lets one of them go, and the next ones when it was answered.
+/// Releases one waiting request. Dropping it after a response releases the next ones.
 #[derive(Debug)]
 struct Turn {
-    /// As the newest table has it.
+    /// The service in the newest table.
     service: Rc<Service>,
     answered: bool,
 }
@@ -114,7 +114,7 @@ impl Queue {
         self.waiting.borrow().is_empty()
     }
 
-    /// Whether who comes has to wait for others.
+    /// Whether a new request must queue behind others.
     pub fn moves(&self) -> bool {
         self.moves.get()
     }
@@ -123,15 +123,15 @@ impl Queue {
         let (sender, turn) = oneshot::channel();
         let mut waiting = self.waiting.borrow_mut();
         if waiting.len() >= 2 * MOST_OF_AN_APP {
-            // Most of them have left.
+            // Most of these requests are no longer waiting.
             waiting.retain(|sender| !sender.is_closed());
         }
         waiting.push_back(sender);
         turn
     }
 
-    /// Ends when somebody who came then has waited for so long, not counting what those of before took to
-    /// finish.
+    /// Waits until `most` has passed since `came`, not counting the time that previous instances took to
+    /// stop.
     async fn too_long(&self, came: Instant, most: Duration) {
         loop {
             let begins = self.left.get().map_or(came, |left| left.clamp(came, came + MOST_FOR_OTHERS));
@@ -143,14 +143,14 @@ impl Queue {
         }
     }
 
-    /// Nobody is coming any more.
+    /// Fails all waiting requests, because no instance is expected any more.
     pub fn give_up(&self) {
         self.moves.set(false);
-        // Told without being borrowed: they may come again.
+        // Drop the senders outside the borrow: their requests may queue again.
         drop(self.waiting.take());
     }
 
-    /// Lets a few go, if an instance of `service` is ready; the worker looks now and then.
+    /// Releases a few requests if an instance of `service` is ready. The worker calls this periodically.
     pub fn look(service: &Rc<Service>) {
         let queue = &service.queue;
         if !service.may_come() {
@@ -173,7 +173,7 @@ impl Queue {
             let Some(next) = next else { return queue.moves.set(false) };
             if !next.is_closed() {
                 queue.out.set(queue.out.get() + 1);
-                // Nobody leaves between the look and this.
+                // The receiver cannot close between the check and this send.
                 let _ = next.send(Turn { service: Rc::clone(service), answered: false });
             }
         }
@@ -185,11 +185,11 @@ impl Drop for Turn {
         let queue = &self.service.queue;
         queue.out.set(queue.out.get() - 1);
         if self.answered {
-            // Twice as many with each round, as TCP begins.
+            // Doubles each round, like TCP slow start.
             queue.most_out.set(queue.most_out.get() + 1);
             Queue::go_on(&self.service);
         } else {
-            // It was not ready after all, or its client left. The next look is the worker's.
+            // The instance was not ready after all, or the client left. The worker's next poll resumes.
             queue.moves.set(false);
         }
     }
@@ -214,17 +214,17 @@ impl Drop for WaitingGuard {
     }
 }
 
-/// Whether a request that nobody has taken may be taken by who comes next.
+/// Whether a request that no backend accepted should wait for a future instance.
 pub fn helps(worker: &Worker, service: &Service, ask: &UpstreamRequest, failed: &Failed) -> bool {
-    // What was begun, and may happen twice, costs as any other retry.
+    // Resending an idempotent request uses retry budget like any other retry.
     let may_go_again = || !failed.sent || (ask.may_happen_twice() && worker.budget_spent());
     failed.nobody_left && service.may_come() && ask.is_whole() && may_go_again()
 }
 
-/// Sends a request that could not be sent, once somebody is there.
+/// Queues a request that could not be sent, and sends it once an instance is ready.
 ///
 /// # Errors
-/// As the last try had it: there is no place, or nobody came in time.
+/// The last attempt's failure, if the queue is full or no instance became ready in time.
 pub async fn wait(
     worker: &Rc<Worker>,
     client: &Arc<Watched>,
@@ -243,7 +243,7 @@ pub async fn wait(
             if !service.queue.moves() {
                 return Err(failed);
             }
-            // Somebody is there, only too many wait.
+            // The queue is full but an instance is ready, so bypass the queue.
             return exchange(worker, Backends::Of(&service), &service.counters, ask, Some(Instant::now()))
                 .await;
         };
@@ -254,10 +254,10 @@ pub async fn wait(
         }
         let turn = service.queue.join();
         let turn = tokio::select! {
-            // An error: nobody is coming any more.
+            // An error means that no instance is expected any more.
             turn = turn => turn.ok(),
             () = service.queue.too_long(began, most) => None,
-            // The next proxy may know more; this one gets no more tables.
+            // A draining proxy gets no more tables; its successor may know the instance.
             () = worker.drain_begins() => None,
             () = stays(client, ask) => None,
         };
@@ -276,8 +276,8 @@ pub async fn wait(
     }
 }
 
-/// Never ends. hyper does not look at a socket whose next bytes are a body that nobody wants yet, so it is
-/// had to: it polls this, and then the socket, which says whether the client has left.
+/// Never returns. hyper does not poll a socket whose next bytes are a body that is not wanted yet. This wakes
+/// it periodically, so that it polls the socket and notices a client that has disconnected.
 async fn stays(client: &Arc<Watched>, ask: &UpstreamRequest) {
     if ask.upload.is_none() {
         return std::future::pending().await;
@@ -288,7 +288,7 @@ async fn stays(client: &Arc<Watched>, ask: &UpstreamRequest) {
     }
 }
 
-/// What a waiting request holds in memory, at most.
+/// Returns an upper bound on the memory that a waiting request holds.
 fn bytes_of(ask: &UpstreamRequest) -> usize {
     let head: usize = ask.headers.iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
     let body = ask.upload.as_ref().map_or(0, |upload| upload.length().unwrap_or(u64::MAX));
@@ -349,7 +349,7 @@ mod tests {
         })
     }
 
-    /// Who has been let go, of those that wait.
+    /// Returns the waiting requests that have been released.
     fn gone(waiting: &mut [oneshot::Receiver<Turn>]) -> Vec<(usize, Turn)> {
         let gone = waiting.iter_mut().enumerate();
         gone.filter_map(|(at, turn)| Some((at, turn.try_recv().ok()?))).collect()
@@ -361,7 +361,7 @@ mod tests {
         let mut waiting: Vec<_> = (0..40).map(|_| queue.join()).collect();
         Queue::look(&service(&queue, false, true));
         assert!(gone(&mut waiting).is_empty() && !queue.moves());
-        // Who has left is not waited for.
+        // A request whose client has left is skipped.
         waiting.remove(1);
         Queue::look(&service(&queue, true, false));
         let (mut rounds, mut order) = (Vec::new(), Vec::new());

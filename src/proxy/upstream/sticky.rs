@@ -8,19 +8,19 @@ use crate::model::ids::{InstanceId, ProcessKey, ReleaseNumber};
 use http::header::{CACHE_CONTROL, COOKIE, SET_COOKIE};
 use http::{HeaderMap, HeaderValue};
 
-/// The cookie's name: the same on every node, of every version.
+/// Returns the cookie name, which is the same on every node and in every version.
 pub fn name(key: &ProcessKey) -> String {
     prefixed_name("_rel", key)
 }
 
 fn prefixed_name(prefix: &str, key: &ProcessKey) -> String {
     let text = format!("{}/{}/{}", key.app.tenant, key.app.app, key.process);
-    // FNV-1a, 32 bits: two of one host that have the same take each other's numbers for a draw.
+    // 32-bit FNV-1a. On a collision, two processes of one host would read each other's numbers.
     let hash = text.bytes().fold(0x811c_9dc5u32, |hash, b| (hash ^ u32::from(b)).wrapping_mul(0x0100_0193));
     format!("{prefix}{hash:08x}")
 }
 
-/// The release that a client says it had.
+/// Returns the release that the client's cookie names.
 pub fn release(headers: &HeaderMap, name: &str) -> Option<ReleaseNumber> {
     number(headers, name).map(ReleaseNumber)
 }
@@ -40,8 +40,8 @@ fn number(headers: &HeaderMap, name: &str) -> Option<u64> {
     number.parse().ok()
 }
 
-/// Tells a client which release it has, beside what the app sets. Not in an answer that caches share: all
-/// their clients would have that release.
+/// Adds the release cookie beside the app's own cookies. Skips responses that shared caches may store, since
+/// all their clients would be pinned to that release.
 pub fn set(headers: &mut HeaderMap, name: &str, release: ReleaseNumber) {
     set_number(headers, name, release.0);
 }

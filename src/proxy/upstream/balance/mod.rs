@@ -18,49 +18,48 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-/// A request leaves its zone when the backend that was picked in it has more than twice the
-/// requests in flight of one in another zone, and this many more: a handful in flight says
-/// nothing of a backend's load, and the way to another zone costs a millisecond or two. Each
-/// worker counts its own requests only.
+/// A request leaves its zone when the backend picked there has more than twice the requests in flight of one
+/// in another zone, plus this many. A handful of requests says nothing about load, and crossing zones costs a
+/// millisecond or two. Each worker counts only its own requests.
 const SPILL_OVER: u64 = 8;
-/// One in so many backends may be left out for its failures, and one at least.
+/// One in this many backends may be ejected for failures, and always at least one.
 const LEFT_OUT_PART: usize = 3;
-/// Turns that a balance may have behind it when it begins. Shares are small numbers, mostly of a
-/// hundred: with more, workers begin less far apart.
+/// Maximum initial offset into the round-robin sequence. Shares are small numbers, usually summing to 100;
+/// with larger ones, workers start closer together.
 const MAX_PHASE: u64 = 10_000;
 
-/// The backends of a service, as they are picked from.
+/// The backends of a service, grouped for selection.
 #[derive(Debug)]
 pub struct Balance {
-    /// One for all, or one for each release that has a share, the largest first, and then one for all
-    /// others: they get nothing while any of those before is there.
+    /// Either one group for all backends, or one per release with a share (largest first) followed by one for
+    /// the rest. The rest get no traffic while an earlier group has an open backend.
     groups: Vec<Group>,
     shared: usize,
     count: usize,
 }
 
-/// Backends among which a request's share has no say.
+/// Backends that receive one traffic share together.
 #[derive(Debug)]
 struct Group {
     release: Option<ReleaseNumber>,
     share: i64,
-    /// How much it is owed (smooth weighted round-robin, as nginx has it).
+    /// The current weight in smooth weighted round-robin, as in nginx.
     owed: Cell<i64>,
     near: Tier,
     far: Tier,
 }
 
-/// Backends of the own zone, or of all others.
+/// The backends in this zone, or those in all other zones.
 #[derive(Debug, Default)]
 struct Tier(Vec<Rc<Backend>>);
 
-/// The release that is to have a request: drawn once, however often it is tried.
+/// The release chosen for a request. It is drawn once and kept across retries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Drawn(usize);
 
 impl Balance {
-    /// Each with whether it is in the own zone. `phase` is by chance: workers begin at different turns,
-    /// so that they are exact together, too.
+    /// Each backend comes with whether it is in this zone. `phase` is random, so that workers start at
+    /// different turns and their combined split is accurate too.
     pub fn new(
         backends: Vec<(Rc<Backend>, bool)>,
         shares: &BTreeMap<ReleaseNumber, u32>,
@@ -91,7 +90,7 @@ impl Balance {
         balance
     }
 
-    /// Of one backend that was chosen elsewhere.
+    /// A balancer for a single backend that was chosen elsewhere.
     pub fn of_one(backend: Rc<Backend>) -> Self {
         Self { groups: vec![Group::new(None, 1, vec![(backend, true)])], shared: 1, count: 1 }
     }
@@ -100,22 +99,22 @@ impl Balance {
         self.groups.iter().flat_map(Group::iter)
     }
 
-    /// Whether requests are shared out between releases, so that it matters who got which.
+    /// Whether traffic is split between releases.
     pub fn is_split(&self) -> bool {
         self.shared > 1
     }
 
-    /// Whether nothing speaks against one that may have requests.
+    /// Whether any eligible backend is healthy.
     pub fn is_good(&self) -> bool {
         self.has_other(&[])
     }
 
-    /// Whether one that was not tried is good.
+    /// Whether any eligible backend outside `tried` is healthy.
     pub fn has_other(&self, tried: &[Key]) -> bool {
         self.eligible().iter().any(|group| group.has_good(tried))
     }
 
-    /// Whose turn it is. `wanted`: the release that this client has had.
+    /// Chooses the release for a request, preferring `wanted`, which served this client before.
     pub fn draw(&self, wanted: Option<ReleaseNumber>) -> Drawn {
         if self.shared < 2 {
             return Drawn(0);
@@ -127,7 +126,7 @@ impl Balance {
         {
             return Drawn(at);
         }
-        // A release of which none will do has no turns, and the others share what it would have had.
+        // A release without a healthy backend is skipped, and the others split its share.
         Drawn(next_turn(groups, |group| group.has_good(&[])).unwrap_or(0))
     }
 
@@ -139,7 +138,7 @@ impl Balance {
             .cloned()
     }
 
-    /// A backend for one attempt; those that failed lately only when there is no other.
+    /// Picks a backend for one attempt. Recently failed backends are the last resort.
     pub fn pick(&self, drawn: Drawn, tried: &[Key], mut random: impl FnMut() -> u64) -> Option<Rc<Backend>> {
         let may = |backend: &Rc<Backend>| backend.is_open() && !tried.contains(&backend.key);
         if self.count == 1 {
@@ -149,7 +148,7 @@ impl Balance {
         let groups = self.eligible();
         let picked = groups.get(drawn.0).and_then(|group| group.pick(&good, &mut random));
         picked
-            // Its release has none that will do: better another release than no answer.
+            // The drawn release has no healthy backend; another release is better than no response.
             .or_else(|| groups.iter().find_map(|group| group.pick(&good, &mut random)))
             .or_else(|| {
                 let all = groups.iter().flat_map(Group::iter);
@@ -158,9 +157,9 @@ impl Balance {
             .cloned()
     }
 
-    /// Takes note of how a backend answered. One that fails where others do not is left out for a
-    /// while, as long as enough are left; gives whether that happened now. Others are those of its
-    /// release where requests are shared out: one on trial fails in public, or its judge sees nothing.
+    /// Records a backend's result. Ejects a backend that fails while the others do not, provided that enough
+    /// remain, and returns whether it did. When traffic is split, only backends of the same release are
+    /// compared: a failing canary must keep its traffic, or canary analysis would see nothing.
     pub fn answered(&self, backend: &Backend, well: bool) -> bool {
         if self.count == 1 {
             return false;
@@ -187,7 +186,7 @@ impl Balance {
         true
     }
 
-    /// Those that may have requests: releases with a share while one of them is there.
+    /// Returns the groups that may receive requests: those with a share, if any has an open backend.
     fn eligible(&self) -> &[Group] {
         let (shared, rest) = self.groups.split_at(self.shared);
         let is_there = |group: &Group| group.iter().any(|backend| backend.is_open());
@@ -246,8 +245,8 @@ impl Group {
         if warmth == WARM {
             return Some(picked);
         }
-        // New, and so without load: it would have every request, were others not preferred to it, the more
-        // so the longer they have been there.
+        // A new backend has no load and would win every pick, so prefer others in proportion to their
+        // slow-start weight.
         let near = self.near.warmer(warmth, good, random);
         let other = near.or_else(|| self.far.warmer(warmth, good, random));
         other.filter(|other| random() % u64::from(other.warmth()) >= u64::from(warmth)).or(Some(picked))
@@ -270,8 +269,7 @@ impl Group {
 }
 
 impl Tier {
-    /// The less loaded of two that chance picks (Mitzenmacher, "The Power of Two Choices"), of those
-    /// that are good.
+    /// Picks the less loaded of two random healthy backends (Mitzenmacher, "The Power of Two Choices").
     fn pick(
         &self,
         good: &impl Fn(&Rc<Backend>) -> bool,
@@ -290,11 +288,11 @@ impl Tier {
             (false, true) => return Some(two),
             (false, false) => {}
         }
-        // Chance hit none that will do: look at all.
+        // Neither random pick is healthy: scan all backends.
         self.0.iter().filter(|backend| good(backend)).min_by_key(|b| (b.in_flight(), random()))
     }
 
-    /// The one that has been there longest, and of several the least loaded.
+    /// Picks the warmest healthy backend above `than`, breaking ties by load.
     fn warmer(
         &self,
         than: u32,
