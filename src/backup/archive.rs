@@ -1,9 +1,8 @@
-//! A volume's content as a tar archive: files, folders, symbolic and hard links, with numeric owners,
+//! A volume's content as a tar archive: files, directories, symbolic and hard links, with numeric owners,
 //! modes and modification times. Sockets, pipes and extended attributes are left out.
 //!
-//! A running container can change the tree during an export, for example by replacing a folder with
-//! a link to the host's files. Every entry is therefore opened relative to the volume, and no link
-//! is followed.
+//! A running container can change the tree during an export, for example by replacing a directory with a link
+//! to the host's files. Every entry is therefore opened relative to the volume, and no link is followed.
 
 use rustix::fs::{Mode, OFlags, ResolveFlags};
 use rustix::io::Errno;
@@ -21,7 +20,7 @@ use tar::{EntryType, Header};
 const BLOCK_BYTES: u64 = 512;
 const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
 
-/// Writes the tree under the open folder `root`.
+/// Writes the tree under the open directory `root`.
 pub fn pack(root: &File, out: &mut dyn Write) -> io::Result<()> {
     // A dropped builder writes the end marker, which would make a failed export look complete.
     let tar = ManuallyDrop::new(tar::Builder::new(out));
@@ -49,7 +48,7 @@ impl<W: Write> Packer<W> {
             Mode::empty(),
             ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS,
         ) {
-            // Removed or replaced since its folder was listed.
+            // Removed or replaced since its directory was listed.
             Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => return Ok(()),
             opened => File::from(opened?),
         };
@@ -84,7 +83,7 @@ impl<W: Write> Packer<W> {
     }
 }
 
-/// Unpacks a tar archive, gzipped or not, into an empty folder that nothing else writes to.
+/// Unpacks a tar archive, gzipped or not, into an empty directory that nothing else writes to.
 ///
 /// # Errors
 /// The archive is invalid or truncated, or an entry leads out of `folder`.
@@ -128,7 +127,7 @@ fn unpack_entry(entry: &mut tar::Entry<'_, impl Read>, path: &Path, folder: &Pat
         // `unpack_in` skips the root, whose owner decides whether the app can write to its volume.
         EntryType::Directory if relative.as_os_str().is_empty() => entry.unpack(folder).map(drop),
         _ => {
-            // Folders without an entry of their own would get the node's restrictive umask.
+            // Directories without an entry of their own would get the node's restrictive umask.
             let parents = relative.ancestors().skip(1).map(|parent| folder.join(parent));
             let implied: Vec<PathBuf> =
                 parents.take_while(|parent| parent.symlink_metadata().is_err()).collect();

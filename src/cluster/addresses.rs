@@ -8,16 +8,17 @@ use anyhow::{Context, bail};
 use std::net::SocketAddr;
 use std::path::Path;
 
-/// What is to be different; the rest stays.
+/// The addresses to change; `None` keeps the current value.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NewAddresses {
     pub listen: Option<SocketAddr>,
-    /// Port 0: the one on which it listens.
+    /// Port 0 means the listen port.
     pub advertise: Option<SocketAddr>,
     pub http: Option<SocketAddr>,
     pub https: Option<HttpsListen>,
     pub hop: Option<SocketAddr>,
-    /// Where a server is now; which one it is shows when it answers. One that answers knows the rest.
+    /// The current address of any server. The server identifies itself on connection and supplies the others'
+    /// addresses.
     pub server: Option<SocketAddr>,
 }
 
@@ -29,14 +30,15 @@ pub struct Addresses {
     pub http: SocketAddr,
     pub https: HttpsListen,
     pub hop: SocketAddr,
-    /// Where it looks for servers, the likeliest first.
+    /// Known server addresses, most likely first.
     pub servers: Vec<String>,
 }
 
-/// Changes the addresses of the node in `data_dir`, and says what they are. Without a change it may run.
+/// Changes the addresses of the node in `data_dir` and returns them. The node may be running only if nothing
+/// is to be changed.
 ///
 /// # Errors
-/// No node of a cluster is there, it runs, or the disk's.
+/// The directory holds no cluster node, the node is running, or an I/O error.
 pub fn addresses(data_dir: &Path, new: &NewAddresses) -> anyhow::Result<Addresses> {
     if !Settings::is_there(data_dir) {
         bail!("{} is not a cluster node's data directory: specify one with --data-dir", data_dir.display());
@@ -70,7 +72,7 @@ fn change(settings: &mut Settings, new: &NewAddresses) -> anyhow::Result<()> {
     if settings.servers.is_empty() {
         bail!("this node is the only known server, so there is no other server address to change");
     }
-    // Whoever answers there proves who it is; for the others it is a wrong number.
+    // Try the address for every server: authentication succeeds only for the one that is really there.
     for known in settings.servers.values_mut() {
         known.retain(|address| *address != server.to_string());
         known.insert(0, server.to_string());

@@ -12,11 +12,11 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// In the data folder.
+/// The backup directory, relative to the data directory.
 pub const FOLDER: &str = "backups";
 const EVERY: Duration = Duration::from_secs(12 * 3600);
 const KEPT: usize = 5;
-/// A full disk, or no recovery key yet, may be better in a while.
+/// Poll interval. A full disk or a missing recovery key may be resolved by the next poll.
 const LOOK_EVERY: Duration = Duration::from_secs(60);
 
 /// Whether a backup is due, and the timestamps (ms) of those to delete.
@@ -27,8 +27,8 @@ struct BackupPlan {
     delete: Vec<u64>,
 }
 
-/// One when the newest is old, or sealed to another key than `is_current` says; then no more than
-/// are kept, and first those that say they are from the future: a clock was ahead.
+/// A backup is due if the newest is too old or, per `is_current`, sealed to another key. Backups beyond
+/// `KEPT` are deleted, starting with those dated in the future by a clock that was ahead.
 fn due(mut made: Vec<u64>, now: Timestamp, is_current: impl Fn(u64) -> bool) -> BackupPlan {
     made.sort_unstable();
     let every = u64::try_from(EVERY.as_millis()).unwrap_or(u64::MAX);
@@ -39,7 +39,7 @@ fn due(mut made: Vec<u64>, now: Timestamp, is_current: impl Fn(u64) -> bool) -> 
     BackupPlan { make, delete: future.into_iter().chain(past).take(surplus).collect() }
 }
 
-/// Keeps backups in `folder` until it is dropped.
+/// Maintains the backups in `folder` until the future is dropped.
 pub async fn keep(folder: PathBuf, raft: raft::Handle, keys: Gatekeeper, node: String) -> anyhow::Result<()> {
     loop {
         tokio::time::sleep(LOOK_EVERY).await;
@@ -93,12 +93,12 @@ fn keep_once(
             File::open(folder)?.sync_all()
         });
         if let Err(error) = written {
-            // On a full disk this is what fills it.
+            // On a full disk, the partial file is using the remaining space.
             let _ = fs::remove_file(&temporary);
             return Err(error);
         }
     }
-    // Only now: while no new one can be made, the old ones stay.
+    // Delete last, so that the old backups survive while a new one cannot be written.
     due.delete.iter().try_for_each(|at| fs::remove_file(folder.join(file_name(*at))))
 }
 
@@ -135,7 +135,7 @@ mod tests {
             keep_once(folder.path(), at(hour), |_| true, |out| out.write_all(b"x")).expect("it is kept");
         }
         assert_eq!(names(), [1048, 1060, 1072, 1084, 1096]);
-        // What could not be written costs none of those there are.
+        // A failed write deletes no existing backup.
         let failed = keep_once(folder.path(), at(1200), |_| true, |_| Err(io::Error::from_raw_os_error(28)));
         assert_eq!(failed.expect_err("it failed").raw_os_error(), Some(28));
         assert_eq!(names(), [1048, 1060, 1072, 1084, 1096]);
@@ -150,7 +150,7 @@ mod tests {
             due([&made[..], &[ahead]].concat(), at(1000), |_| true),
             BackupPlan { make: false, delete: vec![] }
         );
-        // The one that says it is from the future goes first, and the rest stays as it would.
+        // The backup dated in the future is deleted first; the others are unaffected.
         let due_then = due([&made[..], &[ahead]].concat(), at(1008), |_| true);
         assert_eq!(due_then, BackupPlan { make: true, delete: vec![ahead] });
     }

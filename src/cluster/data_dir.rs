@@ -7,7 +7,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-/// Raised when an older nodectl could not read what a newer one wrote.
+/// Incremented when an older nodectl could not read what a newer one writes.
 const FORMAT: &str = "nodectl data folder, format 1";
 
 #[derive(Debug, thiserror::Error)]
@@ -44,7 +44,7 @@ pub enum Error {
 pub struct DataDir {
     pub path: PathBuf,
     pub node: NodeId,
-    /// Made by this process, as was the folder itself.
+    /// Whether this process created the directory and the identity file.
     made: Made,
     _lock: File,
 }
@@ -56,15 +56,15 @@ struct Made {
 }
 
 impl DataDir {
-    /// Opens `path`, or makes it. Only its owner may look inside.
+    /// Opens or creates `path`, accessible only to its owner.
     ///
     /// # Errors
-    /// It cannot be made or read, another node holds it, or it is not of this version.
+    /// The directory cannot be created or read, is locked by another node, or has another format.
     pub fn open(path: &Path) -> Result<DataDir, Error> {
         Self::open_as(path, None)
     }
 
-    /// The same; a new folder is that node's.
+    /// Like [`DataDir::open`], but a new directory gets the node id `issued`, if given.
     ///
     /// # Errors
     /// As [`DataDir::open`].
@@ -98,7 +98,7 @@ impl DataDir {
             };
             return Err(Error::InUse { path, owner });
         }
-        // A start that failed meanwhile took its file away, and with it this lock's meaning.
+        // A concurrent failed start may have deleted the lock file, which makes this lock meaningless.
         let is_it = |now: fs::Metadata| lock.metadata().is_ok_and(|ours| ours.ino() == now.ino());
         if !fs::metadata(&lock_path).is_ok_and(is_it) {
             return Err(Error::InUse { path, owner: String::new() });
@@ -127,13 +127,13 @@ impl DataDir {
         Ok(DataDir { path, node, made, _lock: lock })
     }
 
-    /// Whether this start made it a node's.
+    /// Whether this process created the node's identity.
     pub fn is_new(&self) -> bool {
         self.made.identity
     }
 
-    /// Takes back what `open` made, where nothing else was put into it: a start that failed at
-    /// its beginning leaves no trace. What was there before stays.
+    /// Removes what `open` created, so that an early startup failure leaves no trace. Keeps anything that
+    /// existed before or was added since.
     pub fn withdraw(self) {
         if !self.made.identity {
             return;
@@ -146,8 +146,8 @@ impl DataDir {
         }
     }
 
-    /// Six characters that tell this node's bridges, cgroups and folders from those of
-    /// other nodes on the same host.
+    /// Six characters that distinguish this node's bridges, cgroups and directories from those of other nodes
+    /// on the same host.
     pub fn tag(&self) -> String {
         self.node.to_string()[..6].to_owned()
     }
@@ -157,7 +157,7 @@ fn open_lock(path: &Path) -> io::Result<File> {
     OpenOptions::new().create(true).truncate(false).read(true).write(true).mode(0o600).open(path)
 }
 
-/// Nothing in it but what a first start that was cut short may have left.
+/// Whether the directory is empty, ignoring `lost+found` and leftovers of an interrupted first start.
 pub(crate) fn is_empty(path: &Path) -> io::Result<bool> {
     for entry in fs::read_dir(path)? {
         let name = entry?.file_name();

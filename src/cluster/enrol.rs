@@ -22,17 +22,17 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// What an operator says of a new node.
+/// The operator's options for a new node.
 #[derive(Clone, Debug)]
 pub struct Choice {
     pub data_dir: PathBuf,
-    /// `None`: the host's.
+    /// `None` uses the host name.
     pub name: Option<String>,
     pub zone: String,
     pub pool: String,
     pub labels: BTreeMap<String, String>,
     pub listen: SocketAddr,
-    /// `None`: the address by which this machine reaches the others.
+    /// `None` uses the local address of the route to the other nodes.
     pub advertise: Option<SocketAddr>,
     pub http: SocketAddr,
     pub https: HttpsListen,
@@ -47,23 +47,23 @@ pub struct Choice {
     pub certificate_life: Duration,
 }
 
-/// Where the keys of a node are, in its data folder.
+/// The keyring directory inside a node's data directory.
 pub fn keyring_dir(data_dir: &Path) -> PathBuf {
     data_dir.join("keys")
 }
 
-/// How a node comes to be one of a cluster.
+/// How a node enters a cluster.
 #[derive(Clone, Debug)]
 pub enum Enrolment {
     Init {
-        /// Where the recovery key goes; `None`: it is shown.
+        /// The file to write the recovery key to; `None` prints it.
         recovery_key_file: Option<PathBuf>,
     },
     Join {
         address: SocketAddr,
         token: Token,
     },
-    /// A cluster goes on from a backup of it, with this node alone.
+    /// Restores a cluster from a backup, with this node as its only member.
     Restore {
         file: PathBuf,
         key: Arc<RecoveryKey>,
@@ -84,11 +84,11 @@ pub async fn enrol(choice: &Choice, how: Option<Enrolment>) -> anyhow::Result<()
     }
 }
 
-/// What would keep a new node from running: before a key is shown, a token is used, or a cluster
-/// is told of a node that never comes up.
+/// Checks that the host can run a new node. Call it before showing a key, using a token or joining, so that a
+/// cluster never records a node that cannot start.
 ///
 /// # Errors
-/// No root, no control groups, or a port that is taken.
+/// The process is not root, cgroups are unavailable, or a port is in use.
 pub fn check_host(choice: &Choice) -> anyhow::Result<()> {
     if Settings::is_there(&choice.data_dir) {
         return Ok(());
@@ -120,10 +120,10 @@ pub fn check_host(choice: &Choice) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Makes a cluster whose only node this is. Does nothing where that was done before.
+/// Creates a single-node cluster. Does nothing if the node is already enrolled.
 ///
 /// # Errors
-/// The folder is in use for something else, or the disk's.
+/// The directory is in use for something else, or an I/O error.
 pub fn init(choice: &Choice, recovery_key_file: Option<&Path>) -> anyhow::Result<()> {
     if Settings::is_there(&choice.data_dir) {
         return Ok(());
@@ -155,7 +155,7 @@ fn found(
     keyring.put_credentials(&authority.credentials(identity, now, choice.certificate_life)?)?;
     let recovery = RecoveryKey::generate();
     keyring.put_recipient(&recovery.recipient().0)?;
-    // Before the cluster is there: there is none whose key nobody has.
+    // Deliver the key first, so that no cluster exists whose recovery key was never received.
     match recovery_key_file {
         Some(file) => keep_key(file, &recovery)?,
         None => println!(
@@ -168,7 +168,7 @@ fn found(
     Ok(())
 }
 
-/// In a file of its own, which was not there before.
+/// Writes the recovery key to a new file; fails if the file exists.
 fn keep_key(file: &Path, key: &RecoveryKey) -> anyhow::Result<()> {
     let mut out = OpenOptions::new()
         .write(true)
@@ -181,11 +181,11 @@ fn keep_key(file: &Path, key: &RecoveryKey) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Joins the cluster that `token` is of, through the server at `address`. Returns without doing
-/// anything where this node has joined before.
+/// Joins the cluster that issued `token`, through the server at `address`. Does nothing if the node is
+/// already enrolled.
 ///
 /// # Errors
-/// The token is refused, the server can't be reached or is not of that cluster, or the disk's.
+/// The token is rejected, the server is unreachable or belongs to another cluster, or an I/O error.
 pub async fn join(choice: &Choice, address: SocketAddr, token: &Token) -> anyhow::Result<()> {
     if Settings::is_there(&choice.data_dir) {
         return Ok(());
@@ -206,7 +206,7 @@ pub async fn join(choice: &Choice, address: SocketAddr, token: &Token) -> anyhow
     check_empty(&choice.data_dir)?;
     let request = Request::generate()?;
     let name = choice.name.clone().unwrap_or_else(machine::host_name);
-    // Before a use of the token is spent.
+    // Validate before spending a use of the token.
     settings(choice, name.clone(), advertise, None, false).check_new()?;
     let facts = v1::NodeFacts {
         id: String::new(),
@@ -267,7 +267,7 @@ pub async fn join(choice: &Choice, address: SocketAddr, token: &Token) -> anyhow
     settings.servers = joined.servers.into_iter().map(|server| (server.node_id, server.addresses)).collect();
     settings.servers.remove(&node.to_string());
     settings.servers.entry(format!("{:032x}", server.id)).or_default();
-    // How it was reached just now is as good a hint as what it says of itself.
+    // The address that just worked is as good a hint as the ones the server advertises.
     let reached = settings.servers.entry(format!("{:032x}", server.id)).or_default();
     if !reached.contains(&address.to_string()) {
         reached.push(address.to_string());
@@ -276,12 +276,12 @@ pub async fn join(choice: &Choice, address: SocketAddr, token: &Token) -> anyhow
     Ok(())
 }
 
-/// How long a server that lets go in the middle of it is asked again.
+/// How long to retry after the connection breaks during a join request.
 const ASK_FOR: Duration = Duration::from_secs(20);
 /// Covers an election and the probes of the joining node's ports.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Asks until there is an answer: the servers take a request that they have seen for the same.
+/// Sends the join request, retrying on a broken connection. Servers recognize a repeated request.
 async fn ask_to_join(
     address: SocketAddr,
     token: &Token,
@@ -308,7 +308,7 @@ async fn ask_to_join(
             Ok(joined) => return Ok((joined.into_inner(), pinned)),
             Err(status) => status,
         };
-        // What a server says has no cause on this side.
+        // Only transport errors have a source; a status sent by the server has none.
         has_broken = std::error::Error::source(&status).is_some();
         if !has_broken {
             bail!("{}", status.message());
@@ -387,7 +387,7 @@ pub(crate) fn withdraw(folder: DataDir) {
     folder.withdraw();
 }
 
-/// What this node says of where it is: as chosen, else as the route to the others has it.
+/// The address to advertise: the chosen one, or else the local address of the route to the other nodes.
 pub(crate) fn advertised(choice: &Choice, towards: Option<SocketAddr>) -> anyhow::Result<SocketAddr> {
     if let Some(chosen) = choice.advertise {
         if chosen.ip().is_unspecified() {
@@ -401,7 +401,7 @@ pub(crate) fn advertised(choice: &Choice, towards: Option<SocketAddr>) -> anyhow
     if !choice.listen.ip().is_unspecified() {
         return Ok(choice.listen);
     }
-    // Asks the routing table: a datagram socket that is connected sends nothing.
+    // Queries the routing table: connecting a UDP socket sends nothing.
     let towards = towards.unwrap_or_else(|| SocketAddr::from(([192, 0, 2, 1], 9)));
     let any: IpAddr = if towards.is_ipv4() { [0, 0, 0, 0].into() } else { [0u16; 8].into() };
     let found = UdpSocket::bind((any, 0)).and_then(|socket| {
@@ -409,7 +409,7 @@ pub(crate) fn advertised(choice: &Choice, towards: Option<SocketAddr>) -> anyhow
         socket.local_addr()
     });
     let alone = || {
-        // The only address that is not the machine's own.
+        // Fall back to the only IPv4 address that is neither loopback nor link-local.
         let mut all = nix::ifaddrs::getifaddrs().ok()?.filter_map(|interface| {
             let address = interface.address?.as_sockaddr_in()?.ip();
             (!address.is_loopback() && !address.is_link_local()).then_some(IpAddr::V4(address))

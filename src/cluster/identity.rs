@@ -28,8 +28,8 @@ const MEMBERSHIP_INTERVAL: Duration = Duration::from_secs(2);
 pub(crate) const CLONE_ADVICE: &str = "To add this machine as a new node, move the directory away and join the cluster; to move \
  the node to this machine, stop the other first";
 
-/// A worker's session. It is kept in the run folder, which is in memory: a restarted node process
-/// finds it, while a rebooted or cloned machine does not.
+/// A worker's session. It is stored in the run directory, which is in memory, so it survives a process
+/// restart but not a reboot or a clone of the machine.
 pub(crate) struct SessionFiles {
     pub current: Session,
     /// The last session that stopped all its containers before it ended.
@@ -107,7 +107,7 @@ impl Cluster {
         Vec::new()
     }
 
-    /// Has a server record that this machine gave way to another with its identity. Best effort.
+    /// Asks a server to record that this machine yielded to another with the same identity. Best effort.
     pub(crate) async fn report_duplicate(&self) {
         for (server, _) in self.settings().hints() {
             let mut client = AgentsClient::new(self.dialer.channel(server));

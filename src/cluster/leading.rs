@@ -12,10 +12,10 @@ use crate::raft;
 use std::time::Instant;
 
 impl Cluster {
-    /// On the leader: marks nodes as lost and found, keeps the cluster's time, and raises the feature level.
+    /// On the leader: marks nodes down and up, maintains the cluster time, and raises the feature level.
     pub(crate) async fn watch_nodes(&self, store: &raft::Handle) -> anyhow::Result<()> {
         let began = Instant::now();
-        // The detector's time is this process's own, which no clock that is set can move.
+        // The detector uses monotonic time, so wall clock changes do not affect it.
         let time = |at: Instant| {
             let since = at.saturating_duration_since(began).as_millis();
             Timestamp::from_unix_ms(1 + u64::try_from(since).unwrap_or(u64::MAX))
@@ -26,7 +26,7 @@ impl Cluster {
         loop {
             tokio::time::sleep(LOOK_EVERY).await;
             let now = Instant::now();
-            // A process that was stopped for a while has heard nobody, and that is its own fault.
+            // If this process was paused, the missed heartbeats say nothing about the other nodes.
             let slept = now.duration_since(std::mem::replace(&mut looked, now)) > LOOK_EVERY * 5;
             if !store.leadership().borrow().is_leader {
                 led = false;
@@ -55,11 +55,11 @@ impl Cluster {
             detector.suspect(time(now));
             for node in state.nodes.values() {
                 let is_this = node.id == self.node;
-                // One that is down is up once it is heard again, not because a leader is new.
+                // A down node comes up only on a new heartbeat, not because the leader changed.
                 let heard =
                     beats.get(&node.id).is_some_and(|beat| beat.at.elapsed() < self.pace.heartbeat * 3);
                 let status = match node.status {
-                    // What a former leader found of the present one.
+                    // A previous leader marked this one as down.
                     NodeStatus::Down if is_this => NodeStatus::Up,
                     _ if is_this => continue,
                     NodeStatus::Up if detector.is_suspect(node.id) => NodeStatus::Down,
@@ -82,7 +82,7 @@ impl Cluster {
         }
     }
 
-    /// On the leader: makes the membership what it should be, one change at a time.
+    /// On the leader: reconciles the Raft membership, one change at a time.
     pub(crate) async fn keep_voters(&self, store: &raft::Handle) -> anyhow::Result<()> {
         loop {
             tokio::time::sleep(LOOK_EVERY).await;
@@ -142,8 +142,8 @@ impl Cluster {
     }
 }
 
-/// The cluster's time: the median of what the clocks of the servers show now. `None` until most of
-/// those that are up were heard: a new leader's own clock would be the only one.
+/// The cluster time: the median of the servers' clocks. `None` until a majority of the servers that are up
+/// have reported; otherwise a new leader would rely on its own clock alone.
 fn time_of(
     beats: &std::collections::BTreeMap<NodeId, crate::api::Heartbeat>,
     state: &crate::model::ClusterState,
@@ -164,7 +164,7 @@ fn median_clock(mut clocks: Vec<Timestamp>, servers: usize, expected: Timestamp)
     if clocks.len() % 2 == 1 {
         return Some(clocks[middle]);
     }
-    // Of two that differ, the one that went on as time did: the other was set.
+    // Of the two middle clocks, prefer the one closer to the expected time: the other was adjusted.
     let off = |clock: Timestamp| clock.unix_ms.abs_diff(expected.unix_ms);
     let (early, late) = (clocks[middle - 1], clocks[middle]);
     Some(if off(late) < off(early) { late } else { early })

@@ -3,13 +3,12 @@
 use crate::model::resources::Resources;
 use std::path::Path;
 
-/// Kept back from instances: the node, its proxy and the system live on it. An eighth of the
-/// memory, at most 1 GB.
+/// Memory reserved for the node, its proxy and the system: an eighth of the total, at most 1 GB.
 fn reserved_memory(total_bytes: u64) -> u64 {
     (total_bytes / 8).min(1_000_000_000)
 }
 
-/// What instances may take of this machine; disk as free on the file system of `data`.
+/// The resources available to instances. Disk is the free space on the file system of `data`.
 pub fn capacity(data: &Path) -> Resources {
     let cores = std::thread::available_parallelism().map_or(1, |n| n.get() as u64);
     let memory = memory_total_bytes().unwrap_or(0);
@@ -31,11 +30,11 @@ fn memory_total_bytes() -> Option<u64> {
     Some(kib * 1024)
 }
 
-/// Of this process: time computed, in seconds, and resident memory, in bytes. `None` where /proc is
-/// not what it is on Linux (proc_pid_stat(5)).
+/// This process's CPU time in seconds and resident memory in bytes. `None` if /proc does not have the Linux
+/// format (proc_pid_stat(5)).
 pub fn own_usage() -> Option<(f64, u64)> {
     let text = std::fs::read_to_string("/proc/self/stat").ok()?;
-    // After the name, which may hold anything, spaces and brackets too.
+    // Skip the command name, which may contain spaces and parentheses.
     let fields: Vec<&str> = text.rsplit_once(')')?.1.split_whitespace().collect();
     let number = |at: usize| fields.get(at - 3)?.parse::<u64>().ok();
     let ticks = rustix::param::clock_ticks_per_second() as f64;
@@ -53,7 +52,7 @@ pub fn platform() -> String {
     format!("linux/{arch}")
 }
 
-/// The host's name made a label, else `node-1`.
+/// The host name converted to a DNS label, or `node-1` if it is unusable.
 pub fn host_name() -> String {
     let name = nix::unistd::gethostname().ok().and_then(|name| name.into_string().ok()).unwrap_or_default();
     let first = name.split('.').next().unwrap_or_default().to_ascii_lowercase();

@@ -53,39 +53,39 @@ impl Timeouts {
     }
 }
 
-/// What a node of a cluster has beside its own rooms.
+/// The cluster-related state shared by a node's components.
 #[derive(Clone)]
 pub struct Cluster {
     pub settings: Arc<Mutex<Settings>>,
     pub pace: Timeouts,
     pub dialer: Dialer,
     pub heartbeats: Heartbeats,
-    /// What goes with this node's own.
+    /// The counts sent with this node's heartbeats.
     pub counts: Arc<watch::Sender<crate::model::routes::counted::Sums>>,
     pub credentials: Rotating,
     pub keyring: Keyring,
-    /// On a server.
+    /// The certificate authority; `None` on a worker.
     pub authority: Option<Arc<Authority>>,
     lifelines: ConnectionRegistry,
-    /// This node was removed, and has heard so.
+    /// Whether this node has learned that it was removed.
     out: Arc<watch::Sender<bool>>,
     folder: PathBuf,
     pub node: NodeId,
 }
 
-/// Who was removed is cut off by then, whatever it may still be needed for.
+/// A removed node is disconnected within this time, even if Raft still needs it.
 const CUT_OFF_WITHIN: Duration = Duration::from_secs(4);
-/// Of a person's certificate; renewed when it is used.
+/// Lifetime of an operator's certificate, which is renewed on use.
 const OPERATOR_LIFE: Duration = Duration::from_secs(30 * 86_400);
-/// A loop that follows something looks this often, whether or not anything told it to.
+/// Poll interval of the background loops.
 pub(crate) const LOOK_EVERY: Duration = Duration::from_millis(200);
 pub(crate) const RETRY_EVERY: Duration = Duration::from_millis(500);
 
 impl Cluster {
-    /// Reads what enrolment wrote.
+    /// Loads the settings and keys written at enrolment.
     ///
     /// # Errors
-    /// Something of it is missing or damaged.
+    /// The settings or keys are missing or damaged, or the node was removed.
     pub fn open(folder: &Path, node: NodeId) -> anyhow::Result<Self> {
         let settings = Settings::read(folder)?;
         if settings.removed {
@@ -149,10 +149,10 @@ impl Cluster {
         self.credentials.current().identity().cluster
     }
 
-    /// Takes over where the servers are said to be.
+    /// Updates the known server addresses.
     ///
     /// # Errors
-    /// The disk's.
+    /// The settings could not be written.
     pub fn learn_servers(&self, servers: BTreeMap<String, Vec<String>>) -> anyhow::Result<()> {
         for (id, addresses) in &servers {
             if let Ok(id) = id.parse() {
@@ -168,10 +168,10 @@ impl Cluster {
         })
     }
 
-    /// This node is out: it must not start again as what it was.
+    /// Records that this node was removed, so that it cannot start again with this identity.
     ///
     /// # Errors
-    /// The disk's.
+    /// The settings could not be written.
     pub fn mark_removed(&self) -> anyhow::Result<()> {
         self.change(|settings| !std::mem::replace(&mut settings.removed, true))
     }
@@ -180,7 +180,7 @@ impl Cluster {
         self.settings().raft_id.is_some()
     }
 
-    /// Connections to a worker: servers may come in, whoever wants a server is passed on.
+    /// Accepts connections on a worker: servers are admitted, and clients that need a server are forwarded.
     pub fn accept_at_worker(&self, listener: TcpListener, shutdown: CancellationToken) -> ApiListener {
         let may_connect = |caller: &Caller| match caller.identity().map(|who| who.role) {
             Some(Role::Server) => Entry::AsItself,
@@ -201,11 +201,11 @@ impl Cluster {
         ))
     }
 
-    /// How this server's store is to be opened. A server whose store is gone asks the others for
-    /// another incarnation first.
+    /// The configuration for opening this server's store. If the store was lost, first requests a new
+    /// incarnation from the other servers.
     ///
     /// # Errors
-    /// The store is gone, and nobody can be asked.
+    /// The store was lost and no other server is reachable.
     pub async fn store_config(&self, dir: PathBuf) -> anyhow::Result<raft::Config> {
         let settings = self.settings();
         super::recovery::finish_swap(&dir)?;
@@ -231,10 +231,10 @@ impl Cluster {
         })
     }
 
-    /// The store is there: should it be gone at a later start, it was lost.
+    /// Records that the store exists, so that a later start treats a missing store as lost.
     ///
     /// # Errors
-    /// The disk's.
+    /// The settings could not be written.
     pub fn store_is_made(&self) -> anyhow::Result<()> {
         self.change(|settings| {
             let changed = settings.founder || !settings.store_made;
@@ -263,11 +263,11 @@ impl Cluster {
         ))
     }
 
-    /// Listens for members; whoever is not in the state (any more) is refused.
+    /// Binds the mesh listener. Callers that are not in the cluster state are refused on accept.
     ///
     /// # Errors
-    /// The port is in use, or this folder is a copy of that of a node that runs: two with one identity would
-    /// both vote as it.
+    /// The port is in use, or the data directory is a copy of a running node's: both would vote under the
+    /// same identity.
     pub async fn listen(&self) -> anyhow::Result<TcpListener> {
         self.check_no_duplicate(&self.folder).await?;
         let address = self.settings().listen;
@@ -279,7 +279,7 @@ impl Cluster {
         })
     }
 
-    /// Connections of members, for a server.
+    /// Accepts mesh connections on a server.
     pub fn accept(
         &self,
         listener: TcpListener,
@@ -316,10 +316,10 @@ impl Cluster {
         ))
     }
 
-    /// What this node says of itself.
+    /// The facts that this node registers with.
     ///
     /// # Errors
-    /// Its name or zone is none.
+    /// The node name or zone is invalid.
     pub fn facts(&self) -> anyhow::Result<NodeFacts> {
         let settings = self.settings();
         Ok(NodeFacts {
@@ -338,7 +338,7 @@ impl Cluster {
         })
     }
 
-    /// The loops of a server.
+    /// Spawns a server's background tasks.
     pub fn spawn_server(&self, tasks: &mut Tasks, raft: &raft::Handle) {
         let (cluster, store, stop) = (self.clone(), raft.clone(), tasks.shutdown.clone());
         tasks.spawn(
@@ -378,10 +378,10 @@ impl Cluster {
         tasks.spawn("rebalancing", Policy::Essential, until(tasks.shutdown.clone(), rebalancing));
     }
 
-    /// What a server needs to let others in.
+    /// The keys and certificate lifetimes that a server needs to admit nodes and operators.
     ///
     /// # Errors
-    /// This is no server, or its keyring is damaged.
+    /// This node is not a server, or its keyring is damaged.
     pub fn gatekeeper(&self) -> anyhow::Result<Gatekeeper> {
         Ok(Gatekeeper {
             authority: self.authority.clone().context("a server has the authority's key")?,
@@ -391,13 +391,14 @@ impl Cluster {
         })
     }
 
-    /// Until the cluster has heard who this node is now; there may be no leader for a while.
+    /// Registers this node's current facts, retrying until it succeeds: there may be no leader for a while.
     async fn register(&self, store: &raft::Handle) -> anyhow::Result<()> {
         let facts = self.facts()?;
         loop {
             let known = store.view().state.nodes.get(&self.node).cloned();
             let ours = known.as_ref().map(|node| node.raft_id);
-            // Not before its joining is known here: it would look like another's.
+            // Register only once the local state includes this node's join, or it would look like another
+            // node.
             if store.raft_id() == 1 && store.view().state.cluster_id == 0 {
                 let timing = self.settings().timing();
                 let action = Action::InitCluster { cluster_id: self.cluster_id(), timing };
@@ -415,7 +416,8 @@ impl Cluster {
                     Ok(_) => return Ok(()),
                     Err(error) => tracing::debug!(%error, "not registered yet"),
                 }
-                // Where every address has changed, the leader may not find this node before it is told.
+                // If every address has changed, the leader may not reach this node until it learns the new
+                // one.
                 if self.register_at_hints().await {
                     return Ok(());
                 }
@@ -424,7 +426,7 @@ impl Cluster {
         }
     }
 
-    /// Tells servers that were known before, wherever their hints lead; whether one passed it on.
+    /// Registers through the previously known server addresses. Returns whether a server accepted.
     async fn register_at_hints(&self) -> bool {
         let Ok(facts) = self.facts() else { return false };
         for (server, _) in self.settings().hints() {
@@ -438,11 +440,11 @@ impl Cluster {
         false
     }
 
-    /// Knows where everybody is, and cuts off who is gone.
+    /// Tracks the members' addresses and disconnects removed members.
     async fn follow_members(&self, store: &raft::Handle) -> anyhow::Result<()> {
         let mut views = store.subscribe();
-        // A hint in the settings counts until its node says something else than it said before: an
-        // operator may have written it, where every address has changed.
+        // An address hint from the settings stays in effect until its node advertises new addresses: an
+        // operator may have written the hint after every address changed.
         let hinted = self.dialer.known();
         let nodes = store.view().state.nodes;
         let of_hinted = nodes.values().filter(|node| hinted.contains_key(&node.id));
@@ -460,11 +462,11 @@ impl Cluster {
                 }
             }
             if !state.nodes.is_empty() {
-                // One who cut itself off hears that it worked.
+                // Let a caller that removed itself receive the response first.
                 tokio::time::sleep(LOOK_EVERY).await;
-                // As it is by now: who has come meanwhile is no stranger.
+                // Reload the state, so that members who joined in the meantime are recognized.
                 let state = &store.view().state;
-                // Not who is merely unknown: a state that lags knows less than the hints do.
+                // Keep nodes that are merely unknown: a lagging state knows less than the hints do.
                 let is_gone = |id: &NodeId| {
                     let was_there = state.removed_nodes.contains(id) || touched.nodes.contains(id);
                     was_there && !state.nodes.contains_key(id)
@@ -489,8 +491,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Until Raft does without those who were removed, or for as long as they may still be heard: to take a vote
-    /// away takes a majority that has it, and without them there may be none.
+    /// Waits up to `CUT_OFF_WITHIN` for the removed servers to leave the Raft membership. Removing a voter
+    /// needs a majority of the old voters, which may be unreachable without them.
     async fn until_voteless(&self, store: &raft::Handle, gone: &[NodeId]) {
         let until = Instant::now() + CUT_OFF_WITHIN;
         let gone: Vec<String> = gone.iter().map(ToString::to_string).collect();
@@ -500,13 +502,13 @@ impl Cluster {
         }
     }
 
-    /// Completes when a server has told this node that it is no longer of the cluster.
+    /// Completes when a server reports that this node was removed from the cluster.
     pub async fn told_out(&self) {
-        // The sender is this node's own.
+        // Cannot fail: `self` owns the sender.
         let _ = self.out.subscribe().wait_for(|out| *out).await;
     }
 
-    /// What a server's refusal means: whoever shows a certificate, and is a stranger, was removed.
+    /// Handles a server's refusal. A node with a certificate that is treated as unauthenticated was removed.
     pub fn hear_refusal(&self, status: &tonic::Status) {
         if is_to_a_stranger(status) {
             self.set_ousted();
@@ -517,12 +519,12 @@ impl Cluster {
         self.out.send_replace(true);
     }
 
-    /// What this node says of itself again and again.
+    /// Builds this node's heartbeat request.
     pub fn heartbeat(&self, wall_ms: u64) -> v1::HeartbeatRequest {
         v1::HeartbeatRequest { wall_ms, counts: sums_to_wire(&self.counts.borrow()) }
     }
 
-    /// Tells the leader that this node lives.
+    /// Sends heartbeats to the leader.
     async fn beat(&self, store: &raft::Handle) -> anyhow::Result<()> {
         let mut every = tokio::time::interval(self.pace.heartbeat);
         every.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -535,7 +537,7 @@ impl Cluster {
                 self.heartbeats.record(self.node, wall_ms);
                 continue;
             }
-            // Who knows of none may have been removed while it was away: any server says so.
+            // A node that knows no leader may have been removed while offline; any server can report that.
             let others: Vec<NodeId> =
                 self.dialer.known().into_keys().filter(|node| *node != self.node).collect();
             turn += 1;
@@ -566,7 +568,7 @@ pub(crate) async fn until(
     }
 }
 
-/// Whether a caller may connect at all; what it may ask for is the access table's.
+/// Whether a caller may connect at all. The access table decides which requests it may make.
 fn may_connect(raft: &raft::Handle, caller: &Caller) -> Entry {
     let peer = match caller {
         Caller::Local | Caller::Stranger => return Entry::AsItself,
@@ -574,7 +576,7 @@ fn may_connect(raft: &raft::Handle, caller: &Caller) -> Entry {
         Caller::Member(peer) => peer,
     };
     let state = raft.view().state;
-    // An operator may log in again; a node that was removed while it was away stops when it hears so.
+    // An operator may log in again; a node that was removed while offline stops when it learns of that.
     let was_of_it = peer.identity.role.is_login()
         || peer.identity.cluster == state.cluster_id
             && state.removed_nodes.contains(&NodeId(peer.identity.id));
@@ -585,8 +587,8 @@ fn may_connect(raft: &raft::Handle, caller: &Caller) -> Entry {
     }
 }
 
-/// A server that the state does not know, and that was not removed, has joined later than what
-/// this copy of the state knows. It may be the leader, and the only one to tell it.
+/// Admits members, and servers that are neither known nor removed. Such a server joined after this copy of
+/// the state, and may be the leader and thus the only source of updates.
 fn admits(state: &crate::model::ClusterState, who: &crate::pki::Identity) -> bool {
     let is_newer = who.role == Role::Server
         && !state.nodes.contains_key(&NodeId(who.id))
@@ -594,13 +596,13 @@ fn admits(state: &crate::model::ClusterState, who: &crate::pki::Identity) -> boo
     is_newer || is_member(state, who)
 }
 
-/// Whether the state has come as far as the start of that incarnation: it knows at least whom
-/// the node was told of then.
+/// Whether the state has reached the start of that incarnation, and so includes at least the servers that the
+/// node learned of then.
 fn is_incarnation(node: &crate::model::cluster::node::Node, raft_id: u64) -> bool {
     node.raft_id.is_some_and(|id| id.0 == raft_id)
 }
 
-/// A cluster that was just made: its state does not know yet whom backups are sealed to.
+/// Whether this is a new cluster whose state does not yet have the recovery key for sealing backups.
 fn has_no_key(store: &raft::Handle) -> bool {
     let state = store.view().state;
     store.raft_id() == 1 && state.cluster_id != 0 && state.recovery_key.is_none()

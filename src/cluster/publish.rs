@@ -13,11 +13,11 @@ use crate::raft;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// What a node is told of where services are, and of what it is to run.
+/// A node's routing table and assignments.
 pub type Told = (RoutingTable, Assignments);
 
-/// Keeps `to` at what a server's own state tells its node, whenever that changes, until the store
-/// closes. `served`: what the proxy has.
+/// Publishes this node's table and assignments from a server's own state to `to`, on every change, until the
+/// store closes. `served` is the version that the proxy has.
 pub async fn tables(
     mut views: raft::Subscription,
     node: NodeId,
@@ -31,7 +31,7 @@ pub async fn tables(
         let mut table = tables.next(state, &touched, node);
         let held = ViewVersion { own: 0, ..served.borrow().unwrap_or_default() };
         if is_behind && version >= held {
-            // Whether the proxy has just this is not known: its table is of an earlier life.
+            // The proxy's table dates from a previous run of the node and may differ, so always publish.
             is_behind = false;
             table = table.or_else(|| tables.current(node, version));
         }
@@ -48,10 +48,11 @@ pub async fn tables(
     Ok(())
 }
 
-/// Publishes this node's table whenever it changes: by what it was told, or by what its agent sees.
-/// `part` is what concerns it of what it was told, if it was told anything yet; `served` the version
-/// that the proxy has, from an earlier life of this node at first; `patience` how long is waited for
-/// the cluster to hear what became of this node's instances, where there is a quorum.
+/// Publishes this node's table whenever the cluster's view or the agent's observations change it.
+///
+/// `part` extracts the table and assignments from `told`, if any have arrived. `served` is the proxy's
+/// version, initially from a previous run of this node. `patience` is how long to wait for the agent's
+/// instance reports to reach the cluster, which needs a quorum.
 pub async fn routes<T>(
     mut told: watch::Receiver<T>,
     part: impl Fn(&T) -> Option<Told>,
@@ -60,7 +61,7 @@ pub async fn routes<T>(
     mut served: watch::Receiver<Option<ViewVersion>>,
     publish: impl Fn(RoutingTable),
 ) -> anyhow::Result<()> {
-    // A node that was away knows little of the others until it has heard them.
+    // A node that was offline has a stale view of the others until it hears from them.
     let _ = tokio::time::timeout(patience, agent.settled()).await;
     agent.stepped().await;
     let mut seen = agent.seen();
@@ -86,13 +87,13 @@ pub async fn routes<T>(
     }
 }
 
-/// What was last published to one node's proxy.
+/// The last table published to one node's proxy.
 #[derive(Default)]
 pub struct Tables {
-    /// What the proxy had before: it refuses what is not newer.
+    /// The version that the proxy already had; it rejects tables that are not newer.
     held: ViewVersion,
-    /// What was looked at last. Its table is what all nodes have in common, not this one's: so whose
-    /// tables change with a view is the same on all nodes, and their proxies can tell who knows more.
+    /// The last state processed, and the table common to all nodes. Comparing the common table makes every
+    /// node publish for the same views, so proxies can compare versions to tell which is more current.
     last: Option<(ClusterState, CommonTable)>,
 }
 
@@ -101,15 +102,15 @@ impl Tables {
         Tables { held, last: None }
     }
 
-    /// The node's table as of what was looked at last.
+    /// The node's table as of the last state processed.
     fn current(&self, node: NodeId, version: ViewVersion) -> Option<RoutingTable> {
         self.last.as_ref().map(|(_, table)| table.table(node, version))
     }
 
-    /// The node's table as of `state`, if it is news.
+    /// The node's table as of `state`, if it changed.
     pub fn next(&mut self, state: &ClusterState, touched: &Touched, node: NodeId) -> Option<RoutingTable> {
-        // A view that has not reached what the proxy has, says nothing to it; and what it would
-        // have said is not what the proxy has.
+        // Skip views that are not newer than the proxy's table, and do not remember them: their table may
+        // differ from the proxy's.
         let version = project::view_version(state);
         if version <= self.held {
             return None;
@@ -134,8 +135,8 @@ impl Tables {
     }
 }
 
-/// A node's table as it would be, had the cluster heard all that its agent has seen: what was
-/// started again while no server, or no quorum, could be reached is served at its new address.
+/// Overlays the agent's observations on a node's table, so that an instance restarted while no server or
+/// quorum was reachable is served at its new address.
 pub fn with_sightings(mut table: RoutingTable, assigned: &Assignments, seen: &Sightings) -> RoutingTable {
     for Assignment { instance, .. } in &assigned.instances {
         let Some(now) = seen.get(&instance.id) else { continue };
@@ -158,8 +159,8 @@ pub fn with_sightings(mut table: RoutingTable, assigned: &Assignments, seen: &Si
     table
 }
 
-/// The table with a version that the proxy takes; `None`: it has it. `last` was published in this
-/// life of the node, `served` perhaps in an earlier one.
+/// Gives the table a version that the proxy accepts; `None` if there is nothing new to publish. `last` was
+/// published in this run of the node, `served` possibly in an earlier one.
 pub fn numbered(
     table: RoutingTable,
     last: Option<&RoutingTable>,
@@ -176,8 +177,8 @@ pub fn numbered(
     (!is_known && is_of_that_view).then_some(RoutingTable { version, ..table })
 }
 
-/// Keeps `to` at this node's assignments, until the store closes. `waits_for`: the view that
-/// the agent had acted on in an earlier life.
+/// Publishes this node's assignments to `to` until the store closes. `waits_for` is the view that the agent
+/// had acted on in a previous run.
 pub async fn assignments(
     mut views: raft::Subscription,
     node: NodeId,
@@ -193,8 +194,8 @@ pub async fn assignments(
     Ok(())
 }
 
-/// The node's assignments as of `state`, if its agent has to look at them: when what was
-/// touched changed them, and when they are the first that are as new as what it waits for.
+/// The node's assignments as of `state`, if the agent needs them: they changed, the cluster's incarnation
+/// changed, or the state has just reached `waits_for`.
 pub fn newer_assignments(
     old: &Assignments,
     state: &ClusterState,
@@ -242,7 +243,7 @@ mod tests {
         let mut tables = Tables::after(at(10));
         assert_eq!(tables.next(&state(9), &none, NodeId(1)), None);
         assert_eq!(tables.next(&state(10), &none, NodeId(1)), None);
-        // It equals what the view said before; the proxy may have something else.
+        // The table equals the previous view's, but the proxy may have a different one.
         assert_eq!(tables.next(&state(11), &none, NodeId(1)).map(|table| table.version), Some(at(11)));
         assert_eq!(tables.next(&state(12), &none, NodeId(1)), None);
     }
@@ -304,7 +305,7 @@ mod tests {
         assert_eq!(numbered(table(5, "a"), Some(&first), at(5)), None);
         let own = numbered(table(5, "b"), Some(&first), at(5)).expect("it is another");
         assert_eq!(own.version, ViewVersion { own: 1, ..at(5) });
-        // The node's next life finds a proxy that has it.
+        // After a node restart, the proxy still has that version.
         let next = numbered(table(5, "b"), None, own.version).expect("whether it is the same is not known");
         assert_eq!(next.version, ViewVersion { own: 2, ..at(5) });
         assert_eq!(numbered(table(4, "b"), None, own.version), None);

@@ -20,10 +20,10 @@ use std::io::BufReader;
 use std::path::Path;
 use std::sync::Arc;
 
-/// Makes this machine the only node of the cluster that `file` is a backup of.
+/// Restores the backup in `file`, with this machine as the cluster's only node.
 ///
 /// # Errors
-/// The folder is in use, the backup or the key is not right, or the disk's. Nothing is left then.
+/// The directory is in use, the backup or key is invalid, or an I/O error. Nothing is left behind.
 pub fn restore(choice: &Choice, file: &Path, key: &RecoveryKey) -> anyhow::Result<()> {
     if Settings::is_there(&choice.data_dir) {
         bail!(
@@ -93,21 +93,21 @@ fn found_again(
     Ok(())
 }
 
-/// What a stopped server has, for its operator to judge.
+/// A summary of a stopped server's store, for the operator to review.
 #[derive(Clone, Debug)]
 pub struct Holdings {
     pub node: String,
     pub last_index: u64,
     pub last_term: u64,
-    /// Up to here this server knows that a majority had everything.
+    /// The highest index that this server knows to be committed.
     pub committed_index: u64,
-    /// Cluster time of the last change that it has.
+    /// Cluster time of the last stored change.
     pub as_of: Timestamp,
     pub apps: usize,
     pub instances: usize,
     pub voters: Vec<Voter>,
-    /// Those whose data is on a node that a recovery forgets, or that was forgotten before: the
-    /// volume as `volume ls` names it, and the node.
+    /// Volumes on a node that recovery removes or that was already removed, as pairs of the volume's name in
+    /// `volume ls` and the node.
     pub volumes_out: Vec<(String, String)>,
 }
 
@@ -118,21 +118,21 @@ pub struct Voter {
     pub is_here: bool,
 }
 
-/// Reads what the server in `data_dir` has. It must be stopped; nothing is changed.
+/// Summarizes the store of the stopped server in `data_dir`. Changes nothing.
 ///
 /// # Errors
-/// It runs, is no server, or its store is damaged.
+/// The node is running, is not a server, or has a damaged store.
 pub fn holdings(data_dir: &Path) -> anyhow::Result<Holdings> {
     let stopped = Stopped::open(data_dir)?;
     let found = raft::examine(&stopped.store())?;
     Ok(stopped.holdings(&found))
 }
 
-/// Goes on from what the server in `data_dir` has, as the only one: the others are out, workers stay.
-/// What it had is kept beside it.
+/// Recovers the cluster from the server in `data_dir`, which becomes its only server. The other servers are
+/// removed and the workers stay. The old store is kept next to the new one.
 ///
 /// # Errors
-/// As of [`holdings`], and the disk's.
+/// The same as [`holdings`], and I/O errors.
 pub fn recover(data_dir: &Path) -> anyhow::Result<Holdings> {
     let mut stopped = Stopped::open(data_dir)?;
     let found = raft::examine(&stopped.store())?;
@@ -159,7 +159,8 @@ pub fn recover(data_dir: &Path) -> anyhow::Result<Holdings> {
         at: clock::now(),
     };
     let raft_id = raft::seed(&fresh, seed)?;
-    // First, so that what is broken off here can be done again: a store of another id does not start.
+    // Write the id first, so that an interrupted recovery can be repeated: a store with another id does not
+    // start.
     stopped.settings.raft_id = Some(raft_id);
     stopped.settings.write(&stopped.folder.path)?;
     let aside = stopped.folder.path.join(format!("raft.before-{}", clock::now().unix_ms / 1000));
@@ -177,13 +178,13 @@ pub fn recover(data_dir: &Path) -> anyhow::Result<Holdings> {
     Ok(told)
 }
 
-/// A store that is ready to take the place of the one there is.
+/// The directory of a new store that is ready to replace the current one.
 const FRESH: &str = "raft.new";
 
-/// Puts the new store in its place, where a recovery was broken off between its two renames.
+/// Moves the new store into place if a recovery was interrupted between its two renames.
 ///
 /// # Errors
-/// The disk's.
+/// The rename failed.
 pub fn finish_swap(store: &Path) -> anyhow::Result<()> {
     let fresh = store.with_file_name(FRESH);
     if !store.exists() && fresh.join("mark").exists() {
@@ -192,7 +193,7 @@ pub fn finish_swap(store: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A server's folder, locked.
+/// A stopped server's locked data directory.
 struct Stopped {
     folder: DataDir,
     settings: Settings,
@@ -225,7 +226,7 @@ impl Stopped {
         self.folder.path.join("raft")
     }
 
-    /// As `Reincarnate` has it: the other servers go, workers stay.
+    /// Mirrors `Reincarnate`: the other servers are removed and the workers stay.
     fn volumes_out(&self, state: &ClusterState) -> Vec<(String, String)> {
         let out = |record: &Arc<VolumeRecord>| {
             let node = state.nodes.get(&record.node);
@@ -240,7 +241,7 @@ impl Stopped {
         let state = &found.view.state;
         let voter = |(id, member): (&u64, &raft::Member)| {
             let node = state.nodes.values().find(|node| node.raft_id.is_some_and(|of| of.0 == *id));
-            // A member's is of when it joined; it may have moved since.
+            // The Raft member's address dates from its join; the node may have moved since.
             let address = node.and_then(|node| node.addresses.first()).unwrap_or(&member.address);
             Voter {
                 name: node.map_or_else(|| member.address.clone(), |node| node.name.to_string()),

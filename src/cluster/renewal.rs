@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 impl Cluster {
-    /// A server vouches for itself: that needs no quorum.
+    /// A server issues its own certificate, which needs no quorum.
     pub(crate) async fn renew_own(&self) -> anyhow::Result<()> {
         let authority = self.authority.clone().context("this node is not a server")?;
         loop {
@@ -28,7 +28,7 @@ impl Cluster {
     /// A certificate for this node's proxy.
     ///
     /// # Errors
-    /// No server could be asked.
+    /// No server was reachable.
     pub async fn proxy_credentials(&self) -> anyhow::Result<Credentials> {
         let identity = crate::pki::Identity { role: Role::Proxy, ..self.credentials.current().identity() };
         let life = self.settings().certificate_life();
@@ -42,7 +42,7 @@ impl Cluster {
         Ok(request.into_credentials(reply.certificate.to_vec().into(), root)?)
     }
 
-    /// Keeps the proxy in possession of a certificate: hops need one.
+    /// Keeps the proxy's certificate renewed; connections between proxies need it.
     pub fn spawn_proxy_identity(&self, tasks: &mut Tasks, supervisor: Arc<Supervisor>) {
         let (cluster, stop) = (self.clone(), tasks.shutdown.clone());
         let work = async move {
@@ -78,7 +78,7 @@ impl Cluster {
     }
 }
 
-/// Until two thirds of its life are over.
+/// Waits until two thirds of the certificate's lifetime have passed.
 pub async fn wait_for_renewal(current: &Credentials) {
     let made = clock::now();
     let at = current.renew_at(made.min(current.not_after()));
@@ -87,7 +87,7 @@ pub async fn wait_for_renewal(current: &Credentials) {
         if left.is_zero() {
             return;
         }
-        // In steps: a clock that is set, or a machine that slept, is noticed.
+        // Sleep in steps, to notice a clock change or a suspended machine.
         tokio::time::sleep(left.min(Duration::from_secs(10))).await;
     }
 }

@@ -28,34 +28,34 @@ pub struct Settings {
     pub pool: String,
     #[serde(default, skip_serializing_if = "is_false")]
     pub witness: bool,
-    /// Where members and operators reach this node.
+    /// Listen address for members and operators.
     pub listen: SocketAddr,
-    /// What it tells them: a hint, which may change.
+    /// The address advertised to them: a hint, which may change.
     pub advertise: SocketAddr,
-    /// Where the proxy serves people.
+    /// The proxy's HTTP listen address.
     pub http: SocketAddr,
     #[serde(default, skip_serializing_if = "HttpsListen::is_default")]
     pub https: HttpsListen,
-    /// Where other nodes' proxies reach its proxy; told as the advertised address with this port.
+    /// Listen address for other nodes' proxies. It is advertised as the `advertise` IP with this port.
     pub hop: SocketAddr,
     /// The containers' IPv4 network in CIDR notation; absent: a free private one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub container_subnet: Option<String>,
-    /// `lan` or `wan`, as the cluster.
+    /// `lan` or `wan`, matching the cluster.
     pub timing: String,
-    /// Of a server: the incarnation of its store.
+    /// On a server: the incarnation of its store.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub raft_id: Option<u64>,
-    /// It made the cluster: a store that is not there yet is to be the first.
+    /// This node created the cluster, so a new store bootstraps it.
     #[serde(default, skip_serializing_if = "is_false")]
     pub founder: bool,
-    /// Its store was there: if it is not, it was lost.
+    /// The store was created, so a missing store was lost.
     #[serde(default, skip_serializing_if = "is_false")]
     pub store_made: bool,
-    /// The cluster has removed it.
+    /// The cluster has removed this node.
     #[serde(default, skip_serializing_if = "is_false")]
     pub removed: bool,
-    /// Seconds: of the certificates that this server issues to nodes.
+    /// Lifetime in seconds of the node certificates that this server issues.
     pub certificate_life_s: u64,
     #[serde(default)]
     pub labels: BTreeMap<String, String>,
@@ -87,7 +87,7 @@ pub enum Error {
 
 impl Settings {
     /// # Errors
-    /// It is not there, or somebody changed it into nonsense.
+    /// The file is missing or invalid.
     pub fn read(folder: &Path) -> Result<Self, Error> {
         let path = folder.join(FILE);
         let text = fs::read_to_string(&path).map_err(|source| Error::Io {
@@ -105,7 +105,7 @@ impl Settings {
         folder.join(FILE).exists()
     }
 
-    /// What a new node is refused for. One that is there already starts with the labels that it has.
+    /// Validates a new node's settings. An existing node starts with its labels unchecked.
     pub(crate) fn check_new(&self) -> anyhow::Result<()> {
         self.check().map_err(anyhow::Error::msg)?;
         for key in self.labels.keys() {
@@ -127,10 +127,10 @@ impl Settings {
         Ok(())
     }
 
-    /// Whole or not at all.
+    /// Writes the file atomically.
     ///
     /// # Errors
-    /// The disk's.
+    /// I/O errors.
     pub fn write(&self, folder: &Path) -> Result<(), Error> {
         let (path, temporary) = (folder.join(FILE), folder.join("node.toml.new"));
         let text = toml::to_string(self)
@@ -158,7 +158,7 @@ impl Settings {
         Duration::from_secs(self.certificate_life_s.max(10))
     }
 
-    /// Where other proxies reach this node's.
+    /// The address at which other proxies reach this node's proxy.
     pub fn hop_advertised(&self) -> SocketAddr {
         SocketAddr::new(self.advertise.ip(), self.hop.port())
     }
@@ -176,7 +176,7 @@ impl Settings {
         self.servers.iter().filter_map(|(id, addresses)| Some((id.parse().ok()?, addresses.clone())))
     }
 
-    /// Takes over where the servers are; whether anything is different.
+    /// Updates the known server addresses. Returns whether they changed.
     pub fn learn<'a>(&mut self, ours: NodeId, servers: impl Iterator<Item = &'a Node>) -> bool {
         let known: BTreeMap<String, Vec<String>> = servers
             .filter(|node| node.id != ours && !node.addresses.is_empty())

@@ -49,7 +49,7 @@ impl StateSource {
         }
     }
 
-    /// What is known of an instance of this node.
+    /// The assignment of an instance on this node.
     pub fn assignment(&self, node: NodeId, instance: InstanceId) -> Option<Assignment> {
         match self {
             StateSource::Server(raft) => {
@@ -66,7 +66,7 @@ impl StateSource {
         }
     }
 
-    /// What this node is to run, as it changes; and once it is as new as what the agent waits for.
+    /// Watches this node's assignments. Also updates when the view reaches `waits_for`.
     pub fn assignments(
         &self,
         node: NodeId,
@@ -100,9 +100,9 @@ impl StateSource {
         }
     }
 
-    /// Keeps the proxy's table. It is published only when the agent has looked at what became of the
-    /// instances: until then, an adopted proxy's own table is the truer one. What the agent sees is
-    /// added to what the cluster knows, so that no quorum is needed for that.
+    /// Keeps the proxy's table up to date. Publishing starts only after the agent has checked its instances;
+    /// until then an adopted proxy's own table is more accurate. The agent's observations are overlaid on the
+    /// cluster's view, so they take effect without a quorum.
     pub fn spawn_routes(
         &self,
         tasks: &mut Tasks,
@@ -148,10 +148,10 @@ impl StateSource {
         }
     }
 
-    /// What this node may run of exclusive processes, as a quorum confirms it now.
+    /// The instances of exclusive processes that this node may run, as confirmed now by a quorum.
     ///
     /// # Errors
-    /// No quorum could be asked.
+    /// No quorum was reachable.
     pub async fn confirm(&self, node: NodeId) -> Result<BTreeSet<InstanceId>, String> {
         match self {
             StateSource::Server(raft) => {
@@ -162,7 +162,7 @@ impl StateSource {
         }
     }
 
-    /// Whether the cluster knows nothing of that instance any more.
+    /// Whether the cluster no longer has a record of the instance.
     pub fn is_gone(&self, instance: InstanceId) -> bool {
         match self {
             StateSource::Server(raft) => raft.view().state.instance(instance).is_none(),
@@ -195,7 +195,7 @@ impl StateSource {
         }
     }
 
-    /// Whether something that is assigned here is on its way up.
+    /// Whether an instance assigned to this node is still starting.
     pub fn is_settling(&self, node: NodeId) -> bool {
         use crate::model::instance::{Desired, Phase};
         let waits = |instance: &crate::model::instance::Instance| {
@@ -211,7 +211,7 @@ impl StateSource {
         }
     }
 
-    /// Completes when the cluster has removed this node, which it was of.
+    /// Completes when this node, having been a member, is removed from the cluster.
     pub async fn removed(&self, node: NodeId) {
         match self {
             StateSource::Server(raft) => {
@@ -234,7 +234,7 @@ impl StateSource {
         std::future::pending().await
     }
 
-    /// Until Raft does without this server's vote, at most for so long.
+    /// Waits up to `within` for this server to stop being a voter.
     pub async fn voteless(&self, within: Duration) {
         let StateSource::Server(raft) = self else { return };
         let left = async {
@@ -259,10 +259,10 @@ impl StateSource {
     }
 }
 
-/// What the firewall has to know of a table.
+/// The parts of a routing table that the firewall needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Served {
-    /// Apps' addresses and ports at which something is served.
+    /// The app addresses and ports that are served.
     pub places: BTreeSet<SocketAddrV4>,
     /// The other nodes.
     pub members: BTreeSet<Ipv4Addr>,
@@ -277,7 +277,7 @@ fn served_by(table: &RoutingTable) -> Served {
     }
 }
 
-/// Where this node's agent reports to.
+/// The destination of the agent's status reports.
 pub struct Reports {
     pub ground: StateSource,
     pub node: NodeId,

@@ -1,5 +1,5 @@
-//! Copies volumes and images out of and into this node's data folder, for `nodectl volume` and for
-//! backups that include them.
+//! Copies volumes and images out of and into this node's data directory, for `nodectl volume` and for backups
+//! that include them.
 
 use crate::api::HostError;
 use crate::backup::pipe::{self, Chunks};
@@ -62,7 +62,7 @@ pub(crate) fn export_image(store: &images::Store, fetched: &images::Fetched) -> 
     digests.map(|digest| (digest.clone(), content(digest.clone()))).collect()
 }
 
-/// Reads the sections that follow a backup's state into the data folder of `node`.
+/// Reads the sections that follow a backup's state into the data directory of `node`.
 pub(crate) fn restore_sections(
     mut from: sections::Reader<impl Read>,
     state: &ClusterState,

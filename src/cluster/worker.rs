@@ -31,7 +31,7 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 
-/// Everything that a worker holds of the state.
+/// A worker's projection of the cluster state.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct WorkerState {
     pub assignments: Assignments,
@@ -47,7 +47,7 @@ pub struct Link {
     held: watch::Sender<WorkerState>,
     file: PathBuf,
     key: NodeKey,
-    /// The servers have said that this node is not of the cluster any more.
+    /// Whether the servers have reported that this node was removed.
     removed: watch::Sender<bool>,
     pub(crate) session: SessionFiles,
     /// Cancelled when another live machine turns out to hold this node's identity.
@@ -61,17 +61,17 @@ pub struct Link {
 type Client = AgentsClient<InterceptedService<Channel, WithSession>>;
 
 const RETRY_EVERY: Duration = Duration::from_millis(250);
-/// A server that is well confirms within some round trips.
+/// A healthy server confirms within a few round trips.
 const ASK_NEXT_AFTER: Duration = Duration::from_secs(1);
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);
 /// A server that says nothing for so long may be cut off without knowing.
 const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
 impl Link {
-    /// With what was held when this node ran last.
+    /// Opens the link with the state cached by the previous run.
     ///
     /// # Errors
-    /// The keyring's.
+    /// The keyring could not be read, or the session file could not be written.
     pub fn open(cluster: Cluster, data: &Path, run_dir: &Path) -> anyhow::Result<Arc<Link>> {
         let key = NodeKey::from_bytes(&cluster.keyring.sealing_key()?);
         let file = data.join("projection");
@@ -97,7 +97,7 @@ impl Link {
         }))
     }
 
-    /// The secrets of what this node runs, in the clear.
+    /// Decrypts the secrets of this node's instances.
     ///
     /// # Errors
     /// They were sealed to another key.
@@ -125,7 +125,7 @@ impl Link {
         self.removed.subscribe()
     }
 
-    /// The servers, as they were last told.
+    /// The last known servers.
     fn servers(&self) -> Vec<NodeId> {
         self.cluster.settings().hints().map(|(server, _)| server).collect()
     }
@@ -135,7 +135,7 @@ impl Link {
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
 
-    /// Asks one server after the other until one answers.
+    /// Tries each server in turn until one responds.
     async fn ask<T, F>(&self, mut call: impl FnMut(Client) -> F) -> Result<T, Status>
     where
         F: Future<Output = Result<Response<T>, Status>>,
@@ -145,7 +145,7 @@ impl Link {
             let client = self.client(server);
             match tokio::time::timeout(ANSWER_WITHIN, call(client)).await {
                 Ok(Ok(answer)) => return Ok(answer.into_inner()),
-                // Not the server's fault: another would say the same.
+                // Not specific to this server: any other would return the same error.
                 Ok(Err(status)) if !matches!(status.code(), Code::Unavailable | Code::Unknown) => {
                     return Err(status);
                 }
@@ -157,7 +157,7 @@ impl Link {
     }
 
     /// # Errors
-    /// No server took it.
+    /// No server accepted the reports.
     pub async fn report(&self, node: NodeId, reports: &[Report]) -> Result<(), String> {
         let message =
             v1::Observe { node_id: node.to_string(), reports: reports.iter().map(Into::into).collect() };
@@ -168,8 +168,8 @@ impl Link {
         sent.await.map(drop).map_err(|status| status.message().to_owned())
     }
 
-    /// What this node may run of exclusive processes. Each moment counts: a server that does not
-    /// answer at once is not waited for before the next is asked.
+    /// The instances of exclusive processes that this node may run. Latency matters, so the request is
+    /// hedged: the next server is tried without waiting for a slow one.
     ///
     /// # Errors
     /// No server answered.
@@ -179,8 +179,8 @@ impl Link {
             let mut client = self.client(server);
             async move { client.confirm(v1::ConfirmRequest {}).await }
         };
-        // From a random one on: the first in the list would have the questions of all workers, and were
-        // it lost, each question would wait for the second to be asked.
+        // Start at a random server. Otherwise the first would get every worker's requests, and if it failed,
+        // every request would be delayed until the second was tried.
         let mut servers = self.servers();
         let begin = clock::random_u128() % servers.len().max(1) as u128;
         servers.rotate_left(begin as usize);
@@ -217,7 +217,7 @@ impl Link {
         reply.await?.keep_images.iter().map(|digest| Ok(Digest::new(digest)?)).collect()
     }
 
-    /// The loops of a worker.
+    /// Spawns a worker's background tasks.
     pub fn spawn(self: &Arc<Self>, tasks: &mut Tasks) {
         let stop = tasks.shutdown.clone();
         let link = self.clone();
@@ -283,7 +283,8 @@ impl Link {
         }
     }
 
-    /// Takes a part over. One of an older view than what is held means that this server is behind.
+    /// Applies a projection update. Fails if it is older than the current view, which means that the server
+    /// is behind.
     fn take(&self, part: v1::Projection) -> anyhow::Result<()> {
         use v1::projection::Routes;
         let version: ViewVersion = part.version.unwrap_or_default().into();
@@ -321,7 +322,7 @@ impl Link {
         let changed = *self.held.borrow() != held;
         if changed {
             if let Err(error) = write(&self.file, &held) {
-                // It is only for a start without a server.
+                // The cache is needed only to start without a server.
                 tracing::warn!("could not cache the cluster state: {error:#}");
             }
             self.held.send_replace(held);
@@ -390,7 +391,7 @@ impl Link {
         loop {
             interval.tick().await;
             let mut has_reached_leader = false;
-            // Two tries: the second at whom the first named.
+            // Two attempts: the second goes to the leader that the first server named.
             for _ in 0..2 {
                 let servers = self.servers();
                 let Some(to) = leader.or_else(|| servers.get(next % servers.len().max(1)).copied()) else {
@@ -437,7 +438,7 @@ impl Link {
                     let renewed = request.into_credentials(reply.certificate.to_vec().into(), root)?;
                     self.cluster.keyring.put_credentials(&renewed)?;
                     self.cluster.credentials.replace(renewed);
-                    // A server judges a certificate once per connection, and the old one may have expired.
+                    // A server checks a certificate once per connection, and the old one may have expired.
                     self.cluster.dialer.reconnect();
                     tracing::info!("renewed this node's certificate");
                 }
@@ -450,7 +451,7 @@ impl Link {
     }
 }
 
-/// What is held, as a checked file: its hash first.
+/// Writes the state to the cache file, prefixed with its hash.
 fn write(file: &Path, held: &WorkerState) -> anyhow::Result<()> {
     use std::io::Write;
     let message = v1::Projection {
@@ -466,7 +467,7 @@ fn write(file: &Path, held: &WorkerState) -> anyhow::Result<()> {
     let mut out = std::fs::File::create(&temporary)?;
     out.write_all(blake3::hash(&body).as_bytes())?;
     out.write_all(&body)?;
-    // Not synced: should a power cut take it, a server has it.
+    // Not synced: if a power cut loses the file, a server can resend the state.
     std::fs::rename(&temporary, file)?;
     Ok(())
 }

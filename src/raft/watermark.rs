@@ -1,12 +1,11 @@
 //! The watermark: a small file that records how far the log is known to be durable.
 //!
-//! A log that lost its end looks like a shorter log, and sled cuts off an end that it can't
-//! read without a word. So after each sync, and before anybody hears of it, the newest log id
-//! and the vote are written here. A log that holds less than its mark has lost acknowledged
-//! writes. The mark itself is not synced each time (that would double the cost of a write): a
-//! power cut may leave an older one, which claims less and accuses nobody falsely.
+//! A truncated log is indistinguishable from a shorter one, and sled silently drops a tail that it cannot
+//! read. So the newest log id and the vote are written here after each sync, before it is acknowledged. A log
+//! that is behind its watermark has lost acknowledged writes. The watermark is not synced each time, which
+//! would double the cost of a write. A power cut may leave an older one, which cannot cause a false alarm.
 //!
-//! Two slots are written in turn, so that one is whole at any moment.
+//! Two slots are written alternately, so one is always intact.
 
 use super::envelope::{HEADER_BYTES, Kind, open, payload_length, seal};
 use super::types::{LogId, Vote, log_id_to_wire, optional_log_id, vote_from_wire, vote_to_wire};
@@ -35,7 +34,7 @@ pub(super) struct Watermark {
 }
 
 impl Watermark {
-    /// A fresh mark, durable.
+    /// Durably creates an empty watermark.
     pub fn create(path: &Path, store_id: &str) -> io::Result<Watermark> {
         let file = File::options().read(true).write(true).create(true).truncate(true).open(path)?;
         file.set_len(2 * SLOT_BYTES)?;
@@ -47,10 +46,10 @@ impl Watermark {
         Ok(mark)
     }
 
-    /// The newest sound slot.
+    /// Opens the watermark from its newest intact slot.
     ///
     /// # Errors
-    /// `InvalidData` if neither slot is sound, or the mark is another store's.
+    /// `InvalidData` if neither slot is intact, or the watermark belongs to another store.
     pub fn open(path: &Path, store_id: &str) -> io::Result<Watermark> {
         let file = File::options().read(true).write(true).open(path)?;
         let newest = [0, 1].into_iter().filter_map(|slot| read_slot(&file, slot)).max_by_key(|m| m.sequence);
@@ -64,7 +63,7 @@ impl Watermark {
         Ok(Watermark { file, sequence: found.sequence, store_id: found.store_id, known })
     }
 
-    /// Not durable until [`Watermark::sync`] or until the kernel gets round to it.
+    /// Not durable until [`Watermark::sync`] or the kernel's writeback.
     pub fn write(&mut self, known: Known) -> io::Result<()> {
         self.sequence += 1;
         let message = v1::Mark {

@@ -16,28 +16,28 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 use tokio::sync::oneshot;
 
-/// One sync for at most about this much: more would make the first of them wait too long.
+/// Approximate size limit of one group. A larger one would delay its first job too long.
 const GROUP_BYTES: usize = 8 << 20;
-/// How long what nobody waits for may stay unwritten.
+/// How long an operation with no waiter may stay unwritten.
 const LAZY: Duration = Duration::from_millis(500);
 
-/// What a job does to what the log is known to hold.
+/// How a job changes the watermark.
 pub(super) enum Moves {
     Nothing,
     Last(LogId),
     Vote(Vote),
-    /// The log is about to be cut back to here: the mark has to go first.
+    /// The log is about to be truncated to this entry; the watermark must be lowered first.
     Back(Option<LogId>),
 }
 
-/// Who waits for a job.
+/// How a job's completion is reported.
 pub(super) enum Done {
     /// Raft, for an append.
     Flushed(IOFlushed<TypeConfig>),
     Reply(oneshot::Sender<io::Result<()>>),
-    /// Nobody: it is written and synced with what comes next, or half a second later.
+    /// No waiter: the job is written and synced with the next group, or half a second later.
     Lazy,
-    /// The last job: the thread syncs everything, lets go of the disk and ends.
+    /// The last job: the thread syncs everything, releases the disk and exits.
     Close(oneshot::Sender<io::Result<()>>),
 }
 
@@ -47,8 +47,8 @@ pub(super) struct Job {
     pub done: Done,
 }
 
-/// Sends jobs to the thread. Unbounded: what waits is bounded by the number of callers, each
-/// of which waits for its own.
+/// Sends jobs to the thread. The channel is unbounded, but each caller waits for its own job, so the number
+/// of callers bounds the backlog.
 #[derive(Clone)]
 pub(super) struct Queue {
     jobs: Sender<Job>,
@@ -57,7 +57,7 @@ pub(super) struct Queue {
     committed: Arc<Mutex<Option<Committed>>>,
 }
 
-/// Up to where the log is committed, and the record that says so.
+/// The commit index and its sealed record.
 struct Committed {
     index: u64,
     record: Bytes,
@@ -68,13 +68,13 @@ impl Queue {
         self.jobs.send(job).map_err(|_| io::Error::other("the store is closed"))
     }
 
-    /// The record of what is committed, to be written with the next group or, where a group was
-    /// just written, within half a second. Wakes nobody: after each group there is a new one.
+    /// Stores the commit record, to be written with the next group or within half a second of the last one.
+    /// Does not wake the thread, because every group is followed by a new commit record.
     pub fn committed(&self, index: u64, record: Bytes) {
         *self.committed.lock().expect("no panic while it is locked") = Some(Committed { index, record });
     }
 
-    /// Everything sent so far is durable, and the disk is let go, when this returns.
+    /// Makes everything sent so far durable, and releases the disk.
     pub async fn close(&self) -> io::Result<()> {
         let (reply, done) = oneshot::channel();
         self.send(Job { ops: Vec::new(), moves: Moves::Nothing, done: Done::Close(reply) })?;
@@ -89,7 +89,7 @@ impl Queue {
     }
 }
 
-/// Starts the thread. It ends when every [`Queue`] is gone, with all synced.
+/// Starts the thread. It syncs everything and exits once every [`Queue`] is dropped.
 pub(super) fn spawn(
     disk: Arc<dyn Disk>,
     mark: Watermark,
@@ -111,9 +111,9 @@ struct Writer {
     written: Arc<AtomicU64>,
     /// Newest wins; taken with the next write.
     committed: Arc<Mutex<Option<Committed>>>,
-    /// What nobody waits for, in order, until something is written.
+    /// Operations with no waiter, in order, deferred until the next write.
     put_off: Vec<Op>,
-    /// After one failed write nothing is known of the disk's state: everything later fails too.
+    /// After a failed write the disk's state is unknown, so every later job fails too.
     failed: Option<String>,
     unsettled: bool,
 }
@@ -144,7 +144,7 @@ impl Writer {
         }
     }
 
-    /// Writes and syncs what nobody waited for, and syncs the mark.
+    /// Writes and syncs the deferred operations, and syncs the watermark.
     fn settle(&mut self) {
         self.unsettled = false;
         if self.failed.is_some() {
@@ -164,8 +164,9 @@ impl Writer {
         }
     }
 
-    /// A member among several may hear that an entry is committed before it has written it: a
-    /// record that points past the end of what is on the disk would look like a lost end.
+    /// Takes the commit record once the log reaches it. In a multi-server cluster an entry may be committed
+    /// before it is written here, and a record that points past the end of the log would look like
+    /// truncation.
     fn take_committed(&self, last: Option<LogId>) -> Option<Op> {
         let mut slot = self.committed.lock().expect("no panic while it is locked");
         let Committed { record, .. } =
@@ -187,7 +188,7 @@ impl Writer {
             let result = result.clone().map_err(io::Error::other);
             match job.done {
                 Done::Flushed(callback) => callback.io_completed(result),
-                // Whoever asked may have gone.
+                // The caller may have cancelled.
                 Done::Reply(reply) => drop(reply.send(result)),
                 Done::Lazy | Done::Close(_) => {}
             }
@@ -229,8 +230,8 @@ impl Writer {
     }
 }
 
-/// `first` and what waits behind it. A job that cuts the log back, or is the last, stands
-/// alone: met on the way, it is handed back for the next round.
+/// Groups `first` with the jobs queued behind it. A truncation or close must run alone, so it ends the group
+/// and is returned for the next round.
 fn gather(first: Job, inbox: &Receiver<Job>) -> (Vec<Job>, Option<Job>) {
     let alone = |job: &Job| matches!(job.moves, Moves::Back(_)) || matches!(job.done, Done::Close(_));
     let mut bytes = size_bytes(&first);

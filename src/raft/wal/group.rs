@@ -11,8 +11,8 @@
 //!             3 | name u8   | length u32 | record        a named record
 //! ```
 //!
-//! The key is the segment's own and random: bytes of an earlier life of the file, or of a record
-//! that looks like a group, never pass for one.
+//! Each segment has its own random key, so stale bytes in a recycled file, or a record that resembles a
+//! group, never pass as a group.
 
 use crate::raft::disk::{Name, Op};
 use crate::raft::envelope::Fault;
@@ -20,14 +20,14 @@ use std::ops::Range;
 
 pub(super) const MAGIC: [u8; 4] = *b"ngrp";
 pub(super) const HEADER_BYTES: usize = 32;
-/// Of an entry, before its record.
+/// Bytes that precede an entry's record.
 const ENTRY_BYTES: usize = 13;
-/// Of a named record, before it.
+/// Bytes that precede a named record.
 const NAMED_BYTES: usize = 6;
 
 pub(super) type Key = [u8; 32];
 
-/// One operation of a group that was read; records are named by where they lie in the segment.
+/// A decoded operation of a group. Records are identified by their position in the segment.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Piece {
     Entry { index: u64, offset: u32, length: u32 },
@@ -62,7 +62,7 @@ pub(super) fn encode<'a>(buffer: &mut Vec<u8>, ops: impl IntoIterator<Item = &'a
     }
 }
 
-/// Makes the encoded `group` the one numbered `sequence` at `offset`.
+/// Fills in the header of the encoded `group`, binding it to `sequence` and `offset`.
 pub(super) fn seal(group: &mut [u8], key: &Key, offset: u64, sequence: u64) {
     let length = length_of(&group[HEADER_BYTES..]);
     group[..4].copy_from_slice(&MAGIC);
@@ -72,14 +72,14 @@ pub(super) fn seal(group: &mut [u8], key: &Key, offset: u64, sequence: u64) {
     group[16..HEADER_BYTES].copy_from_slice(&sum);
 }
 
-/// The sequence and the length, header included, of the sound group that starts `bytes`.
+/// The sequence and length (including the header) of the group at the start of `bytes`, if it is intact.
 pub(super) fn sound(bytes: &[u8], key: &Key, offset: u64) -> Option<(u64, usize)> {
     let (sequence, length) = claimed(bytes)?;
     let group = bytes.get(..length)?;
     (group[16..HEADER_BYTES] == checksum(key, offset, group)).then_some((sequence, length))
 }
 
-/// What a header says of itself.
+/// The sequence and length that a header declares, without verifying the checksum.
 pub(super) fn claimed(bytes: &[u8]) -> Option<(u64, usize)> {
     let header = bytes.get(..HEADER_BYTES)?;
     if header[..4] != MAGIC {
@@ -90,10 +90,10 @@ pub(super) fn claimed(bytes: &[u8]) -> Option<(u64, usize)> {
     Some((sequence, HEADER_BYTES.checked_add(length)?))
 }
 
-/// The operations of a sound group that starts at `offset` of its segment.
+/// Decodes the operations of an intact group that starts at `offset` in its segment.
 ///
 /// # Errors
-/// An operation of a later version. The checksum held: nothing else is possible.
+/// An operation is from a newer version. The checksum matched, so no other cause is possible.
 pub(super) fn pieces(group: &[u8], offset: u32) -> Result<Vec<Piece>, Fault> {
     let mut found = Vec::new();
     let mut at = HEADER_BYTES;
@@ -145,7 +145,7 @@ fn length_of(record: &[u8]) -> u32 {
     u32::try_from(record.len()).expect("records and groups are far below 4 GiB")
 }
 
-/// Never used again for another name.
+/// The on-disk code of a name. Codes are never reused.
 fn code(name: Name) -> u8 {
     match name {
         Name::Identity => 1,

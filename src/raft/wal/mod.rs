@@ -1,19 +1,17 @@
 //! The write-ahead log: entries, the vote and log metadata in append-only segments.
 //!
-//! What is written at once is a group (`group.rs`), synced before the next one is written. So
-//! of what a crash leaves, at most the last group is not whole; a group that can't be read with
-//! a sound one after it, in its segment or in the next, was damaged later. A segment
-//! (`segment.rs`) begins with all named records as they stand, so that older segments can go as
-//! soon as no entry in them is needed.
+//! Each write is one group (`group.rs`), synced before the next is written. A crash can therefore tear only
+//! the last group: an unreadable group followed by an intact one, in the same segment or the next, is
+//! corruption. A segment (`segment.rs`) begins with the current value of every named record, so older
+//! segments can be deleted as soon as their entries are no longer needed.
 //!
 //! ```text
 //! log/  0000000000000007.wal   0000000000000008.wal   spare
 //!       block | group group …  block | names+group …  an old one, to be written again
 //! ```
 //!
-//! Why not sled: it did not open again after a full disk, and each of its writes cost four of
-//! these (docs/design/0001). Not here: what the records say, and whether they fit together
-//! (`recover.rs`).
+//! sled is not used because it failed to reopen after a full disk, and its writes cost four times as much
+//! (docs/design/0001). Records are opaque here; `recover.rs` checks their contents and consistency.
 
 mod group;
 mod replay;
@@ -32,8 +30,8 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-/// Blocks are first written with zeros, this much at a time, well before a group needs them: a
-/// sync after that has only data to write and nothing about the file.
+/// Blocks are zeroed this far ahead of the groups that need them, so that a later sync writes only data and
+/// no file metadata.
 const AHEAD_BYTES: u64 = 512 << 10;
 /// A group's buffer is kept for the next one up to this size.
 const BUFFER_BYTES: usize = 1 << 20;
@@ -41,24 +39,24 @@ const BUFFER_BYTES: usize = 1 << 20;
 pub(super) struct Wal {
     dir: PathBuf,
     segment_bytes: u64,
-    /// The sealed record that each segment carries.
+    /// The sealed store identity, which each segment carries.
     identity: Bytes,
-    /// The one writer's.
+    /// State of the single writer.
     tail: Mutex<Tail>,
-    /// What readers look at.
+    /// State shared with readers.
     held: Mutex<WalIndex>,
 }
 
-/// Where the next group goes.
+/// The append position.
 struct Tail {
     segment: Arc<Segment>,
     offset: u64,
     /// Up to where the segment's blocks have been written.
     written: u64,
-    /// Of the last group.
+    /// Sequence number of the last group.
     sequence: u64,
     unsynced: bool,
-    /// Behind the end may lie a part of a group that was never whole.
+    /// Whether part of a torn group may follow the end of the log.
     is_torn: bool,
     buffer: Vec<u8>,
     spare: Option<Arc<Segment>>,
@@ -72,7 +70,7 @@ struct WalIndex {
     names: BTreeMap<Name, Bytes>,
 }
 
-/// Where each entry lies: without a gap.
+/// The location of each entry. Indexes are consecutive.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Entries {
     first: u64,
@@ -91,7 +89,7 @@ impl Entries {
         self.first + self.places.len() as u64
     }
 
-    /// Puts the entry at the end; `false` if it does not fit there.
+    /// Appends the entry; `false` if `index` is not the next one.
     #[must_use]
     fn push(&mut self, index: u64, place: RecordLocation) -> bool {
         if self.places.is_empty() {
@@ -104,7 +102,7 @@ impl Entries {
         fits
     }
 
-    /// Takes entries off the front or off the end; `false` if that would leave a gap.
+    /// Removes entries from the front or the back; `false` if that would leave a gap.
     #[must_use]
     fn remove(&mut self, range: &Range<u64>) -> bool {
         let (first, end) = (self.first, self.end());
@@ -129,7 +127,7 @@ impl Entries {
 }
 
 impl Wal {
-    /// Makes an empty log in `dir`, each of whose files will carry `identity`.
+    /// Creates an empty log in `dir`. Each of its segments will carry `identity`.
     pub fn create(dir: &Path, segment_bytes: u64, identity: Bytes) -> io::Result<Wal> {
         std::fs::create_dir_all(dir)?;
         let (segment, written) = segment::create(dir, 1, 0, segment_bytes, &identity)?;
@@ -147,7 +145,7 @@ impl Wal {
     /// Whether there is a log in `dir`, whatever its condition.
     ///
     /// # Errors
-    /// The disk's: a folder that can't be read is not an empty one.
+    /// I/O errors. An unreadable directory is not treated as empty.
     pub fn exists(dir: &Path) -> io::Result<bool> {
         match segment::list(dir) {
             Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(false),
@@ -155,7 +153,7 @@ impl Wal {
         }
     }
 
-    /// The sealed record of whose log this is.
+    /// The sealed identity of the store that owns this log.
     pub fn identity(&self) -> &Bytes {
         &self.identity
     }
@@ -212,7 +210,7 @@ impl Wal {
     }
 
     fn next_segment(&self, tail: &mut Tail, least_bytes: u64) -> io::Result<()> {
-        // Somebody may still be reading what the spare once was.
+        // A reader may still be using the spare's old contents.
         if tail.spare.take().is_some_and(|spare| Arc::try_unwrap(spare).is_err()) {
             std::fs::remove_file(self.dir.join(segment::SPARE))?;
         }
@@ -233,10 +231,10 @@ impl Wal {
         self.reclaim(&mut tail)
     }
 
-    /// Lets go of the oldest segments, as far as no entry in them is needed. Whatever else they
-    /// held stands again at the start of a later one.
+    /// Removes the oldest segments whose entries are no longer needed. Their named records are repeated at
+    /// the start of a later segment.
     fn reclaim(&self, tail: &mut Tail) -> io::Result<()> {
-        // As long as the newest has no group, the names are in the one before it.
+        // Until the newest segment has a group, the named records are only in the previous one.
         if tail.offset == START {
             return Ok(());
         }
@@ -257,7 +255,8 @@ impl Wal {
             } else {
                 std::fs::remove_file(path)?;
             }
-            // In order, also for a file system that is not: a gap would be taken for damage.
+            // Sync each removal so that the file system cannot reorder them: a gap would look like
+            // corruption.
             std::fs::File::open(&self.dir)?.sync_all()?;
         }
     }
@@ -295,8 +294,9 @@ impl Wal {
         Ok(found)
     }
 
-    /// The first entry from `start` on that is there, and those that lie behind it in its segment:
-    /// as many as fit into `limit_bytes`, at least one. Under one lock: the first may go meanwhile.
+    /// Locates the first stored entry at or after `start`, and those that follow it in its segment: as many
+    /// as fit in `limit_bytes`, but at least one. Uses one lock, because the first may be purged
+    /// concurrently.
     fn run(
         &self,
         start: u64,
@@ -344,9 +344,9 @@ impl Tail {
         Ok(())
     }
 
-    /// Takes the head off a group that a crash left in part: the sectors that are missing of it
-    /// could otherwise come with the next group in its place, where both have the same bytes. Not
-    /// at the opening: a start that is refused changes nothing.
+    /// Zeroes the header of a group torn by a crash. Otherwise the next group written at this offset could
+    /// complete it, if the two have the same bytes in the missing sectors. Not done on open, because a failed
+    /// start must change nothing.
     fn forget_torn(&mut self) -> io::Result<()> {
         if std::mem::take(&mut self.is_torn) && self.offset + HEADER_BYTES as u64 <= self.segment.length {
             self.segment.file.write_all_at(&[0; HEADER_BYTES], self.offset)?;
@@ -355,7 +355,7 @@ impl Tail {
         Ok(())
     }
 
-    /// Writes zeros to the blocks behind a group of `length` bytes, if it reaches new ones.
+    /// Zeroes the blocks after a group of `length` bytes, if the group reaches unwritten blocks.
     fn write_ahead(&mut self, length: u64) -> io::Result<()> {
         let end = self.offset + length;
         if end > self.written {
@@ -368,7 +368,7 @@ impl Tail {
 }
 
 impl WalIndex {
-    /// Takes over what the group at `bytes[start..]`, which lies at `offset` of `segment`, says.
+    /// Applies the group at `group[start..]`, which is stored at `offset` in `segment`, to the index.
     fn take(&mut self, segment: u64, group: &[u8], start: usize, offset: u32) -> io::Result<()> {
         let bytes = &group[start..];
         let record = |at: u32, length: u32| {

@@ -15,7 +15,7 @@ impl Wal {
     /// Opens the log in `dir`.
     ///
     /// # Errors
-    /// `InvalidData` with a [`Fault`] for a log that a crash alone does not explain.
+    /// `InvalidData` with a [`Fault`] for damage that a crash alone cannot explain.
     pub fn open(dir: &Path, segment_bytes: u64) -> io::Result<Wal> {
         let mut held = WalIndex::default();
         let mut identity: Option<Bytes> = None;
@@ -33,7 +33,7 @@ impl Wal {
                 return Err(damaged(format!("the log's file {number:016}.wal belongs to another store")));
             }
             if position > 0 && segment.follows != sequence {
-                // Written only after everything in the one before it was durable.
+                // A segment is created only after the previous one is fully durable, so this is corruption.
                 return Err(damaged(format!(
                     "the log's file {:016}.wal can't be read past its group {sequence}, and {} were written",
                     number - 1,
@@ -50,18 +50,18 @@ impl Wal {
         let (Some((segment, end)), Some(identity)) = (last, identity) else {
             return Err(damaged("the log is missing".into()));
         };
-        // A process that was killed may have left its last group, or a file's name, in the kernel's
-        // memory alone; and after a sync that failed, the kernel takes that group for written.
+        // A killed process may have left its last group or a directory entry only in the page cache. Rewrite
+        // the group too, because after a failed sync the kernel treats its pages as written.
         segment.file.write_all_at(&newest.1, newest.0)?;
         segment.sync()?;
         File::open(dir)?.sync_all()?;
-        // What is behind the end may be anything: none of it counts as written.
+        // The bytes after the end are arbitrary, so none of those blocks count as written.
         let tail = Tail { is_torn: true, ..Tail::new(segment, end, end, sequence) };
         Ok(Wal::new(dir, segment_bytes, identity, tail, held))
     }
 }
 
-/// Takes over the groups of one segment; says where the last one starts and ends.
+/// Applies one segment's groups to the index. Returns the start and end offsets of the last group.
 fn replay(
     held: &mut WalIndex,
     segment: &Segment,
@@ -89,13 +89,13 @@ fn replay(
     Ok((newest, at))
 }
 
-/// A sound group behind the one that is not. A group is written when the one before it is
-/// synced, so no crash leaves this.
+/// Finds an intact group after an unreadable one. A crash cannot cause this, because a group is written only
+/// after the previous one is synced.
 fn later_group(bytes: &[u8], segment: &Segment, start: usize, sequence: u64) -> Option<u64> {
     memmem::find_iter(bytes, &group::MAGIC).find_map(|at| {
         let (claimed, _) = group::claimed(&bytes[at..])?;
-        // Of an earlier life of the file, or made to look like a group by whoever chose a record's
-        // bytes: not worth its checksum, or a megabyte of these would keep a start busy for hours.
+        // An implausible sequence means stale data in a recycled file, or record bytes crafted to resemble a
+        // group. Skip the checksum, or a megabyte of these would delay startup for hours.
         let most_between = (at / group::HEADER_BYTES) as u64;
         if claimed.checked_sub(sequence + 1).is_none_or(|between| between > most_between) {
             return None;

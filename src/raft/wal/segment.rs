@@ -6,10 +6,10 @@
 //!           u32 LE    u64 LE   u64 LE     u64 LE      32       u16 LE                16
 //! ```
 //!
-//! `follows` is the sequence of the last group before this segment: the segment before it must
-//! end there. A new segment is made beside its place (`.new`), synced, renamed, and its folder
-//! synced, so a segment whose first block is not whole was damaged later. Its blocks are
-//! reserved then: a full disk is met here, not in the middle of a write.
+//! `follows` is the sequence of the last group before this segment; the previous segment must end there. A
+//! new segment is written to a `.new` file, synced and renamed, and its directory is synced, so an invalid
+//! header block means later corruption. Blocks are preallocated on creation, so a full disk fails then and
+//! not in the middle of a write.
 
 use super::group::Key;
 use crate::clock;
@@ -26,8 +26,8 @@ pub(super) const START: u64 = 4096;
 const FORMAT: u32 = 1;
 const SUM_AT: usize = START as usize - 16;
 const IDENTITY_AT: usize = 66;
-/// A segment that is no longer needed waits here to be written again: its blocks are there, so
-/// the file system has less to note at each sync.
+/// File name of an unused segment kept for reuse. Its blocks are already allocated, so each sync has less
+/// metadata to write.
 pub(super) const SPARE: &str = "spare";
 
 #[derive(Debug)]
@@ -50,7 +50,7 @@ impl Segment {
 
 #[cfg(test)]
 thread_local! {
-    /// How many this thread has asked for.
+    /// Number of syncs requested by this thread.
     pub(super) static SYNCS: std::cell::Cell<u64> = const { std::cell::Cell::new(0) };
 }
 
@@ -58,7 +58,7 @@ pub(super) fn path(dir: &Path, number: u64) -> PathBuf {
     dir.join(format!("{number:016}.wal"))
 }
 
-/// The numbers of the segments in `dir`, in order. What a crash left half-made is removed.
+/// The numbers of the segments in `dir`, in order. Removes partial files left by a crash.
 pub(super) fn list(dir: &Path) -> io::Result<Vec<u64>> {
     let mut numbers = Vec::new();
     for entry in std::fs::read_dir(dir)? {
@@ -75,11 +75,11 @@ pub(super) fn list(dir: &Path) -> io::Result<Vec<u64>> {
     Ok(numbers)
 }
 
-/// Makes the segment `number`, out of the spare one if that is as long; durable when this returns.
-/// Gives back up to where its blocks have been written before.
+/// Durably creates segment `number`, reusing the spare if it has the same length. Also returns the offset up
+/// to which its blocks have already been written.
 ///
 /// # Errors
-/// The disk's; nothing is left behind then.
+/// I/O errors. The temporary file is removed.
 pub(super) fn create(
     dir: &Path,
     number: u64,
@@ -136,7 +136,7 @@ fn fill(
     Ok(Segment { number, follows, length, key, file })
 }
 
-/// The segment `number` and all its bytes, and the identity record that it carries.
+/// Reads segment `number`. Returns it with its contents and its identity record.
 pub(super) fn read(dir: &Path, number: u64) -> io::Result<(Segment, Vec<u8>, Bytes)> {
     let path = path(dir, number);
     let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
@@ -146,7 +146,7 @@ pub(super) fn read(dir: &Path, number: u64) -> io::Result<(Segment, Vec<u8>, Byt
     if size < START {
         return Err(damaged("is cut short"));
     }
-    // A file that somebody made huge is not read to find out that it is damaged.
+    // Validate the header first, so that an oversized, corrupt file is not read in full.
     let mut block = vec![0; START as usize];
     file.read_exact_at(&mut block, 0)?;
     if block[..4] != *b"nwal" || block[SUM_AT..] != checksum(&block) {
