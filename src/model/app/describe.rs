@@ -11,7 +11,7 @@ use crate::model::resources::{Bytes, Cpu};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// One key, and what it is before and after; `None` is absent.
+/// A key with its values before and after; `None` is absent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Difference {
     pub key: String,
@@ -19,13 +19,13 @@ pub struct Difference {
     pub after: Option<Line>,
 }
 
-/// What a key says.
+/// The value of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Line {
     pub value: String,
-    /// A variable's value: not for logs.
+    /// The value is a variable's and must not be logged.
     pub is_private: bool,
-    /// Of a variable that may come from elsewhere than its place in the manifest.
+    /// The source of a variable that may come from outside the manifest.
     pub origin: Option<String>,
 }
 
@@ -36,7 +36,7 @@ impl From<String> for Line {
 }
 
 impl Line {
-    /// A release without configs does not say where its variables come from: its manifest.
+    /// Compares two lines, treating a missing origin as the manifest.
     fn says_the_same(&self, other: &Line) -> bool {
         let manifest = Origin::Manifest.to_string();
         let origin = |line: &Line| line.origin.clone().unwrap_or_else(|| manifest.clone());
@@ -50,7 +50,7 @@ impl Line {
 
 type Lines = BTreeMap<String, Line>;
 
-/// What differs, in the order of the keys. `before`: `None` where there was nothing.
+/// The differences, ordered by key. `before` is `None` if there is no previous release.
 pub fn differences(before: Option<&AppSpec>, after: &AppSpec) -> Vec<Difference> {
     let (before, after) = (before.map(describe).unwrap_or_default(), describe(after));
     let keys: BTreeSet<&String> = before.keys().chain(after.keys()).collect();
@@ -92,7 +92,7 @@ pub fn describe(spec: &AppSpec) -> Lines {
         }
     }
     for (name, process) in &spec.processes {
-        // Made of the main process, which is told.
+        // Derived from the main process, which is already described.
         if process.once {
             let command = process.command.iter().flatten().map(String::as_str).collect::<Vec<_>>().join(" ");
             lines.insert("deploy.release_command".into(), command.into());
@@ -172,7 +172,7 @@ fn of_variables(prefix: &str, process: &ProcessSpec, lines: &mut Lines) {
     }
 }
 
-/// Which, never what.
+/// The secret's name and version, never its value.
 fn secret_line(secret: &SecretRef) -> Line {
     format!("{} (version {})", secret.name, secret.version).into()
 }

@@ -114,9 +114,9 @@ impl ClusterState {
         self.put_instance(instance);
     }
 
-    /// Whether the node still has room for one more of the process. A plan that was late, or
-    /// was made again while the first was on its way, may have counted on the same room twice;
-    /// no version tells, since a placement does not change its node.
+    /// Whether the node has capacity for another instance of the process. A stale plan, or one made while
+    /// another was in flight, may count the same capacity twice. Version checks cannot detect this, since a
+    /// placement does not modify the node.
     fn has_room(&self, app: &AppKey, process: &ProcessName, release: ReleaseNumber, node: NodeId) -> bool {
         let release = self.release(app, release);
         let need =
@@ -125,9 +125,9 @@ impl ClusterState {
         need.zip(free).is_some_and(|(need, free)| free.covers(need))
     }
 
-    /// The slots that have what a `Place` would make, with its generation; read once for a
-    /// command. No version says so: a change that was proposed twice, since its first
-    /// outcome was not seen, finds the app as it was.
+    /// The filled slots with their generations, computed once per command, to reject duplicate placements.
+    /// Version checks cannot detect these: a change that is proposed again after its outcome was lost finds
+    /// the app unchanged.
     fn filled<'f>(&self, fx: &'f mut Effects<'_>, app: &AppKey) -> &'f mut FilledSlots {
         fx.filled.entry(app.clone()).or_insert_with(|| {
             let stays = |i: &Instance| {
@@ -197,8 +197,8 @@ impl ClusterState {
         fx.touched.nodes.insert(instance.node);
     }
 
-    /// What agents say of their instances. Only rises in (attempt, step): late and repeated
-    /// reports change nothing. An instance that was to stop and is gone is forgotten.
+    /// Applies an agent's report. (attempt, step) only increases, so late and duplicate reports change
+    /// nothing. An instance that was asked to stop and has stopped is removed.
     pub(in crate::model) fn observe(
         &mut self,
         fx: &mut Effects<'_>,

@@ -13,10 +13,10 @@ use crate::model::state::ClusterState;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Of a tenant, sets and configs of apps that are not there: each is read by people.
+/// The per-tenant limit on config sets and configs of undeployed apps, which users manage by hand.
 const SETS_MAX: usize = 1000;
 
-/// What a manifest names and nobody has made.
+/// A config set or secret that a manifest names but that does not exist.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Missing {
     Set(ConfigSetName),
@@ -40,7 +40,7 @@ pub struct Configured {
     pub overrides: Vec<Override>,
     /// About variables that a dependency publishes and the release lacks.
     pub(crate) warnings: Vec<String>,
-    /// What was read, by the log index of its last change; 0 where there is none.
+    /// The configs read, each with the log index of its last change; 0 for an absent one.
     pub reads: BTreeMap<ConfigKey, u64>,
 }
 
@@ -57,11 +57,11 @@ impl ClusterState {
         })
     }
 
-    /// Merges the environment of a release of `app`: of what `spec` says of its manifest and its sets,
-    /// and of the configs and dependencies as they are now. Its secrets are the newest there are.
+    /// Merges the environment for a release of `app` from the manifest and sets in `spec` and the current
+    /// configs and dependencies. Pins each secret to its newest version.
     ///
     /// # Errors
-    /// What is not there.
+    /// A referenced config set or secret does not exist.
     pub fn configure(&self, app: &AppKey, spec: &AppSpec) -> Result<Configured, Missing> {
         let (mut merged, mut reads) = (Merged::default(), BTreeMap::new());
         let exists = |name: &SecretName| {
@@ -88,10 +88,10 @@ impl ClusterState {
         warnings.retain(|variable, _| !merged.origins.contains_key(variable));
         let is_merged =
             record.is_some() || !spec.config_sets().is_empty() || !spec.network.depends_on.is_empty();
-        // Also that there is none: one that is made meanwhile must not be passed over.
+        // Record an absent config too, so that creating one concurrently causes a conflict.
         reads.insert(own, record.map_or(0, |record| record.modified));
         let mut result = spec.clone();
-        // A manifest alone makes the releases that it always made.
+        // With only a manifest, leave `config` unset so that such releases stay the same as before.
         result.config = is_merged.then(|| Config {
             sets: spec.config_sets().to_vec(),
             manifest: spec.manifest_env().clone(),
@@ -110,12 +110,12 @@ impl ClusterState {
         })
     }
 
-    /// Whether what a deploy has read is still so.
+    /// Whether any config that a deploy read has changed since.
     pub fn has_config_moved(&self, reads: &BTreeMap<ConfigKey, u64>) -> bool {
         reads.iter().any(|(key, modified)| self.config(key).map_or(0, |record| record.modified) != *modified)
     }
 
-    /// Apps whose releases that serve, or are being deployed, name the set.
+    /// The apps whose serving or target release uses the set.
     pub fn apps_with_set(&self, tenant: &TenantName, set: &ConfigSetName) -> Vec<AppKey> {
         let apps = self.apps.values().filter(|app| app.key.tenant == *tenant && !app.removing);
         apps.filter(|app| self.current_releases(app).any(|release| release.spec.config_sets().contains(set)))
@@ -152,7 +152,7 @@ impl ClusterState {
         let mut record =
             old.map_or_else(|| ConfigRecord::new(key.clone()), |record| ConfigRecord::clone(record));
         let changes = record.difference(wanted);
-        // An empty set is one: a manifest may name it before it has anything.
+        // An empty set is still created: a manifest may name it before it has variables.
         if changes.is_empty() && (old.is_some() || !is_set) {
             return Ok(Reply::Unchanged);
         }
@@ -161,7 +161,7 @@ impl ClusterState {
         record.change(fx.command.at, &fx.command.by, changes).map_err(Rejection::Invalid)?;
         record.modified = fx.index;
         fx.event(EventKind::ConfigChanged, key.app().as_ref(), key.to_string(), message);
-        // A slip of the pen that was taken back: no app will ever take it along.
+        // An emptied config without an app was probably a typo, and no app removal would clean it up.
         if is_ownerless && !is_set && record.values.is_empty() {
             self.configs.remove(key);
         } else {
@@ -170,7 +170,7 @@ impl ClusterState {
         Ok(Reply::Done)
     }
 
-    /// Goes with no app: a set, or the config of an app that is not there.
+    /// Whether the config is a set or belongs to an app that does not exist.
     fn is_ownerless(&self, key: &ConfigKey) -> bool {
         key.app().is_none_or(|app| !self.apps.contains_key(&app))
     }

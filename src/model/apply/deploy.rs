@@ -67,7 +67,7 @@ impl ClusterState {
             },
         };
         app.tcp_ports = crate::model::internal::allot_ports(&app, spec)?;
-        // Only an app that is new: nothing below refuses one of those.
+        // Only for a new app, which none of the checks below can reject.
         if app.number == 0 {
             app.number = self.allot_number(key)?;
         }
@@ -101,7 +101,7 @@ impl ClusterState {
         Ok(Reply::Deployed { release: number, deployment, reused })
     }
 
-    /// A deployment of a release that there is.
+    /// Starts a deployment of an existing release.
     pub(in crate::model) fn roll_back(
         &mut self,
         fx: &mut Effects<'_>,
@@ -123,9 +123,8 @@ impl ClusterState {
         Ok(Reply::Deployed { release: number, deployment, reused: true })
     }
 
-    /// Where a rollback goes to: what serves, while the app works towards another release (one that
-    /// failed and is held, or that is being deployed); else what served before, by the deployments that
-    /// are remembered.
+    /// The default rollback target. If the app targets another release (failed and held, or being deployed),
+    /// it is the serving release; otherwise the previous one in the retained deployment history.
     pub fn served_before(&self, key: &AppKey) -> Option<ReleaseNumber> {
         let app = self.apps.get(key)?;
         let serving = app.serving;
@@ -144,7 +143,7 @@ impl ClusterState {
         self.deployments_of(key).any(|of| of.release == number && of.status == DeploymentStatus::Done)
     }
 
-    /// What is tried first is tried beside one release, and not beside a division that somebody chose.
+    /// Rejects a canary or blue-green deploy during a manual traffic split: it needs a single baseline.
     fn check_undivided(&self, app: &App, spec: &AppSpec) -> Result<(), Rejection> {
         let shared = self.shared_before(app);
         let Some((most, _)) = shared.iter().max_by_key(|(_, weight)| **weight) else { return Ok(()) };
@@ -158,7 +157,7 @@ impl ClusterState {
         )))
     }
 
-    /// One deployment of an app at a time: refuses, or ends the one that runs.
+    /// Enforces one deployment per app: rejects the new one or, with `force`, cancels the running one.
     fn make_way(
         &mut self,
         fx: &mut Effects<'_>,
@@ -184,7 +183,7 @@ impl ClusterState {
         Ok(())
     }
 
-    /// `app` as it is to be, but for the deployment. `has_served`: nobody has to try it any more.
+    /// Starts a deployment and stores `app` with it. With `has_served`, the release starts out promoted.
     fn begin(
         &mut self,
         fx: &mut Effects<'_>,
@@ -234,7 +233,7 @@ impl ClusterState {
         id
     }
 
-    /// How the app's requests were divided before whatever is being deployed.
+    /// The app's traffic split before the running deployment, if any, began.
     fn shared_before(&self, app: &App) -> Weights {
         let running = app.deployment.and_then(|id| self.deployments.get(&(app.key.clone(), id)));
         match running {
@@ -243,8 +242,8 @@ impl ClusterState {
         }
     }
 
-    /// The division of requests that a deployment found, if something of each release still serves: one that
-    /// came to nothing leaves it as it was.
+    /// The traffic split to restore after an unsuccessful deployment, provided that each of its releases
+    /// still has a ready instance.
     fn split_again(&self, deployment: &Deployment, at: Timestamp) -> Option<Split> {
         let shared = Some(&deployment.shared).filter(|shared| !shared.is_empty())?;
         let serves = |release: &ReleaseNumber| {
@@ -255,8 +254,8 @@ impl ClusterState {
         all.then(|| Split { wanted: shared.clone(), live: shared.clone(), since: Some(at) })
     }
 
-    /// Ends a deployment, and frees the app's lock. A failed one that may revert sets the
-    /// target back to what served.
+    /// Ends a deployment and releases the app's lock. Reverting or cancelling it resets the target to the
+    /// previous release.
     pub(in crate::model) fn end_deployment(
         &mut self,
         fx: &mut Effects<'_>,

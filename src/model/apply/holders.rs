@@ -1,8 +1,8 @@
 //! Records which nodes hold replicas of each image. Copies cached only to run instances are not
 //! recorded.
 //!
-//! A node frees nothing that it is recorded to hold; what nobody is recorded to hold (the record
-//! is not made yet, or was lost with its node) is freed nowhere while it is needed.
+//! A node never deletes an image that it is recorded as holding. A needed image with no recorded holder (not
+//! recorded yet, or lost with its node) is not deleted on any node.
 
 use super::Effects;
 use crate::model::cluster::node::{Node, NodeStatus};
@@ -12,11 +12,11 @@ use crate::model::state::ClusterState;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// Releases of an app whose images stay on the nodes that run it.
+/// The number of an app's recent releases whose images stay on the nodes that run it.
 const RELEASES_AT_HAND: usize = 5;
 
 impl ClusterState {
-    /// Every image that a name or a release means.
+    /// Every image that a name or a release refers to.
     pub fn needed_images(&self) -> BTreeSet<Digest> {
         let named = self.images.values().map(|image| &image.digest);
         let released = self.releases.values().map(|release| &release.image);
@@ -34,14 +34,14 @@ impl ClusterState {
         self.holders.get(image).into_iter().flatten().filter_map(|node| self.nodes.get(node))
     }
 
-    /// The images of what the node is to run.
+    /// The images of the instances assigned to the node.
     pub fn images_run_on(&self, node: NodeId) -> BTreeSet<Digest> {
         let releases = self.instances_on(node);
         let releases = releases.filter_map(|instance| self.release(&instance.app, instance.release));
         releases.map(|release| release.image.clone()).collect()
     }
 
-    /// The images of the last releases of the apps that the node runs: a rollback has nothing to fetch.
+    /// The images of recent releases of the node's apps, kept so that a rollback needs no fetch.
     fn images_to_go_back_to(&self, node: NodeId) -> BTreeSet<Digest> {
         let apps: BTreeSet<&AppKey> = self.instances_on(node).map(|instance| &instance.app).collect();
         let last = apps.into_iter().flat_map(|app| {
@@ -52,7 +52,7 @@ impl ClusterState {
         last.collect()
     }
 
-    /// What the node must not free.
+    /// The images that the node must not delete.
     pub fn images_to_keep_on(&self, node: NodeId) -> BTreeSet<Digest> {
         let is_down = |id: &NodeId| self.nodes.get(id).is_some_and(|node| node.status == NodeStatus::Down);
         // While every recorded holder is down, a cached copy may be the last one.
@@ -65,7 +65,7 @@ impl ClusterState {
         keep
     }
 
-    /// What is not needed any more, and nodes that are gone, are left out.
+    /// Ignores additions for unneeded images and for removed nodes.
     pub(in crate::model) fn set_holders(
         &mut self,
         fx: &mut Effects<'_>,
@@ -100,7 +100,7 @@ impl ClusterState {
         Ok(Reply::Done)
     }
 
-    /// The node is gone, and with it all that it held.
+    /// Removes the node from the holders of every image.
     pub(in crate::model) fn forget_holder(&mut self, node: NodeId) {
         let held = self.holders.iter().filter(|(_, nodes)| nodes.contains(&node));
         for image in held.map(|(image, _)| image.clone()).collect::<Vec<_>>() {

@@ -1,7 +1,7 @@
-//! `ClusterState::apply`: the one place where the state changes. Deterministic: it reads the
-//! state and the command, nothing else. It refuses, it never fails.
+//! `ClusterState::apply`: the only place where the state changes. It is deterministic, reading only the state
+//! and the command. It can reject a command but never fails.
 //!
-//! People's commands are here; releases and deployments in `deploy.rs`, the controller's changes and
+//! User commands are handled here, releases and deployments in `deploy.rs`, and the controller's changes and
 //! the agents' reports in `changes.rs`.
 
 mod autoscale;
@@ -26,14 +26,14 @@ use changes::FilledSlots;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// What one command has done so far.
+/// The accumulated effects of one command.
 pub(super) struct Effects<'a> {
     pub index: u64,
     pub command: &'a Command,
     pub touched: Touched,
     pub refused: u32,
     pub events: Vec<Event>,
-    /// What `Place` finds taken; read when a command first places something of an app.
+    /// The filled slots by app, computed on the command's first `Place` for that app.
     pub filled: BTreeMap<AppKey, FilledSlots>,
 }
 
@@ -312,7 +312,7 @@ impl ClusterState {
         Ok(Reply::Done)
     }
 
-    /// The app, unless it is not there or on its way out.
+    /// A copy of the app; rejected if it does not exist or is being removed.
     pub(super) fn living_app(&self, key: &AppKey) -> Result<App, Rejection> {
         match self.apps.get(key) {
             Some(app) if app.removing => Err(Rejection::Conflict(format!("app {key} is being removed"))),

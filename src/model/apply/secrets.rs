@@ -12,11 +12,11 @@ use crate::model::state::ClusterState;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// Of a tenant: each is set by hand.
+/// The limit per tenant; secrets are set by hand.
 const SECRETS_MAX: usize = 1000;
-/// Of a tenant, over every version that is kept: all of it is in each server's memory, and in each snapshot.
+/// The limit per tenant, over all retained versions. Every server's memory and every snapshot holds them.
 const TENANT_BYTES_MAX: usize = 16 << 20;
-/// Of XChaCha20-Poly1305.
+/// The size of the XChaCha20-Poly1305 authentication tag.
 const TAG_BYTES: usize = 16;
 
 impl ClusterState {
@@ -24,12 +24,12 @@ impl ClusterState {
         self.secrets.get(id)
     }
 
-    /// The tenant's, in the order of their names.
+    /// The tenant's secrets, ordered by name.
     pub fn secrets_of<'a>(&'a self, tenant: &'a TenantName) -> impl Iterator<Item = &'a Arc<Secret>> {
         self.secrets.values().filter(move |secret| secret.id.tenant == *tenant)
     }
 
-    /// What a spec's reference means.
+    /// Looks up one version of a secret.
     pub fn sealed(&self, id: &SecretId, version: u64) -> Option<&SecretVersion> {
         self.secrets.get(id)?.versions.get(&version)
     }
@@ -39,16 +39,15 @@ impl ClusterState {
         self.data_keys.get(&self.data_key)
     }
 
-    /// The number that the secret's next version has. One never means two values, also not after a
-    /// removal.
+    /// The secret's next version. Versions are never reused, even after the secret is removed.
     pub fn next_version(&self, id: &SecretId) -> u64 {
         self.secrets.get(id).map_or(self.secret_floor, |secret| secret.newest()) + 1
     }
 
-    /// Has each secret of the spec be the newest there is.
+    /// Pins each secret in the spec to its newest version.
     ///
     /// # Errors
-    /// The one that is not there.
+    /// The name of a secret that does not exist.
     pub(in crate::model) fn pin_secrets(
         &self,
         tenant: &TenantName,
@@ -61,7 +60,7 @@ impl ClusterState {
         Ok(())
     }
 
-    /// A secret that the spec pins and that is not there, in its version.
+    /// A secret whose pinned version does not exist, if any.
     pub fn missing_secret<'a>(&self, tenant: &TenantName, spec: &'a AppSpec) -> Option<&'a SecretRef> {
         spec.all_secrets().into_iter().find(|secret| {
             let id = SecretId { tenant: tenant.clone(), name: secret.name.clone() };
@@ -69,8 +68,8 @@ impl ClusterState {
         })
     }
 
-    /// Apps that have the secret in what serves, is being deployed, or still runs; each with the highest
-    /// version.
+    /// The apps whose serving, target or still running releases use the secret, each with the highest version
+    /// used.
     pub fn apps_with_secret(&self, id: &SecretId) -> BTreeMap<AppKey, u64> {
         let mut users = BTreeMap::new();
         for (key, app) in self.apps.iter().filter(|(key, app)| key.tenant == id.tenant && !app.removing) {
@@ -91,7 +90,7 @@ impl ClusterState {
         key: &DataKey,
         replaces: u64,
     ) -> Result<Reply, Rejection> {
-        // It is bound to the cluster's id: sealed for none, it would never open again.
+        // The key is bound to the cluster id, so one wrapped without an id could never be unwrapped.
         if self.cluster_id == 0 {
             return Err(Rejection::Conflict(
                 "the cluster is still being initialized: try again in a moment".into(),
@@ -183,7 +182,7 @@ impl ClusterState {
         Ok(Reply::Done)
     }
 
-    /// What was changed or removed meanwhile is left alone.
+    /// Stores re-encrypted values, skipping versions that have since been removed.
     pub(in crate::model) fn reseal(
         &mut self,
         fx: &mut Effects<'_>,
@@ -233,15 +232,15 @@ impl ClusterState {
         self.drop_data_keys();
     }
 
-    /// Versions of these secrets that releases were made with.
+    /// The versions of these secrets that releases pin.
     fn pinned(&self, tenant: &TenantName, names: &BTreeSet<SecretName>) -> BTreeSet<SecretRef> {
         let of_tenant = self.releases.iter().filter(|((app, _), _)| app.tenant == *tenant);
         let all = of_tenant.flat_map(|(_, release)| release.spec.all_secrets());
         all.filter(|secret| names.contains(&secret.name)).cloned().collect()
     }
 
-    /// Sealed bytes of the tenant that are kept when `id` has a new version: all but the one that this
-    /// takes the place of.
+    /// The tenant's encrypted bytes that remain when `id` gets a new version, which replaces its unpinned
+    /// versions.
     fn kept_bytes(&self, id: &SecretId) -> usize {
         let pinned = self.pinned(&id.tenant, &BTreeSet::from([id.name.clone()]));
         let is_kept = |secret: &Secret, version: u64| {
@@ -260,7 +259,7 @@ impl ClusterState {
         versions.map(|version| &version.sealed).chain(settings)
     }
 
-    /// Forgets keys that seal nothing, and are not what new values are sealed under.
+    /// Removes data keys that encrypt nothing, except the current one.
     pub(in crate::model) fn drop_data_keys(&mut self) {
         if self.data_keys.len() <= 1 {
             return;

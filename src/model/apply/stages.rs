@@ -14,18 +14,17 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 impl Deployment {
-    /// Whether its release runs beside the one before first. With nothing that served there is nothing to
-    /// run beside.
+    /// Whether the deployment has a trial stage, which requires a previous release to run alongside.
     pub fn is_tried(&self, spec: &AppSpec) -> bool {
         spec.deploy.strategy.tries_first() && self.is_replacing()
     }
 
-    /// Whether another release served before: one that is deployed again replaces nothing.
+    /// Whether a different release served before. Redeploying the same release replaces nothing.
     pub fn is_replacing(&self) -> bool {
         self.previous.is_some_and(|previous| previous != self.release)
     }
 
-    /// Begins a stage. Each has the whole deadline: whoever promotes late still has time for the rollout.
+    /// Begins a stage. Each stage gets the full deadline, so a late promotion leaves time for the rollout.
     pub(in crate::model) fn enter(&mut self, app: &mut App, spec: &AppSpec, stage: Stage, at: Timestamp) {
         self.stage = stage;
         self.stage_since = at;
@@ -41,7 +40,7 @@ impl Deployment {
         });
     }
 
-    /// Ends a pause: all that waits for a time waits as much longer.
+    /// Ends a pause, extending every timer by its length.
     fn go_on(&mut self, app: &mut App, at: Timestamp) {
         let Some(paused_at) = self.paused_at.take() else { return };
         let paused = at.since(paused_at);
@@ -54,10 +53,10 @@ impl Deployment {
 }
 
 impl ClusterState {
-    /// What follows once the release command has ended well, or where there is none. A trial begins beside
-    /// what served and nothing else: what another rollout left goes first.
+    /// The stage after the release command succeeds, or the first stage if there is none. A trial runs
+    /// alongside the previous release only, so leftovers of another rollout are stopped first.
     pub fn stage_after_command(&self, deployment: &Deployment, spec: &AppSpec) -> Stage {
-        // What has served needs no judge: it is on its way back, and what it replaces may be failing.
+        // A rollback to a release that has served skips canary analysis: the current one may be failing.
         let needs_no_judge = deployment.promoted && spec.deploy.strategy == Strategy::Canary;
         if needs_no_judge || !deployment.is_tried(spec) {
             return Stage::Rollout;
@@ -83,7 +82,7 @@ impl ClusterState {
         }
     }
 
-    /// Keeps what was changed of both. The app counts as changed too: plans of before no longer hold.
+    /// Stores both records. The app's version is raised too, which invalidates earlier plans.
     fn put_deploying(&mut self, fx: &mut Effects<'_>, mut app: App, mut deployment: Deployment) {
         let key = app.key.clone();
         (app.modified, deployment.modified) = (fx.index, fx.index);
@@ -151,7 +150,7 @@ impl ClusterState {
         Ok(Reply::Done)
     }
 
-    /// The deployment of that id, unless another has taken its place.
+    /// The running deployment and its app, if the deployment has this id.
     fn named(&self, key: &AppKey, id: DeploymentId) -> Option<(App, Deployment)> {
         self.deploying(key).ok().filter(|(_, deployment)| deployment.id == id)
     }
@@ -202,7 +201,7 @@ impl ClusterState {
         self.put_deploying(fx, app, deployment);
     }
 
-    /// Whether the release command may be placed: once for a deployment, whatever became of it.
+    /// Whether the release command may be placed: once per deployment, regardless of its outcome.
     pub(in crate::model) fn may_run_command(&self, key: &AppKey, release: ReleaseNumber) -> bool {
         self.deploying(key).is_ok_and(|(_, deployment)| {
             deployment.stage == Stage::Preparing
@@ -224,8 +223,8 @@ impl ClusterState {
         }
     }
 
-    /// Stops at once what a deployment has started and nothing has replaced yet: with the view that says
-    /// that it is over, no proxy leads a request there any more.
+    /// Stops the instances of a deployment that ended before its rollout. This happens in the same command,
+    /// so proxies stop routing to them in the view that ends the deployment.
     pub(in crate::model) fn take_back(&mut self, fx: &mut Effects<'_>, deployment: &Deployment) {
         let reason = format!("the deployment of v{} is over", deployment.release);
         if let Some(previous) = deployment.previous.filter(|previous| *previous != deployment.release) {
@@ -234,8 +233,8 @@ impl ClusterState {
         self.stop_all(fx, &deployment.app, &reason, |i| Some(i.id) == deployment.command);
     }
 
-    /// Stops those that go, but for what serves while nothing of `release` does: that stays until its
-    /// successor is ready, which is for the scheduler to see.
+    /// Stops the instances that `goes` selects. A ready one is kept while `release` has no serving instance
+    /// of its process; the scheduler stops it once its replacement is ready.
     pub(in crate::model) fn leave_to(
         &mut self,
         fx: &mut Effects<'_>,

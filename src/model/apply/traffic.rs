@@ -53,7 +53,7 @@ impl ClusterState {
         };
         let is_same =
             |other: &Weights| *other == wanted || other.len() == 1 && other.keys().eq(wanted.keys());
-        // A failed release that is held is still there beside what serves.
+        // A failed release that is held still runs alongside the serving one.
         let is_held = app.deployment.is_none() && app.target != app.serving;
         if is_same(&now.wanted) && !is_held {
             return Ok(Reply::Unchanged);
@@ -70,7 +70,7 @@ impl ClusterState {
         Ok(Reply::Done)
     }
 
-    /// A trial's weight may be changed while it runs, and nothing else.
+    /// During a deployment, only the weights of a running canary trial may be changed.
     fn check_trial(&self, app: &App, deployment: &Deployment, wanted: &Weights) -> Result<(), Rejection> {
         let (key, release) = (&app.key, deployment.release);
         let strategy = self.release(key, release).map(|release| release.spec.deploy.strategy);
@@ -90,7 +90,7 @@ impl ClusterState {
         Ok(())
     }
 
-    /// Whether the releases can run beside each other; the ports that the app then has.
+    /// Checks that the releases can run side by side, and returns the app's resulting TCP ports.
     fn check_side_by_side(
         &self,
         app: &App,
@@ -102,14 +102,14 @@ impl ClusterState {
             check_bears_second(&release)?;
             ports.tcp_ports = crate::model::internal::allot_ports(&ports, &release.spec)?;
         }
-        // Those that now run are joined by the others.
+        // The serving release runs alongside them too.
         if let Some(serving) = app.serving.and_then(|number| self.release(&app.key, number)) {
             check_bears_second(serving)?;
         }
         Ok(ports.tcp_ports)
     }
 
-    /// A split takes effect: all that it takes is ready.
+    /// Makes the desired split live, once the instances that it needs are ready.
     pub(in crate::model) fn share_requests(&mut self, fx: &mut Effects<'_>, key: &AppKey) {
         let app = self.living_app(key).ok();
         let Some((mut app, mut split)) = app.and_then(|app| app.split.clone().map(|split| (app, split)))
@@ -124,7 +124,7 @@ impl ClusterState {
         let text = format!("traffic is split {}", spelled(&split.live));
         fx.event(EventKind::TrafficChanged, Some(key), key.to_string(), text);
         if app.deployment.is_none() {
-            // What the app's own rules are those of, and what a later deployment goes back to.
+            // Choose the serving release: it supplies the app's rules, and later deployments revert to it.
             let first = split.live.iter().max_by_key(|(release, weight)| (**weight, Reverse(**release)));
             let serving = app.serving.filter(|serving| split.live.contains_key(serving));
             app.serving = serving.or(first.map(|(release, _)| *release));
@@ -138,7 +138,7 @@ impl ClusterState {
         }
     }
 
-    /// A release that there is and that can run: its secrets are kept, its routes are free.
+    /// The release, if it exists and can run: its secrets still exist and its routes are free.
     pub(in crate::model) fn check_release(
         &self,
         app: &App,
@@ -162,7 +162,7 @@ impl ClusterState {
     }
 }
 
-/// Each process may run beside one of another release.
+/// Checks that each process can run alongside a copy from another release.
 fn check_bears_second(release: &Release) -> Result<(), Rejection> {
     let number = release.number;
     for (name, process) in release.spec.processes.iter().filter(|(_, process)| !process.once) {

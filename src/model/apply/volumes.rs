@@ -24,12 +24,12 @@ impl ClusterState {
         self.volumes.range(first..).take_while(move |(key, _)| key.app == *app).map(|(_, record)| record)
     }
 
-    /// What a node has to keep. What lies there and is not among these, it may delete.
+    /// The volumes that a node must keep. It may delete any others.
     pub fn volumes_on(&self, node: NodeId) -> impl Iterator<Item = &Arc<VolumeRecord>> {
         self.volumes.values().filter(move |record| record.node == node)
     }
 
-    /// The instance that has the volume in use: one of its slot of which something may be left.
+    /// The instance that uses the volume: one in its slot that has not stopped.
     pub fn user_of(&self, record: &VolumeRecord) -> Option<&Arc<Instance>> {
         let key = &record.key;
         let spec = |i: &Instance| self.release(&i.app, i.release)?.spec.processes.get(&i.process).cloned();
@@ -40,8 +40,8 @@ impl ClusterState {
         })
     }
 
-    /// Whether no copy of an exclusive process is left of `instance` at `at`: it was reported
-    /// gone, or its node has been away for longer than the shim lets it live.
+    /// Whether `instance` of an exclusive process is certainly gone at `at`: it was reported stopped, or its
+    /// node has been down for longer than the shim lets it run.
     pub fn is_surely_gone(&self, instance: &Instance, at: Timestamp) -> bool {
         if instance.observed.phase == Phase::Stopped {
             return true;
@@ -52,7 +52,8 @@ impl ClusterState {
         })
     }
 
-    /// Whether a place may be taken: volumes bind it to their node, exclusive to its being alone.
+    /// Whether the placement is allowed: volumes pin a slot to their node, and an exclusive process must have
+    /// no other copy.
     pub(in crate::model) fn may_place(
         &self,
         app: &AppKey,
@@ -73,13 +74,13 @@ impl ClusterState {
         let key = ProcessKey { app: app.clone(), process: process.clone() };
         self.fences.get(&key).is_none_or(|until| *until <= at)
             && self.instances_of(app).filter(|i| i.process == *process).all(|i| {
-                // One whose node comes back after all must find that it is to stop.
+                // The instance must be marked to stop, in case its node comes back.
                 self.is_surely_gone(i, at)
                     && (i.desired == Desired::Stop || i.observed.phase == Phase::Stopped)
             })
     }
 
-    /// Notes where the data of a slot that was just placed lies.
+    /// Records the location of a newly placed slot's volumes.
     pub(in crate::model) fn bind_volumes(
         &mut self,
         fx: &mut Effects<'_>,
@@ -112,8 +113,8 @@ impl ClusterState {
         }
     }
 
-    /// Before an instance is forgotten of which nobody said that it is gone: an exclusive one
-    /// may live on until its shim's deadline.
+    /// Call before removing an instance: an exclusive one that is not known to be gone may run until its
+    /// shim's deadline, so its process is fenced.
     pub(in crate::model) fn fence(&mut self, fx: &Effects<'_>, instance: &Instance) {
         let at = fx.command.at;
         let exclusive = self
@@ -167,7 +168,7 @@ impl ClusterState {
         fx.event(EventKind::VolumeChanged, Some(app), record.key.to_string(), text).node = Some(record.node);
     }
 
-    /// What else is forgotten with an app.
+    /// Removes a deleted app's expired fences and, if requested, its volumes.
     pub(in crate::model) fn forget_volumes(&mut self, fx: &mut Effects<'_>, app: &App) {
         let fences: Vec<_> = self.fences.keys().filter(|key| key.app == app.key).cloned().collect();
         // A fence outlives its app: one deployed again under the name must wait as well.
@@ -184,7 +185,7 @@ impl ClusterState {
         }
     }
 
-    /// Whether a live count makes sense for the process.
+    /// Checks that the process can be scaled to `count`.
     pub(in crate::model) fn check_scale(
         &self,
         app: &App,

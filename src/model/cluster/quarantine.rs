@@ -135,7 +135,7 @@ impl ClusterState {
         record.failures.retain(|old| old.process != process || old.release != release);
         record.failures.push(Failure { process, release, at_ms: now.unix_ms });
         record.failures.drain(..record.failures.len().saturating_sub(FAILURES_KEPT));
-        // Failures before the end of the last quarantine have been answered by it.
+        // Failures before the end of the last quarantine do not count again.
         let new = record.failures.iter().filter(|failure| failure.at_ms >= record.until_ms);
         let apps: BTreeSet<AppKey> = new.map(|failure| failure.process.app.clone()).collect();
         if apps.len() >= APPS_TO_QUARANTINE {

@@ -13,7 +13,7 @@ const CANARY_KEYS: Keys = Keys {
     elsewhere: &[(&["auto_promote", "deadline", "strategy"], "[deploy]")],
 };
 
-/// `deadline`: of its trial, within which the verdict has to come.
+/// `deadline` is that of the trial stage, within which the verdict must be reached.
 pub(super) fn read(field: &Field<'_>, deadline: Duration) -> Canary {
     let mut canary = Canary::default();
     let Some(section) = field.section(field.inside(), "{ weight = 5, for = \"2m\" }") else { return canary };
@@ -84,7 +84,7 @@ fn parse_condition(text: &str) -> Result<Condition, String> {
     }
 }
 
-/// `0.5%` in millionths; no finer than one.
+/// Parses a percentage such as `0.5%` into whole parts per million.
 fn parse_ppm(text: &str) -> Option<u32> {
     let number = text.strip_suffix('%')?.trim_end();
     let (whole, fraction) = number.split_once('.').unwrap_or((number, "0"));

@@ -5,7 +5,7 @@ use super::reader::{Field, ManifestError};
 use crate::model::ids::ConfigSetName;
 use crate::model::syntax::suggest::nearest;
 
-/// More layers than anybody can keep apart.
+/// More layers than a user can keep track of.
 const SETS_MAX: usize = 20;
 
 pub(super) fn read(field: &Field<'_>) -> Vec<ConfigSetName> {
@@ -24,7 +24,7 @@ pub(super) fn read(field: &Field<'_>) -> Vec<ConfigSetName> {
 }
 
 impl Manifest {
-    /// That a set which it names is not there; `known` are those that are.
+    /// The error for a referenced set that does not exist. `known` lists the existing ones.
     pub fn unknown_set<'a>(
         &self,
         set: &ConfigSetName,

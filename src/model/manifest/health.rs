@@ -62,7 +62,7 @@ pub(super) fn read(section: &Section<'_>, spec: &mut ProcessSpec) -> Option<&'st
         let every = Health { interval: LIVENESS_INTERVAL, ..Health::default() };
         let (liveness, needs_port) = read_health(&liveness, &LIVENESS_KEYS, every);
         checks_port = checks_port.or(needs_port);
-        // What has nothing else to be asked by is up once it is alive.
+        // Without a port or a health check, the liveness check also decides readiness.
         if spec.port.is_none() && section.get("health").is_none() {
             spec.health.check = liveness.check.clone();
             spec.health.target = liveness.target.clone();

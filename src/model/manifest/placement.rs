@@ -10,7 +10,7 @@ use crate::model::ids::{AppName, ProcessName};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// More conditions than anyone thinks through; each is asked of each node.
+/// More than any manifest needs; each condition is evaluated for every node.
 const CONDITIONS_MAX: usize = 32;
 const TESTS: &str = "a value, or a test such as { in = […] }, { like = \"…\" }, { unlike = \"…\" }, { not = \"…\" } or { exists = true }";
 
@@ -65,7 +65,7 @@ pub(super) fn read(section: &Section<'_>) -> Placement {
     placement
 }
 
-/// What contradicts itself.
+/// Reports contradictory keys.
 fn check_sense(section: &Section<'_>, placement: &Placement) {
     let everywhere = placement.extent == Extent::Everywhere;
     if placement.exclusive {
@@ -132,7 +132,7 @@ fn attribute(field: &Field<'_>, name: &str) -> Option<Attribute> {
     parsed.map_err(|problem| field.fail(format_args!("names the attribute {name:?}, which {problem}"))).ok()
 }
 
-/// `also` are keys of the table that are no tests.
+/// `also` lists the table's keys that are not tests.
 fn test(field: &Field<'_>, also: &[&str]) -> Option<Test> {
     if field.is_list() {
         return field.strings("values", "[\"ssd\", \"nvme\"]").and_then(|values| values_test(field, values));
@@ -233,7 +233,7 @@ fn packing(field: &Field<'_>) -> Option<Packing> {
     }
 }
 
-/// What several processes of one app say together.
+/// Finds processes that are required to be near themselves, and so could never be placed.
 pub(super) fn check_apart(
     app: &str,
     placements: &BTreeMap<ProcessName, &Placement>,

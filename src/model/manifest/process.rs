@@ -9,7 +9,7 @@ use crate::model::syntax::quantity::{Span, parse_bytes, parse_cpu_milli, parse_d
 use std::path::Path;
 use std::time::Duration;
 
-/// More instances of one process than any cluster of ours has places for.
+/// More instances of one process than any supported cluster can run.
 pub const COUNT_MAX: u32 = 10_000;
 /// The kernel's own limit of process ids.
 const PIDS_MAX: u64 = 4_194_304;
@@ -86,12 +86,12 @@ pub(super) const PROCESS_KEYS: Keys = Keys {
 
 const STOP_KEYS: Keys = Keys { known: &["signal", "grace"], later: &["pre_stop"], elsewhere: &[] };
 
-/// What one table says, and which of its values are defaults.
+/// A parsed process table and the defaults applied to it.
 pub(super) struct Process {
     pub spec: ProcessSpec,
-    /// `count 1`, `cpu 100m`: what was not written.
+    /// The defaults that were applied: `count 1`, `cpu 100m`.
     pub defaults: Vec<String>,
-    /// It has a check that needs a port, with the check's name.
+    /// The kind of a health check that needs a port, if there is one.
     pub checks_port: Option<&'static str>,
     pub line: usize,
 }
@@ -142,7 +142,7 @@ pub(super) fn read_settings(name: &ProcessName, section: &Section<'_>) -> Proces
     }
     spec.container = super::container::read(section);
     let checks_port = super::health::read(section, &mut spec);
-    // Without a port there is nothing to connect to, and nothing to tell.
+    // Without a port there is no TCP check, so no default to report.
     if section.get("health").is_none() && (spec.port.is_some() || name.as_str() == "web") {
         defaults.push("health tcp".into());
     }
@@ -182,7 +182,7 @@ pub(super) fn read_settings(name: &ProcessName, section: &Section<'_>) -> Proces
         }
     }
     if let Some(field) = section.get("volumes").filter(|_| spec.volumes().next().is_some()) {
-        // Which slot is in which zone is not fixed: a zone's data could not be told apart.
+        // Slots are not tied to zones, so a volume could not be matched to a zone.
         if matches!(spec.placement.extent, crate::model::app::placement::Extent::PerZone(_)) {
             field.fail("cannot be combined with \"per_zone\": a volume stays with its slot; use count");
         }
@@ -192,7 +192,7 @@ pub(super) fn read_settings(name: &ProcessName, section: &Section<'_>) -> Proces
     Process { spec, defaults, checks_port, line: section.line }
 }
 
-/// The count as written, 1 without one; faults are told elsewhere.
+/// The count as written, defaulting to 1. Errors are reported elsewhere.
 pub(super) fn count_of(section: &Section<'_>) -> u64 {
     let written = section.get("count").and_then(|field| field.number_text());
     written.and_then(|text| text.parse().ok()).unwrap_or(1)

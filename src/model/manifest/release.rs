@@ -9,7 +9,7 @@ use crate::model::app::{ContainerOptions, Health, ProcessSpec};
 use crate::model::ids::ProcessName;
 use std::collections::BTreeMap;
 
-/// Adds the process, if there is a command. Routes and ports are read before: it has neither.
+/// Adds the process if there is a command. Call after reading routes and ports, since it has neither.
 pub(super) fn add(
     top: &Section<'_>,
     processes: &mut BTreeMap<ProcessName, Process>,
@@ -57,7 +57,7 @@ fn read_command(field: &Field<'_>) -> Option<(Vec<String>, Option<Vec<String>>)>
     ))
 }
 
-/// What the main process is given, but for what only one that goes on running has.
+/// A copy of the main process's spec without the settings of a long-running process.
 pub(super) fn of_main(main: &ProcessSpec, command: Vec<String>) -> ProcessSpec {
     let place = &main.placement;
     ProcessSpec {
@@ -70,7 +70,7 @@ pub(super) fn of_main(main: &ProcessSpec, command: Vec<String>) -> ProcessSpec {
         container: ContainerOptions { image_health: false, ..main.container.clone() },
         // A volume belongs to one instance, which may be writing to it at this very moment.
         mounts: main.mounts.iter().filter(|mount| mount.volume().is_none()).cloned().collect(),
-        // Where such a program may run at all; how many are where says nothing of this one.
+        // Keep the rules that select nodes; rules on counts and spreading do not apply.
         placement: Placement {
             pool: place.pool.clone(),
             constraints: place.constraints.clone(),

@@ -7,7 +7,7 @@ use crate::model::ids::ProcessName;
 use crate::model::project::main_process;
 use std::collections::BTreeSet;
 
-/// What a spec needs to know of its image.
+/// The image properties needed to complete a spec.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ImageFacts {
     /// TCP ports of EXPOSE, in order.
@@ -22,14 +22,14 @@ pub struct ImageFacts {
     pub health: Option<Health>,
 }
 
-/// A complete spec, with each default that acted.
+/// A complete spec, with notes on the defaults applied.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Resolved {
     pub spec: AppSpec,
     pub notes: Vec<String>,
 }
 
-/// Where a web process listens when nobody says: the port that images of web frameworks use most.
+/// The default port of a web process: the most common one in web framework images.
 pub(super) const DEFAULT_PORT: u16 = 8080;
 
 /// Preferred in this order among several exposed ports.
@@ -57,7 +57,7 @@ const OTHER_PROTOCOLS: [(u16, &str); 17] = [
 ];
 
 impl Manifest {
-    /// Fills in what the image knows.
+    /// Fills in the values that come from the image.
     ///
     /// # Errors
     /// A process without a command in an image that has none.

@@ -7,7 +7,7 @@ use crate::model::ids::SecretName;
 use crate::model::syntax::suggest::nearest;
 
 const KEYS: Keys = Keys { known: &["name", "path", "mode", "user"], later: &[], elsewhere: &[] };
-/// A process that reads more files than these has a folder of them, and a volume for it.
+/// A process that needs more files than this should use a volume.
 const FILES_MAX: usize = 100;
 
 pub(super) fn read(field: &Field<'_>) -> Vec<SecretFile> {
@@ -71,7 +71,7 @@ fn mode(field: &Field<'_>) -> Option<u32> {
 }
 
 impl Manifest {
-    /// That a secret which it names is not there; `known` are those that are.
+    /// The error for a referenced secret that does not exist. `known` lists the existing ones.
     pub fn unknown_secret<'a>(
         &self,
         secret: &SecretName,

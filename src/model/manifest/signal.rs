@@ -25,7 +25,7 @@ const RTMAX: i32 = 64;
 /// `TERM` or `SIGTERM`, `RTMIN+3`.
 ///
 /// # Errors
-/// The end of a sentence that starts with the key's name.
+/// The problem, phrased to follow the key's name in a sentence.
 pub(super) fn number(name: &str) -> Result<i32, String> {
     let bare = name.strip_prefix("SIG").unwrap_or(name);
     if let Some((_, number)) = SIGNALS.iter().find(|(known, _)| *known == bare) {

@@ -1,4 +1,5 @@
-//! `[[tcp]]`: a port of the app's address inside, and optionally of every node, that leads to a process.
+//! Parses `[[tcp]]`: forwards a port of the app's internal address, and optionally of every node, to a
+//! process.
 
 use super::reader::{Field, Keys, Section};
 use crate::model::app::TcpSpec;
@@ -70,7 +71,7 @@ fn read_one(
             process
         }
     };
-    // `Some(None)` was a fault, which is told.
+    // `Some(None)` means an error, which is already reported.
     let port = match port {
         Some(None) => return None,
         Some(port) => port,

@@ -150,7 +150,7 @@ pub(super) fn size_of(field: &Field<'_>) -> Option<u64> {
     Some(bytes)
 }
 
-/// Where containers have something of their own, nothing may be mounted.
+/// Validates a mount path, rejecting those that the runtime manages.
 fn check_path(path: &str) -> Result<(), String> {
     if !path.starts_with('/') || path.contains('\0') || path.len() > 1024 {
         return Err(format!("must be an absolute path, such as \"/data\"; it is {path:?}"));

@@ -1,13 +1,12 @@
 //! "Did you mean": the known name nearest to one that was mistyped.
 
-/// The nearest of `candidates` that a slip of the fingers may have meant; `None` when all are
-/// too far to be a help.
+/// The candidate that `name` is most likely a typo of; `None` if none is close enough.
 pub fn nearest<'a>(name: &str, candidates: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
-    // Longer than any name of ours: not worth the time that comparing takes.
+    // Longer than any known name, so not worth comparing.
     if name.len() > 64 {
         return None;
     }
-    // One slip for each three letters, at least one: `cout` is near `count`, `foo` near nothing.
+    // Allow one edit per three letters, at least one: `cout` is near `count`, `foo` near nothing.
     let reach = (name.chars().count() / 3).max(1);
     let name = name.to_lowercase();
     candidates
