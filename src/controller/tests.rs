@@ -1,4 +1,4 @@
-//! The controller against a store in memory that applies at once, refuses or fails.
+//! Tests the controller against an in-memory store that applies immediately, rejects or fails.
 
 use super::canary_analysis::{Counts, Uncounted};
 use super::step::{Controller, Next};
@@ -35,7 +35,7 @@ fn deploy(world: &mut World, app: &str, count: u32) {
 
 const LEADS: Leadership = Leadership { term: 3, is_leader: true };
 
-/// For stories in which nothing waits by the leader's own clock.
+/// For tests in which nothing waits on the leader's monotonic clock.
 const STEADY: Duration = Duration::ZERO;
 
 fn places(next: &Next) -> usize {
@@ -43,7 +43,7 @@ fn places(next: &Next) -> usize {
     changes.iter().filter(|change| matches!(change.kind, ChangeKind::Place { .. })).count()
 }
 
-/// Steps until the leader wants nothing more just now; how many it has placed.
+/// Steps until the leader has nothing to propose. Returns the number of instances placed.
 fn settle(controller: &mut Controller, world: &mut World, leads: Leadership, steady: Duration) -> usize {
     let mut placed = 0;
     for _ in 0..10 {
@@ -81,17 +81,17 @@ fn a_lost_exclusive_process_is_replaced_by_the_leaders_own_clock_whatever_the_cl
     for at in [200, 210, 219] {
         assert_eq!(settle(&mut controller, &mut world, LEADS, second(at)), 0, "{at}");
     }
-    // It will look again by itself.
+    // The controller sets a timer to replan.
     let Next::WaitUntil(Some(at)) = controller.step(&world.state, LEADS, world.now, second(219)) else {
         panic!("it waits for nothing");
     };
     assert_eq!(at, world.now.saturating_add(second(1)));
-    // Another that leads now has not seen how long the node has been away.
+    // A new leader has not seen how long the node has been down.
     let mut other = Controller::default();
     let leads = Leadership { term: 4, is_leader: true };
     assert_eq!(settle(&mut other, &mut world, leads, second(7)), 0);
     assert_eq!(settle(&mut other, &mut world, leads, second(26)), 0);
-    // The node was back for a moment: it may have asked again.
+    // The node was briefly up, so it may have renewed its lease.
     for status in [NodeStatus::Up, NodeStatus::Down] {
         let touched = world.act(Action::SetNodeStatus { node, status }).touched;
         controller.touch(&world.state, &touched, second(219));
@@ -102,7 +102,7 @@ fn a_lost_exclusive_process_is_replaced_by_the_leaders_own_clock_whatever_the_cl
     assert!(world.state.instances().any(|i| i.node != node && i.desired == Desired::Run));
 }
 
-/// Of the second release so many of a thousand requests fail.
+/// Counters in which this many of the second release's 1,000 requests fail.
 struct Failing(u64);
 
 impl Counts for Failing {
@@ -111,8 +111,8 @@ impl Counts for Failing {
     }
 }
 
-/// Deploys a canary beside a first release and steps until its verdict is carried out; how many seconds
-/// that took, and how it ended.
+/// Deploys a canary beside a first release and steps until its verdict is applied. Returns the elapsed
+/// seconds and the outcome.
 fn tried(errors: u64) -> (u64, DeploymentStatus, String) {
     let mut world = world();
     let web = ProcessName::new("web").expect("a process's name");
@@ -287,7 +287,7 @@ impl MemoryStore {
         }
     }
 
-    /// Does something to the world, and tells of what it touched.
+    /// Runs `act` on the world, and publishes what it touched.
     fn with<T>(&self, act: impl FnOnce(&mut World) -> T) -> T {
         let mut world = self.world.lock().expect("no test panicked with it");
         let result = act(&mut world);
@@ -367,7 +367,7 @@ async fn the_loop_carries_a_deploy_through_failures_to_its_end() {
             status(world, 1) == Some(DeploymentStatus::Done)
         })
         .await;
-    // The next one crashes, and the first goes on.
+    // The next release crashes, and the first keeps serving.
     store.with(|world| deploy(world, "shop", 4));
     store
         .until("the deployment went back", |world| {

@@ -115,7 +115,7 @@ struct Process<'a> {
     spec: &'a ProcessSpec,
 }
 
-/// Healthy processes at rest that may run twice for a moment, and that no other app is placed by.
+/// Healthy, settled processes that tolerate a brief duplicate and are not the target of an affinity.
 fn movable_processes(state: &ClusterState) -> Vec<Process<'_>> {
     let mut anchors = BTreeSet::new();
     for release in state.apps.values().flat_map(|app| state.current_releases(app)) {

@@ -1,4 +1,4 @@
-//! Images by recorded holders: what is copied, what is dropped, and that it comes to rest.
+//! Tests replication planning: the copies made, the records dropped, and convergence.
 
 use super::*;
 use crate::model::command::{Action, Command, ImageRecord, NodeFacts};
@@ -16,7 +16,7 @@ fn image(n: u8) -> Digest {
 }
 
 impl World {
-    /// Nodes 1, 2, … in these zones, servers all.
+    /// Servers 1, 2, … in these zones.
     fn of(zones: &[&str]) -> Self {
         let now = Timestamp::from_unix_ms(1_000_000);
         let mut world = World { state: ClusterState::default(), now, avoid: Avoid::new() };
@@ -81,7 +81,7 @@ impl World {
         self.state.holders_of(&image(n)).map(|node| node.id.0).collect()
     }
 
-    /// Does what it says, all copies succeeding, until it says nothing more.
+    /// Applies the planned steps until there are none. All copies succeed.
     fn settle(&mut self) {
         for _ in 0..40 {
             let steps = self.next();
@@ -255,7 +255,7 @@ proptest! {
                 prop_assert_eq!(now, was, "nothing can be made of it, nothing is dropped");
                 continue;
             }
-            // One that is down for a moment counts as well.
+            // A node that is briefly down also counts.
             let counting: Vec<u128> = now.iter().copied().filter(|id| {
                 let node = &world.state.nodes[&NodeId(*id)];
                 !node.draining && (is_up(node) || later < 60)

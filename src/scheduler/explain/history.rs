@@ -41,7 +41,7 @@ fn avoided_nodes(state: &ClusterState, subject: &Subject, now: Timestamp) -> Vec
     lines
 }
 
-/// Nothing where there is no other node to try.
+/// Describes the nodes avoided after failed deploys. `None` if there is no other node to try.
 fn failed_deploys(state: &ClusterState, app: &AppKey) -> Option<String> {
     let failed = state.nodes_of_failed_deploys(app);
     let names: Vec<&str> = failed.iter().filter_map(|id| Some(state.nodes.get(id)?.name.as_str())).collect();

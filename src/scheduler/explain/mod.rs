@@ -23,7 +23,7 @@ use crate::model::time::Timestamp;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// How many of a process there are to be now, of all releases that run side by side.
+/// The desired instance count of a process, summed over all releases that run side by side.
 pub fn wanted(state: &ClusterState, app: &App, process: &ProcessName) -> u32 {
     let of = |goal: Goal<'_>| {
         let spec = goal.place?.spec.processes.get(process)?;
@@ -32,7 +32,7 @@ pub fn wanted(state: &ClusterState, app: &App, process: &ProcessName) -> u32 {
     Goal::all_of(state, app).into_iter().filter_map(of).sum()
 }
 
-/// How many instances of all apps there are to be, and how many of those serve. What runs once is neither.
+/// The desired and serving instance counts over all apps. Excludes processes that run once.
 pub fn totals(state: &ClusterState) -> (u32, u32) {
     let (mut all, mut ready) = (0, 0);
     for app in state.apps.values().filter(|app| !app.stopped && !app.removing) {
@@ -51,12 +51,12 @@ pub fn totals(state: &ClusterState) -> (u32, u32) {
     (all, ready)
 }
 
-/// What is asked about.
+/// The subject of a `why` query.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Subject {
     App(AppKey),
     Process(ProcessKey),
-    /// `shop/web.3`; while one is replaced, both.
+    /// `shop/web.3`. During a replacement, covers both instances of the slot.
     Instance {
         process: ProcessKey,
         slot: u32,
@@ -64,7 +64,7 @@ pub enum Subject {
     Node(NodeName),
 }
 
-/// The answer: a sentence or two for each finding, the most important first.
+/// The result of a `why` query: a sentence or two per finding, the most important first.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Explanation {
     pub subject: String,
@@ -73,9 +73,9 @@ pub struct Explanation {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Finding {
-    /// There is no such thing; what to try.
+    /// The subject does not exist. The text suggests what to try.
     Unknown(String),
-    /// Nothing of the app is to run, and why.
+    /// The app should have no instances, for this reason.
     NothingWanted {
         app: AppKey,
         why: String,
@@ -85,7 +85,7 @@ pub enum Finding {
         waits_for: String,
         /// Set while it waits for a node with capacity.
         refusal: Option<Refusal>,
-        /// `None`: it is paused, and its deadline with it.
+        /// `None` while the deployment, and so its deadline, is paused.
         gives_up_in: Option<Duration>,
     },
     /// How the last deployment ended.
@@ -96,7 +96,7 @@ pub enum Finding {
         message: String,
         ago: Duration,
     },
-    /// A deployment failed that was not to revert: both releases are left as they are.
+    /// A deployment without auto-revert failed, so both releases are left unchanged.
     Held {
         failed: ReleaseNumber,
         serving: ReleaseNumber,
@@ -106,14 +106,14 @@ pub enum Finding {
         ready: u32,
         wanted: u32,
     },
-    /// What is away is replaced later, or one that must not run twice has to wait.
+    /// A delayed replacement: for instances on down nodes, or (`alone`) for an exclusive process.
     Later {
         process: ProcessName,
         alone: bool,
         left: Duration,
     },
     Unplaced(Unplaced),
-    /// Where one more could go, and why not elsewhere.
+    /// The nodes that could take another instance, and why the others cannot.
     Choice(Candidates),
     Instance(Standing),
     Node(NodeStanding),
@@ -121,7 +121,7 @@ pub enum Finding {
     History(String),
 }
 
-/// Where an instance is, since when and why.
+/// An instance's node, status and placement reason.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Standing {
     pub id: InstanceId,
@@ -132,9 +132,9 @@ pub struct Standing {
     pub desired: Desired,
     pub phase: Phase,
     pub ready: bool,
-    /// What the agent says of it now.
+    /// The agent's latest status message.
     pub message: String,
-    /// Since the attempt began to run, or since it was placed.
+    /// The time since the attempt started running, or since the instance was placed.
     pub since: Duration,
     pub cause: String,
     /// The log index of the decision.
@@ -157,7 +157,7 @@ pub struct NodeStanding {
     pub instances: u32,
 }
 
-/// Why `subject` is as it is at `now`.
+/// Explains the state of `subject` at `now`.
 pub fn why(state: &ClusterState, subject: &Subject, now: Timestamp) -> Explanation {
     let asker = Explainer { state, now };
     let mut explanation = match subject {
@@ -170,17 +170,16 @@ pub fn why(state: &ClusterState, subject: &Subject, now: Timestamp) -> Explanati
     explanation
 }
 
-/// Where one more of a process could go now, and why not elsewhere.
+/// The nodes that could take another instance of a process, and why the others cannot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Candidates {
-    /// Nodes that would take it, in the order of their names.
+    /// The eligible nodes, sorted by name.
     pub open: Vec<NodeName>,
-    /// All others: each reason with how many nodes gave it and the names of the first few; and
-    /// the smallest change after which one of them would take it too.
+    /// The rejections of all other nodes, and the smallest change that would make one of them eligible.
     pub refused: Refusal,
 }
 
-/// `None`: no such process is to run. `slot`: one that may be bound to its data.
+/// Returns `None` if the process should not run. With `slot`, applies that slot's volume binding.
 pub fn candidates(
     state: &ClusterState,
     process: &ProcessKey,
@@ -220,7 +219,7 @@ impl<'a> Explainer<'a> {
             findings.push(self.counts(app, process));
             findings.extend(self.later(process));
         }
-        // Those that are as they should be are in the counts.
+        // Serving instances are already covered by the counts.
         let quiet = |i: &Instance| self.state.serves(i);
         findings.extend(self.standings(key, |i| !quiet(i)));
         Explanation { subject: key.to_string(), findings }
@@ -350,8 +349,8 @@ impl<'a> Explainer<'a> {
     }
 
     fn unplaced(&self, key: &AppKey) -> Vec<Unplaced> {
-        // A plan from after the deadline ends the deployment and asks no more what was missing;
-        // whoever asks why, in the moment before that is carried out, still wants to know.
+        // A plan after the deadline ends the deployment and reports nothing as unplaced. Plan from just
+        // before the deadline, so that `why` still shows the cause until the deployment has ended.
         let running = self.state.app(key).and_then(|app| app.deployment);
         let running = running.and_then(|id| self.state.deployments.get(&(key.clone(), id)));
         let last = running.map_or(u64::MAX, |d| d.deadline_at.unix_ms.saturating_sub(1));

@@ -84,7 +84,7 @@ impl fmt::Display for Finding {
     }
 }
 
-/// Nodes that are named one by one.
+/// The maximum number of nodes listed by name.
 const NAMED: usize = 5;
 
 impl fmt::Display for Candidates {
@@ -123,7 +123,7 @@ impl fmt::Display for Standing {
                 }
                 Phase::Preparing => write!(f, "has been preparing for {since}{message}")?,
                 Phase::Starting => write!(f, "has been starting for {since} and is not ready yet{message}")?,
-                // What serves and has something to say is degraded.
+                // A ready instance with a message is degraded.
                 Phase::Running if self.ready => write!(f, "has been running for {since}{message}")?,
                 Phase::Running => write!(f, "has been running for {since} and is not ready{message}")?,
                 Phase::Backoff => self.backoff(f)?,

@@ -27,7 +27,7 @@ pub(crate) struct Draft<'a> {
     pub(super) state: &'a ClusterState,
     pub(super) key: &'a JobKey,
     pub(super) now_ms: u64,
-    /// `None` once the release that serves lacks the job.
+    /// `None` once the serving release no longer has the job.
     pub(super) spec: Option<&'a JobSpec>,
     pub record: JobState,
     pub(super) active: Vec<Run>,

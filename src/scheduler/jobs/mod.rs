@@ -7,7 +7,7 @@
 //!
 //! One command advances the job's next due time and creates the run, and it is conditional on the
 //! version of the job's record (`draft.rs`). A due time therefore gets one run, whichever leaders
-//! propose it. A task's id is committed before a node hears of it, and a node executes an id once.
+//! propose it. A task's id is committed before it is sent to a node, and a node executes an id once.
 
 mod draft;
 mod due;

@@ -96,7 +96,7 @@ fn first_nodes(context: &mut Context<'_>, spec: &JobSpec, needs: &Requirements) 
     Ok(nodes)
 }
 
-/// Keeps the previous reason unless more than its figures changed, so that waiting writes nothing.
+/// Keeps the previous reason if only its numbers changed, so that waiting writes nothing.
 fn block(draft: &mut Draft<'_>, previous: String, reason: String) {
     draft.wake_by(draft.now_ms + PLACEMENT_POLL_MS);
     if is_same_reason(&previous, &reason) {

@@ -6,21 +6,21 @@ use crate::model::cluster::condition::Kind;
 use crate::model::cluster::node::{Node, NodeStatus};
 use crate::model::resources::Resources;
 
-/// A node as the plan sees it: with what it has left after what was planned already.
+/// A node and its free capacity after the placements planned so far.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::scheduler) struct Offer<'a> {
     pub node: &'a Node,
     pub free: Resources,
 }
 
-/// Why one node did not take an instance; the numbers are places in the [`PlacementRequirements`].
+/// The reason that a node rejected an instance. The numbers are indexes into [`PlacementRequirements`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::scheduler) enum No {
     Witness,
     Pool,
     Constraint(usize),
     Ungrouped,
-    /// Its data lies elsewhere.
+    /// The instance's volume is on another node.
     Volume,
     Down,
     Unreachable,
@@ -34,8 +34,8 @@ pub(in crate::scheduler) enum No {
 
 type Filter = fn(&PlacementRequirements<'_>, &Offer<'_>) -> Result<(), No>;
 
-/// In the order in which a reason is worth telling: what the node is, what is wrong with it just
-/// now, what it lacks last.
+/// Ordered by how useful the reason is to report: the node's attributes, then its current status, then its
+/// capacity.
 pub(in crate::scheduler) const CHAIN: [Filter; 13] = [
     runs_instances,
     is_in_pool,
@@ -113,7 +113,7 @@ fn has_room(ask: &PlacementRequirements<'_>, offer: &Offer<'_>) -> Result<(), No
     or(No::Room, offer.free.covers(ask.need))
 }
 
-/// Whether the node may take the instance; the first reason against it if not.
+/// Checks whether the node can take the instance, and returns the first rejection if not.
 pub(in crate::scheduler) fn check(ask: &PlacementRequirements<'_>, offer: &Offer<'_>) -> Result<(), No> {
     CHAIN.iter().try_for_each(|filter| filter(ask, offer))
 }

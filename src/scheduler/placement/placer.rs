@@ -1,9 +1,9 @@
 //! Places a process's instances one at a time. It balances zones (or the `group_by` attribute)
 //! first, then ranks nodes by preference, fewest instances of the process, and most free capacity.
 //!
-//! A placement costs the logarithm of the number of nodes. Where nothing but balance and room
-//! decides, each zone's order of nodes by room is walked once by a process, and no further than
-//! needed; where there are preferences, each node is looked at once.
+//! A placement takes logarithmic time in the number of nodes. If only balance and capacity matter, a process
+//! walks each zone's capacity-ordered nodes at most once, and only as far as needed. With preferences, every
+//! node is ranked once.
 
 use super::pool::{Pool, Score, score};
 use super::refusal::Refusal;
@@ -15,11 +15,11 @@ use crate::model::ids::{AppKey, NodeId, ProcessName, Zone};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What a node that holds the image is worth, in millionths of its room: a fetch takes seconds,
-/// a fuller node may cost the app more than that.
+/// The bonus for a node that has the image, in millionths of its capacity. Small, because a fetch takes only
+/// seconds and a fuller node may cost the app more.
 const IMAGE_WORTH: i64 = 100_000;
 
-/// The lowest is the best: points against it, the process's own, room against it, which node.
+/// Lowest is best: negated preference points, the process's instance count, capacity penalty, node index.
 type Rank = (i64, Count, i64, usize);
 
 pub(in crate::scheduler) struct Placer<'p, 'a> {
@@ -28,28 +28,28 @@ pub(in crate::scheduler) struct Placer<'p, 'a> {
     app: &'a AppKey,
     process: &'a ProcessName,
     groups: Vec<Group>,
-    /// Of what they are grouped by, where that is not the zone.
+    /// Maps each `group_by` value to its group. Empty when grouping by zone.
     index: BTreeMap<&'a str, usize>,
-    /// Groups in which the process may still find room, the emptiest of it first.
+    /// Groups that may still have capacity, those with the fewest instances of the process first.
     open: BTreeSet<(Count, i64, Score, usize)>,
     counts: BTreeMap<usize, Count>,
     /// Nodes that hold the image.
     held: BTreeSet<usize>,
-    /// Every node was ranked, by more than balance and room.
+    /// All nodes are ranked, because more than balance and capacity matters.
     ranks_all: bool,
 }
 
-/// How far the process has come in one zone.
+/// The placement progress in one zone or group.
 #[derive(Default)]
 struct Group {
     count: Count,
-    /// The last place looked at in the zone's order of nodes without an instance of it.
+    /// The last entry visited while searching the zone for a node without an instance of the process.
     seen: Option<(Score, usize)>,
-    /// The one found there, not yet taken.
+    /// The node that the search found, if not yet used.
     next: Option<usize>,
-    /// Those of the zone's nodes without an instance of it that hold the image.
+    /// The zone's nodes that hold the image and have no instance of the process.
     held: BTreeSet<(Score, usize)>,
-    /// The nodes that have one already, those with the fewest first; all, where all are ranked.
+    /// Nodes that already have an instance, fewest first. With `ranks_all`, all eligible nodes.
     ranked: BTreeSet<Rank>,
 }
 
@@ -127,9 +127,9 @@ impl<'p, 'a> Placer<'p, 'a> {
         self.rank(all);
     }
 
-    /// Puts nodes among those of their groups, if they take anything at all.
+    /// Ranks the nodes within their groups, skipping those that accept no instances.
     fn rank(&mut self, nodes: Vec<(usize, usize)>) {
-        // A set is made much faster of a list than one by one.
+        // Building a set from a list is much faster than inserting one by one.
         let mut ranks: Vec<Vec<Rank>> = self.groups.iter().map(|_| Vec::new()).collect();
         for (group, at) in nodes {
             let takes = self.pool.nodes[at].node.accepts_instances()
@@ -157,7 +157,7 @@ impl<'p, 'a> Placer<'p, 'a> {
         }
     }
 
-    /// The node for the next one; `None` when no node takes it.
+    /// Places the next instance and returns its node, or `None` if no node can take it.
     pub fn place(&mut self) -> Option<&'a Node> {
         while let Some((.., group)) = self.open.pop_first() {
             if let Some(at) = self.best_of(group) {
@@ -176,7 +176,7 @@ impl<'p, 'a> Placer<'p, 'a> {
         ranked.min().map(|(.., id)| id)
     }
 
-    /// Places one on a node that was chosen already.
+    /// Places an instance on a specific node.
     pub fn place_on(&mut self, id: NodeId) -> Option<&'a Node> {
         let at = self.pool.at(id)?;
         if !self.pool.accepts(&self.ask, at) {
@@ -212,18 +212,18 @@ impl<'p, 'a> Placer<'p, 'a> {
         if walk.ranked.is_empty() && zone.is_none_or(|zone| zone.by_score.is_empty()) {
             return;
         }
-        // Among equally empty zones the one that has what is preferred.
+        // Among equally empty zones, choose the one with the most preferred node.
         let points = if self.ranks_all { walk.ranked.first().map_or(0, |rank| rank.0) } else { 0 };
         let room = zone.map_or(Reverse(0), |zone| score(zone.free, zone.capacity));
         self.open.insert((walk.count, points, room, group));
     }
 
-    /// Why no node takes it: none of the cluster, or none of these zones.
+    /// Explains why no node in `zones` can take the instance. An empty set means the whole cluster.
     pub fn refusal(&self, zones: &BTreeSet<&Zone>) -> Refusal {
         self.pool.refusal_in(&self.ask, zones)
     }
 
-    /// Takes back what was placed last on `node`. Nothing can be placed after it.
+    /// Undoes the last placement on `node`. No further instances can be placed afterwards.
     pub fn give_back(&mut self, node: &Node) {
         if let Some(at) = self.pool.at(node.id) {
             self.pool.give_back(at, self.ask.need);
@@ -236,8 +236,8 @@ impl<'p, 'a> Placer<'p, 'a> {
         if self.ranks_all { self.ranked(group) } else { self.fresh(group).or_else(|| self.ranked(group)) }
     }
 
-    /// A node of the zone that has none of the process: the one with the most room, or one that
-    /// holds the image and has almost as much.
+    /// A node in the zone with no instance of the process: the one with the most free capacity, or one with
+    /// almost as much that holds the image.
     fn fresh(&mut self, zone: usize) -> Option<usize> {
         let roomy = self.roomiest(zone);
         while let Some((Reverse(room), at)) = self.groups[zone].held.first().copied() {
@@ -282,7 +282,7 @@ impl<'p, 'a> Placer<'p, 'a> {
         None
     }
 
-    /// The best of those that are ranked.
+    /// Pops the best eligible ranked node.
     fn ranked(&mut self, group: usize) -> Option<usize> {
         while let Some((.., at)) = self.groups[group].ranked.pop_first() {
             if self.pool.welcomes(&self.ask, at) {

@@ -10,15 +10,15 @@ use crate::model::resources::Resources;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Room left, in millionths of the scarcest resource: integers, so that order is exact.
+/// Free capacity, in millionths of the scarcest resource. An integer, so that ordering is exact.
 pub(in crate::scheduler) type Score = Reverse<u32>;
 
 pub(in crate::scheduler) struct Pool<'a> {
-    /// In the order of their ids.
+    /// Sorted by id.
     pub nodes: Vec<Entry<'a>>,
-    /// In the order of their names.
+    /// Sorted by name.
     pub zones: Vec<ZoneEntry<'a>>,
-    /// What this plan has placed so far.
+    /// The instances that this plan has placed so far.
     pub placed: Vec<Placed<'a>>,
 }
 
@@ -32,7 +32,7 @@ pub(in crate::scheduler) struct ZoneEntry<'a> {
     pub name: &'a Zone,
     pub free: Resources,
     pub capacity: Resources,
-    /// The nodes that take instances, most room first.
+    /// The nodes that accept instances, most free capacity first.
     pub by_score: BTreeSet<(Score, usize)>,
 }
 
@@ -84,17 +84,17 @@ impl<'a> Pool<'a> {
         self.nodes.iter().map(Entry::offer)
     }
 
-    /// Whether some node would take it now.
+    /// Whether any node can take the instance now.
     pub fn fits(&self, ask: &PlacementRequirements<'_>) -> bool {
         self.offers().any(|offer| filter::check(ask, &offer).is_ok())
     }
 
-    /// Whether a node that it does not avoid would take it now.
+    /// Whether a node that is not avoided can take the instance now.
     pub fn fits_unavoided(&self, ask: &PlacementRequirements<'_>) -> bool {
         (0..self.nodes.len()).any(|at| self.welcomes(ask, at))
     }
 
-    /// Adds `nodes` to the avoided ones, from the last, as long as another node would take it.
+    /// Marks `nodes` as avoided, last first, as long as another node can take the instance.
     pub fn avoid_if_possible(&self, ask: &mut PlacementRequirements<'_>, nodes: &[NodeId]) {
         for node in nodes.iter().rev() {
             let is_other = |at: usize| self.nodes[at].node.id != *node && self.welcomes(ask, at);
@@ -104,12 +104,12 @@ impl<'a> Pool<'a> {
         }
     }
 
-    /// Whether the node would take it, and is not avoided.
+    /// Whether the node can take the instance and is not avoided.
     pub fn welcomes(&self, ask: &PlacementRequirements<'_>, at: usize) -> bool {
         !ask.avoided.contains_key(&self.nodes[at].node.id) && self.accepts(ask, at)
     }
 
-    /// The nodes that would take it now. Avoided ones are listed only if there is no other.
+    /// The nodes that can take the instance now. Avoided nodes are listed only if there are no others.
     pub fn open(&self, ask: &PlacementRequirements<'_>) -> Vec<NodeName> {
         let has_choice = self.fits_unavoided(ask);
         let open = self.offers().filter(|offer| filter::check(ask, offer).is_ok());
@@ -117,12 +117,12 @@ impl<'a> Pool<'a> {
         open.map(|offer| offer.node.name.clone()).collect()
     }
 
-    /// Why no node takes it; ask only when none does.
+    /// Explains why no node can take the instance. Call only when none can.
     pub fn refusal(&self, ask: &PlacementRequirements<'_>) -> Refusal {
         refusal::refusal(ask, self.offers())
     }
 
-    /// The same of these zones; of all, when none is named.
+    /// Like [`Self::refusal`], restricted to `zones`. An empty set means all zones.
     pub fn refusal_in(&self, ask: &PlacementRequirements<'_>, zones: &BTreeSet<&Zone>) -> Refusal {
         let asked = |offer: &Offer<'_>| zones.is_empty() || zones.contains(&offer.node.zone);
         refusal::refusal(ask, self.offers().filter(asked))
@@ -132,7 +132,7 @@ impl<'a> Pool<'a> {
         filter::check(ask, &self.nodes[at].offer()).is_ok()
     }
 
-    /// Zones that have nodes for it of which none takes it now.
+    /// Zones that have matching nodes, none of which can take the instance now.
     pub fn zones_without_place(&self, ask: &PlacementRequirements<'_>) -> BTreeSet<&'a Zone> {
         let asked = |entry: &&Entry<'a>| ask.matches(entry.node);
         let mut zones: BTreeSet<&Zone> = self.nodes.iter().filter(asked).map(|e| &e.node.zone).collect();
@@ -144,7 +144,7 @@ impl<'a> Pool<'a> {
         zones
     }
 
-    /// Takes `need` of the node.
+    /// Reserves `need` on the node.
     pub fn take(&mut self, at: usize, need: Resources) {
         let entry = &mut self.nodes[at];
         let zone = &mut self.zones[entry.zone];

@@ -9,18 +9,18 @@ use crate::model::resources::{Bytes, Cpu, Resources};
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// Why one node did not take an instance.
+/// The reason that a node rejected an instance.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reason {
-    /// It is a server that votes and runs nothing.
+    /// The node is a witness: it votes and runs no instances.
     Witness,
-    /// It is in another pool than this.
+    /// The node is not in this pool.
     Pool(String),
-    /// What it does not have.
+    /// The node does not meet this constraint.
     Constraint(String),
-    /// It lacks the label that instances are kept even over.
+    /// The node lacks the `group_by` label.
     Ungrouped(String),
-    /// The instance's data lies on another node.
+    /// The instance's volume is on another node.
     Volume,
     Down,
     /// Other nodes cannot connect to it.
@@ -29,13 +29,13 @@ pub enum Reason {
     Kernel,
     Draining,
     Cordoned,
-    /// It must run near this, and nothing of it is there.
+    /// A required affinity to this app is not met.
     NotNear(String),
-    /// It must run away from this.
+    /// A required anti-affinity to this app is violated.
     Near(String),
-    /// There are as many as may be: `max_per zone = 2`, `per_zone = 1`.
+    /// This limit is reached: `max_per zone = 2`, `per_zone = 1`.
     Limit(String),
-    /// Too little is free.
+    /// The node has too little free capacity.
     Resources,
 }
 
@@ -74,30 +74,30 @@ impl Reason {
     }
 }
 
-/// Why no node took an instance: the refusals counted by reason, and what would have helped.
+/// A placement failure: the node rejections counted by reason, and a remedy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refusal {
     pub need: Resources,
     pub nodes: u32,
-    /// Each reason with how many nodes gave it and the names of the first few.
+    /// Each reason, with its node count and the first few node names.
     pub by_reason: Vec<(Reason, u32, Vec<NodeName>)>,
-    /// What the need exceeds, of the nodes that take instances at all.
+    /// Resources that no otherwise eligible node has enough of.
     pub short: Vec<Shortage>,
-    /// Its data lies on one node, and no other can be meant.
+    /// A volume pins the instance to one node.
     pub bound: bool,
     /// The smallest change that would have worked.
     pub remedy: Remedy,
 }
 
-/// One resource of which no open node has enough.
+/// A resource that no eligible node has enough of.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Shortage {
     pub resource: Kind,
     pub need: u64,
     pub largest_free: u64,
     pub on: NodeName,
-    /// The most that any open node has in total: when it is below the need, emptying the
-    /// cluster would not help.
+    /// The largest total capacity of any eligible node. If it is below the need, emptying the cluster would
+    /// not help.
     pub largest_total: u64,
 }
 
@@ -111,28 +111,28 @@ pub enum Kind {
 /// The smallest change that would have worked.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Remedy {
-    /// No node takes instances.
+    /// No single change to an existing node would help.
     AddNode,
-    /// The node has room and is cordoned.
+    /// The node has capacity but is cordoned.
     Uncordon(NodeName),
-    /// The node has room and is down.
+    /// The node has capacity but is down.
     BringBack(NodeName),
-    /// The node has room, and a condition keeps instances off it.
+    /// The node has capacity, but a condition keeps instances off it.
     Repair(NodeName),
-    /// So much more on this node.
+    /// Free this much more capacity on the node.
     Free { on: NodeName, more: Resources },
-    /// The node has room, and would do if it had what is asked for.
+    /// The node has capacity, and would be eligible with this attribute.
     Label { on: NodeName, what: String },
-    /// The node has room, and a limit is reached.
+    /// The node has capacity, but a `max_per` limit is reached.
     Raise { attribute: String, to: u32, on: NodeName },
-    /// The data is on no node of the cluster.
+    /// The volume's node is no longer in the cluster.
     RemoveVolume,
-    /// The data is on this node, which is drained.
+    /// The volume is on this node, which is draining.
     EndDrain(NodeName),
 }
 
 impl Refusal {
-    /// Whether a larger node, or one more, would have taken it: not where its data or a limit speaks against all.
+    /// Whether a larger or additional node would help. False if a volume or a rule excludes all nodes.
     pub fn wants_room(&self) -> bool {
         let reasons = || self.by_reason.iter().map(|(reason, ..)| reason);
         let is_closed = |reason: &Reason| {
@@ -143,10 +143,10 @@ impl Refusal {
     }
 }
 
-/// How many names of nodes a refusal carries for each reason.
+/// The number of node names that a refusal keeps per reason.
 const NAMES_KEPT: usize = 3;
 
-/// Sums the refusals of all nodes up. Call it only when [`check`] refused every one.
+/// Summarizes the rejections of all nodes. Call only when [`check`] rejected every node.
 pub(in crate::scheduler) fn refusal<'a>(
     ask: &PlacementRequirements<'_>,
     offers: impl Iterator<Item = Offer<'a>> + Clone,
@@ -162,7 +162,7 @@ pub(in crate::scheduler) fn refusal<'a>(
             names.push(offer.node.name.clone());
         }
     }
-    // Where the data lies is told by what keeps that node from taking it.
+    // For a pinned instance, report only why the volume's node rejects it.
     if !ask.bound.is_empty() && by_reason.len() > 1 {
         by_reason.remove(&No::Volume);
     }
@@ -180,12 +180,12 @@ pub(in crate::scheduler) fn refusal<'a>(
     }
 }
 
-/// What every filter says of the node.
+/// The rejections from all filters for the node.
 fn all_against(ask: &PlacementRequirements<'_>, offer: &Offer<'_>) -> Vec<No> {
     CHAIN.iter().filter_map(|filter| filter(ask, offer).err()).collect()
 }
 
-/// Whether nothing but these speaks against the node.
+/// Whether all of the node's rejections are in `allowed`.
 fn only_lacks(ask: &PlacementRequirements<'_>, offer: &Offer<'_>, allowed: &[No]) -> bool {
     CHAIN.iter().filter_map(|filter| filter(ask, offer).err()).all(|no| allowed.contains(&no))
 }
@@ -216,7 +216,7 @@ fn shortages<'a>(
     short
 }
 
-/// The one change after which a node would take it; of several the one that costs least.
+/// The cheapest single change that would let a node take the instance.
 fn remedy<'a>(ask: &PlacementRequirements<'_>, offers: impl Iterator<Item = Offer<'a>> + Clone) -> Remedy {
     if !ask.bound.is_empty() && !offers.clone().any(|o| ask.bound.contains(&o.node.id)) {
         return Remedy::RemoveVolume;
@@ -239,7 +239,7 @@ fn remedy<'a>(ask: &PlacementRequirements<'_>, offers: impl Iterator<Item = Offe
         return Remedy::Repair(name(&faulty));
     }
     let lack = |offer: &Offer<'_>| ask.need.saturating_sub(offer.free);
-    // The node that lacks the smallest part of what is asked, in its scarcest resource.
+    // Rank nodes by the fraction of the need that they lack in their scarcest resource.
     let part = |offer: &Offer<'_>| {
         let lack = lack(offer);
         let ppm = |lack: u64, need: u64| u128::from(lack) * 1_000_000 / u128::from(need.max(1));
@@ -265,7 +265,8 @@ fn remedy<'a>(ask: &PlacementRequirements<'_>, offers: impl Iterator<Item = Offe
     for (offer, no) in &against {
         let what = match no[..] {
             [No::Constraint(at)] => {
-                // The first that fails is told; where several do, one label is not enough.
+                // The filter reports only the first failed constraint. If several fail, one label is not
+                // enough.
                 let constraints = &ask.placement.constraints;
                 let failing = constraints.iter().filter(|c| !c.holds(offer.node)).count();
                 (failing == 1).then(|| constraints[at].to_string())
@@ -286,7 +287,7 @@ impl fmt::Display for Refusal {
             return f.write_str("the cluster has no node: add one");
         }
         let mut parts: Vec<String> = self.short.iter().map(Shortage::to_string).collect();
-        // Enough of each, but never all of it on one node.
+        // Each resource is available somewhere, but no single node has all of them.
         if parts.is_empty() && self.by_reason.iter().any(|(r, ..)| *r == Reason::Resources) {
             let need = Amounts(self.need);
             parts.push(format!("needs {need} together, which no eligible node has free"));
@@ -309,7 +310,7 @@ fn nodes_are(count: u32, names: &[NodeName], reason: &Reason) -> String {
 }
 
 impl Reason {
-    /// `is down`, `are down`: what follows the nodes' names.
+    /// The phrase that follows the node names: `is down`, `are down`.
     fn of_nodes(&self, several: bool) -> String {
         let is = if several { "are" } else { "is" };
         let has = if several { "have" } else { "has" };
@@ -383,7 +384,7 @@ impl fmt::Display for Remedy {
     }
 }
 
-/// The amounts that are not zero, for people.
+/// Displays the non-zero amounts.
 pub(in crate::scheduler) struct Amounts(pub Resources);
 
 impl fmt::Display for Amounts {

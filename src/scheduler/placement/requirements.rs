@@ -17,20 +17,20 @@ pub(in crate::scheduler) struct PlacementRequirements<'a> {
     pub placement: &'a Placement,
     pub limits: Vec<Limit<'a>>,
     pub relations: Vec<Relation<'a>>,
-    /// Of the slot that is asked for: where its data lies. Empty: anywhere.
+    /// The nodes that hold the slot's volumes. Empty if it can run anywhere.
     pub bound: BTreeSet<NodeId>,
     /// Nodes to use only as a last resort, and whether this very process failed there.
     pub avoided: BTreeMap<NodeId, bool>,
 }
 
-/// At most so many on nodes of one value.
+/// At most `most` instances per value of a node attribute.
 pub(in crate::scheduler) struct Limit<'a> {
     pub attribute: Attribute,
     pub most: u32,
     pub counts: BTreeMap<&'a str, u32>,
 }
 
-/// Where the instances of another app are.
+/// The locations of another app's instances, for an affinity rule.
 pub(in crate::scheduler) struct Relation<'a> {
     pub affinity: &'a Affinity,
     pub values: BTreeSet<&'a str>,
@@ -42,7 +42,7 @@ impl Relation<'_> {
     }
 }
 
-/// An instance that this plan placed: the state does not know of it yet.
+/// An instance that this plan placed and that is not yet in the state.
 pub(in crate::scheduler) struct Placed<'a> {
     pub app: &'a AppKey,
     pub process: &'a ProcessName,
@@ -50,7 +50,7 @@ pub(in crate::scheduler) struct Placed<'a> {
 }
 
 impl<'a> PlacementRequirements<'a> {
-    /// `there`: the nodes of those instances that stay, as wanted.
+    /// `there`: the nodes of the current instances that stay.
     pub fn of(
         ctx: &Context<'a>,
         app: &'a AppKey,
@@ -87,7 +87,7 @@ impl<'a> PlacementRequirements<'a> {
         }
     }
 
-    /// Whether nodes are chosen by more than balance and room: then each is looked at.
+    /// Whether more than balance and capacity matters, in which case every node must be ranked.
     pub fn has_scores(&self) -> bool {
         let p = self.placement;
         p.group_by.is_some()
@@ -96,7 +96,7 @@ impl<'a> PlacementRequirements<'a> {
             || p.affinities.iter().any(|a| !a.required)
     }
 
-    /// Points for what is preferred.
+    /// The node's score for preferences and optional affinities.
     pub fn points(&self, node: &Node) -> i64 {
         let preferred = self.placement.prefer.iter().filter(|p| p.constraint.holds(node));
         let preferred: i64 = preferred.map(|p| i64::from(p.weight)).sum();
@@ -110,7 +110,7 @@ impl<'a> PlacementRequirements<'a> {
         preferred + related
     }
 
-    /// Counts one more on `node`.
+    /// Counts a new instance on `node` against the limits.
     pub fn count(&mut self, node: &'a Node) {
         self.limits.iter_mut().for_each(|limit| limit.count(node));
     }
@@ -141,7 +141,7 @@ fn relation<'a>(
     placed: &[Placed<'a>],
 ) -> Relation<'a> {
     let other = AppKey { tenant: app.tenant.clone(), app: affinity.app.clone() };
-    // Its own process is `max_per`'s: a rollout would be away from itself.
+    // Exclude the process itself, which `max_per` covers. Otherwise a rollout would avoid its own instances.
     let meant = |name: &ProcessName| {
         affinity.process.as_ref().is_none_or(|wanted| wanted == name) && (other != *app || name != process)
     };

@@ -8,8 +8,8 @@ use crate::model::instance::Instance;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Instances in one place: all that are to stay for now, and those among them that are as
-/// wanted. The second count breaks ties, so that a rollout ends as even as it began.
+/// Instance counts for one node or group: all that stay for now, and the current ones among them. The second
+/// count breaks ties, so that a rollout ends as balanced as it began.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::scheduler) struct Count {
     pub total: u32,
@@ -18,7 +18,7 @@ pub(in crate::scheduler) struct Count {
 
 #[derive(Clone, Debug, Default)]
 pub(in crate::scheduler) struct Spread<'a> {
-    /// What is kept even; `None`: zones.
+    /// The attribute to balance over. `None` means zones.
     by: Option<&'a Attribute>,
     pub groups: BTreeMap<&'a str, Count>,
     pub nodes: BTreeMap<NodeId, Count>,
@@ -29,7 +29,7 @@ impl<'a> Spread<'a> {
         Self { by, ..Self::default() }
     }
 
-    /// A node without the attribute is in a group of its like.
+    /// The node's group. Nodes without the attribute share one group.
     pub fn group_of(&self, node: &'a Node) -> &'a str {
         self.by.map_or(node.zone.as_str(), |attribute| attribute.of(node).unwrap_or_default())
     }
@@ -64,35 +64,35 @@ impl<'a> Spread<'a> {
     }
 }
 
-/// The highest is the fullest: the total, then what breaks a tie.
+/// The total and a tie-breaker. The highest is the fullest.
 type LoadRank = (u32, i64);
 
-/// Which ones are to be stopped.
+/// The kind of instances being stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::scheduler) enum Among {
-    /// Old ones: among equally full places from the one with the fewest current ones, since
-    /// that is where the next is wanted.
+    /// Old instances. Ties go to the location with the fewest current instances, since the next one belongs
+    /// there.
     Old,
-    /// Current ones: from the one with the most of them.
+    /// Current instances. Ties go to the location with the most of them.
     Current,
 }
 
-/// One that may be stopped.
+/// An instance that may be stopped.
 #[derive(Clone, Copy)]
 pub(in crate::scheduler) struct Candidate<'a> {
     pub instance: &'a Instance,
     pub node: &'a Node,
-    /// Lower tiers go first, whatever the balance.
+    /// Lower tiers stop first, regardless of balance.
     pub tier: u8,
-    /// Among those of one node, the higher goes first.
+    /// Within a node, the higher rank stops first.
     pub rank: u64,
     /// Whether the spread counts it.
     pub counted: bool,
     pub current: bool,
 }
 
-/// Gives candidates in the order in which to stop them: by tier, then from the fullest zone,
-/// from its fullest node, the highest rank. Each step costs the logarithm.
+/// Yields candidates in stop order: by tier, then fullest zone, fullest node and highest rank. Each step
+/// takes logarithmic time.
 pub(in crate::scheduler) struct Removal<'a> {
     among: Among,
     tiers: BTreeMap<u8, Tier<'a>>,
@@ -124,7 +124,7 @@ impl<'a> Removal<'a> {
         Self { among, tiers }
     }
 
-    /// The next to go, without taking it.
+    /// Returns the next candidate without removing it.
     pub fn peek(&self) -> Option<Candidate<'a>> {
         let tier = self.tiers.values().next()?;
         let (_, zone) = tier.groups.last()?;
@@ -132,7 +132,7 @@ impl<'a> Removal<'a> {
         tier.waiting.get(node)?.last().copied()
     }
 
-    /// Takes the next to go; the spread then counts without it.
+    /// Removes the next candidate, and subtracts it from the spread.
     pub fn pop(&mut self, spread: &mut Spread<'a>) -> Option<Candidate<'a>> {
         let next = self.peek()?;
         let mut entry = self.tiers.first_entry()?;
@@ -151,12 +151,12 @@ impl<'a> Removal<'a> {
         Some(next)
     }
 
-    /// Counts one more on `node`.
+    /// Adds a current instance on `node` to the spread.
     pub fn add(&mut self, node: &'a Node, spread: &mut Spread<'a>) {
         self.recount(node, spread, |spread| spread.add(node, true));
     }
 
-    /// Drops all candidates of the lowest tier: how many.
+    /// Drops all candidates of the lowest tier, and returns their number.
     pub fn skip_tier(&mut self) -> usize {
         let dropped = self.tiers.pop_first();
         dropped.map_or(0, |(_, tier)| tier.waiting.values().map(Vec::len).sum())

@@ -5,16 +5,16 @@ use crate::model::ids::{AppKey, NodeName, ProcessName, ReleaseNumber, Zone};
 use std::collections::BTreeSet;
 use std::fmt;
 
-/// Instances of a process that no node takes.
+/// Instances of a process that no node can take.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Unplaced {
     pub app: AppKey,
     pub process: ProcessName,
     pub release: ReleaseNumber,
     pub slots: Vec<u32>,
-    /// Nodes that have to be left, where they are.
+    /// The draining nodes that these instances are stuck on.
     pub leaving: BTreeSet<NodeName>,
-    /// It runs in all zones or in none, and these have no place.
+    /// The zones with no eligible node, for a process that must run in all zones or none.
     pub zones: BTreeSet<Zone>,
     pub refusal: Refusal,
 }

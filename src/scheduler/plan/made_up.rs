@@ -14,7 +14,7 @@ use crate::scheduler::rollout::starts::Opening;
 use std::collections::BTreeSet;
 
 impl<'a> Planner<'_, 'a> {
-    /// Places what the release before `goal`'s owes, see [`Process::owed`], and says where.
+    /// Recreates the previous release's lost instances (see [`Process::owed`]), and returns their nodes.
     pub(super) fn make_up(&mut self, goal: &Goal<'a>, process: &Process<'a>) -> Vec<&'a Node> {
         let (owed, Some(before)) = (process.owed(), goal.before()) else { return Vec::new() };
         if owed == 0 {

@@ -23,30 +23,30 @@ use crate::model::instance::Instance;
 use crate::model::time::Timestamp;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Changes of one plan: about 200 KiB as a log entry, so that no entry holds replication up.
+/// The limit on changes per plan: about 200 KiB as a log entry, so that no entry stalls replication.
 pub const MAX_CHANGES: usize = 1000;
 
-/// What should change now, and what can't.
+/// The changes to make now, and the instances that cannot be placed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plan {
     pub changes: Vec<Change>,
-    /// What should run and has no node.
+    /// Desired instances that no node can take.
     pub report: Vec<Unplaced>,
-    /// When to plan again though nothing changed: the nearest deadline.
+    /// The nearest deadline, at which to replan even if nothing changes.
     pub wake_at: Option<Timestamp>,
-    /// The same, for each app that waits for a time.
+    /// The nearest deadline of each app that has one.
     pub wakes: BTreeMap<AppKey, Timestamp>,
-    /// Those of the planned apps that want as many instances as there are nodes or zones.
+    /// Planned apps whose instance count depends on the number of nodes or zones.
     pub followers: BTreeSet<AppKey>,
-    /// Those with a release on trial that a judge is to look at now.
+    /// Apps that are due for canary analysis.
     pub trials: BTreeSet<AppKey>,
-    /// The plan was full when it came to this app: it and those after it are to be planned
-    /// again once the plan is applied.
+    /// The app at which the plan became full. It and all later apps must be replanned after this plan is
+    /// applied.
     pub unfinished: Option<AppKey>,
 }
 
-/// Plans `dirty` apps, or all. Pure: equal arguments give an equal plan, and the plan of a
-/// state in which everything stands as wanted has no changes.
+/// Plans the `dirty` apps, or all if `None`. Pure: equal arguments give an equal plan, and a converged state
+/// gives no changes.
 pub fn plan(state: &ClusterState, dirty: Option<&BTreeSet<AppKey>>, now: Timestamp) -> Plan {
     let ctx = Context::new(state, now);
     let mut planner = Planner { state, ctx: &ctx, pool: None, weight: 0, plan: Plan::default() };
@@ -60,19 +60,19 @@ pub fn plan(state: &ClusterState, dirty: Option<&BTreeSet<AppKey>>, now: Timesta
 struct Planner<'c, 'a> {
     state: &'a ClusterState,
     ctx: &'c Context<'a>,
-    /// Made when the first instance is to be placed.
+    /// Built when the first instance needs placing.
     pool: Option<Pool<'a>>,
-    /// Of the changes so far, in changes of common size.
+    /// The size of the changes so far, in units of `COMMON_BYTES`.
     weight: usize,
     plan: Plan,
 }
 
-/// Bytes of a common change. One that carries a longer message counts as several, so that a
-/// plan is never larger than what the log takes as one entry.
+/// The size of a typical change. A change with a long message counts as several, so that a plan always fits
+/// in one log entry.
 const COMMON_BYTES: usize = 256;
 
 impl<'a> Planner<'_, 'a> {
-    /// In the order of their keys, until the plan is full.
+    /// Plans apps in key order until the plan is full.
     fn apps(&mut self, mut apps: impl Iterator<Item = &'a App>) {
         while self.plan.unfinished.is_none() {
             let Some(app) = apps.next() else { return };
@@ -110,12 +110,12 @@ impl<'a> Planner<'_, 'a> {
                 self.plan.followers.insert(app.key.clone());
             }
         }
-        // Before the verdict, which an instance on a bad node must not reach.
+        // Evict first, so that an instance on a bad node does not fail the deployment.
         if self.evict(app, &goals) {
             return;
         }
         if let Some(change) = stage::due(self.ctx, app, &goals, &mut self.pool) {
-            // Alone: it changes the app, and with it what everything else would expect.
+            // Proposed alone: it changes the app's version, which every other change expects.
             let mut expects = vec![Expect::App(app.key.clone(), app.modified)];
             let deployment = Deploying::of(&goals).map(|deploying| deploying.deployment);
             expects.extend(deployment.map(|d| Expect::Deployment(app.key.clone(), d.id, d.modified)));
@@ -153,8 +153,8 @@ impl<'a> Planner<'_, 'a> {
         has_evictions
     }
 
-    /// One release of an app, with its instances.
-    /// `made`: where something of each process was placed just now.
+    /// Plans one release of an app. `made`: for each process, the nodes on which `make_up` just placed
+    /// instances.
     fn goal(&mut self, goal: &Goal<'a>, processes: &[Process<'a>], made: &[Vec<&'a Node>]) {
         let app = goal.app;
         if goal.place.is_none() {
@@ -169,8 +169,8 @@ impl<'a> Planner<'_, 'a> {
             }
             match process.spec {
                 Some(_) => self.process(goal, process, made, remnants),
-                // A process that the new release has no more: kept until the rest has succeeded,
-                // since the deployment may yet go back.
+                // Keep a process that the new release dropped until the others are ready, because the
+                // deployment may still revert.
                 None if goal.deployment.is_some() && !others_done && !recreates(goal) => {}
                 None if goal.held.is_some() => {}
                 None => {
@@ -187,7 +187,7 @@ impl<'a> Planner<'_, 'a> {
         *wake = at.min(*wake);
     }
 
-    /// Forgets what is gone and will not be reported again.
+    /// Removes the records of instances that are gone and will not be reported again.
     fn forget(&mut self, app: &App, processes: &[Process<'a>]) {
         for instance in processes.iter().flat_map(|process| &process.gone) {
             if self.room() == 0 {
@@ -215,7 +215,7 @@ impl<'a> Planner<'_, 'a> {
         }
     }
 
-    /// Whether something of another release is still on a node, or about to be stopped.
+    /// Whether a recreate rollout must still wait for another release's instances to stop.
     fn has_remnants(&self, goal: &Goal<'_>, process: &Process<'_>) -> bool {
         let other = |instance: &Instance| goal.place.is_some_and(|r| r.number != instance.release);
         process.recreate
@@ -239,7 +239,7 @@ impl<'a> Planner<'_, 'a> {
         let mut starts = Starts::of(ctx, process, &step, &stops, process.recreate && remnants);
         self.stop(goal, stops);
         let apart = process.recreate || process.stops_first;
-        // What could move was stopped for that; what is left has nowhere to go.
+        // Instances that could move were stopped above. The rest have no node to move to.
         let stuck: Vec<u32> = if apart && !step.can_move {
             step.leaving().map(|(instance, _)| instance.slot).collect()
         } else {
@@ -261,7 +261,7 @@ impl<'a> Planner<'_, 'a> {
         }
     }
 
-    /// Places what may go anywhere: the node is chosen first, then the slot.
+    /// Places instances without volumes: the node is chosen first, then the slot.
     fn place_free(
         &mut self,
         goal: &Goal<'a>,
@@ -302,7 +302,7 @@ impl<'a> Planner<'_, 'a> {
             unplaced.sort_unstable();
         }
         if !unplaced.is_empty() {
-            // Also those whose turn it is not yet: they ask the same.
+            // Also report instances that are still waiting to move, since they have the same requirements.
             let taken: BTreeSet<u32> =
                 placed.iter().map(|(_, opening): &(_, Opening)| opening.slot).collect();
             let known: BTreeSet<u32> = unplaced.iter().copied().collect();
@@ -325,7 +325,7 @@ impl<'a> Planner<'_, 'a> {
         }
     }
 
-    /// Places what stays with its data: the slot is chosen first, and with it often the node.
+    /// Places instances with volumes: the slot is chosen first, and often determines the node.
     fn place_bound(
         &mut self,
         goal: &Goal<'a>,
@@ -343,7 +343,7 @@ impl<'a> Planner<'_, 'a> {
         let mut placed = Vec::new();
         let mut report = Vec::new();
         let slots = starts.slots();
-        // Those that have a place first, so that the others are spread around them.
+        // Place pinned slots first, so that the others are spread around them.
         let (bound, free): (Vec<u32>, Vec<u32>) =
             slots.into_iter().partition(|slot| !process.data_of(ctx, *slot).is_empty());
         for slot in stuck.into_iter().chain(bound).chain(free) {

@@ -10,28 +10,28 @@ use crate::scheduler::context::Context;
 use crate::scheduler::placement::spread::{Among, Removal, Spread};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A place to be filled.
+/// A slot to fill, and the reason.
 pub(in crate::scheduler) struct Opening {
     pub slot: u32,
     pub reason: String,
 }
 
-/// What is to be started: how many, and for each, once its node is known, which slot.
+/// The number of instances to start. Assigns each a slot once its node is known.
 pub(in crate::scheduler) struct Starts<'s, 'a> {
     process: &'s Process<'a>,
     pub count: u32,
-    /// Slots that nothing has.
+    /// Unused slots.
     free: BTreeSet<u32>,
-    /// Slots that a current one has.
+    /// Slots of current instances.
     taken: BTreeSet<u32>,
     unreplaced: Removal<'a>,
     whys: BTreeMap<InstanceId, Why<'a>>,
-    /// As the spread will be when the openings given so far have replaced their old ones.
+    /// The spread after the openings returned so far have replaced their old instances.
     after: Spread<'a>,
 }
 
 impl<'s, 'a> Starts<'s, 'a> {
-    /// `blocked`: the strategy is to recreate, and something of the release before is still there.
+    /// `blocked`: the strategy is recreate and instances of the previous release remain.
     pub fn of(
         ctx: &Context<'a>,
         process: &'s Process<'a>,
@@ -41,11 +41,11 @@ impl<'s, 'a> Starts<'s, 'a> {
     ) -> Self {
         let current = step.current.len() as u32;
         let old = step.old.len() as u32;
-        // A move always starts first, whatever a deployment does.
+        // A move always starts the replacement first, regardless of the deployment's surge.
         let surge = if step.leaving().next().is_some() { process.surge.max(1) } else { process.surge };
         let apart = process.recreate || process.stops_first;
         let most = if apart { process.wanted } else { process.kept_now().saturating_add(surge) };
-        // Two of one slot are one of those wanted.
+        // Duplicates of a slot count once.
         let slots: BTreeSet<u32> = step.current.iter().map(|i| i.slot).collect();
         let distinct = if process.follows_nodes { current } else { slots.len() as u32 };
         let lacking = process.wanted.saturating_sub(distinct);
@@ -53,16 +53,16 @@ impl<'s, 'a> Starts<'s, 'a> {
         let count = if blocked { 0 } else { lacking.min(most.saturating_sub(there)) };
         let mut used = slots.clone();
         used.extend(step.old.iter().map(|(i, _)| i.slot));
-        // An instance that is on each node keeps its slot to the last.
+        // A per-node instance keeps its slot until it stops.
         used.extend(process.staying.iter().map(|(i, _)| i.slot));
         if apart {
-            // Two of one slot never overlap, not even while one ends.
+            // Two instances of a slot never overlap, even while one is stopping.
             used.extend(stops.iter().map(|stop| stop.instance.slot));
             let ends = |i: &&&Instance| !(process.exclusive && ctx.state.is_surely_gone(i, ctx.now));
             used.extend(process.stopping.iter().filter(ends).map(|i| i.slot));
             used.extend(&process.held);
         }
-        // Where each node has its own, a slot can't pass from one that goes to one that comes.
+        // A per-node process cannot reuse a departing instance's slot, so allow extra slot numbers.
         let unmatched = step.old.iter().filter(|(_, why)| matches!(why, Why::Unmatched(_))).count();
         let last = process.last_slot.saturating_add((unmatched + process.staying.len()) as u32);
         let free: BTreeSet<u32> = (1..=last).filter(|slot| !used.contains(slot)).collect();
@@ -92,20 +92,20 @@ impl<'s, 'a> Starts<'s, 'a> {
         }
     }
 
-    /// The slots to be filled where each is bound to its data: the lowest first.
+    /// The slots to fill for a process with volumes, lowest first.
     pub fn slots(&self) -> Vec<u32> {
         self.free.iter().copied().take(self.count as usize).collect()
     }
 
-    /// What fills that slot.
+    /// Marks `slot` as taken and returns its opening.
     pub fn fill(&mut self, ctx: &Context<'_>, slot: u32, goal: &Goal<'_>) -> Opening {
         self.free.remove(&slot);
         self.taken.insert(slot);
         Opening { slot, reason: self.why_free(ctx, slot, goal) }
     }
 
-    /// The slot that an instance on `node` takes: a free one, or that of the old one whose
-    /// end leaves the best spread.
+    /// Chooses the slot for an instance on `node`: a free slot, or that of the old instance whose removal
+    /// leaves the best spread.
     pub fn next(&mut self, ctx: &Context<'_>, node: Option<&'a Node>, goal: &Goal<'_>) -> Option<Opening> {
         if let Some(node) = node {
             self.unreplaced.add(node, &mut self.after);
@@ -115,7 +115,7 @@ impl<'s, 'a> Starts<'s, 'a> {
             return Some(Opening { slot, reason: self.why_free(ctx, slot, goal) });
         }
         let old = self.unreplaced.pop(&mut self.after)?.instance;
-        // Its own, unless the count has become lower than that.
+        // Reuse the old instance's slot, unless it exceeds the current count.
         let mut slots = std::iter::once(old.slot).chain(1..).filter(|slot| !self.taken.contains(slot));
         let slot = slots.find(|slot| *slot <= self.process.last_slot)?;
         self.taken.insert(slot);
@@ -146,8 +146,8 @@ impl<'s, 'a> Starts<'s, 'a> {
     }
 }
 
-/// Of the free slots those that no other release has; when there are fewer than `needed`, also the last
-/// of the others: whoever has one there gives it up once the new one is ready.
+/// Returns the free slots that no other release uses. If there are fewer than `needed`, adds the highest
+/// shared slots; the other release gives those up once the new instance is ready.
 fn unshared(free: BTreeSet<u32>, beside: &BTreeSet<u32>, needed: usize) -> BTreeSet<u32> {
     let (shared, mut unshared): (BTreeSet<u32>, BTreeSet<u32>) =
         free.into_iter().partition(|slot| beside.contains(slot));
@@ -156,12 +156,12 @@ fn unshared(free: BTreeSet<u32>, beside: &BTreeSet<u32>, needed: usize) -> BTree
     unshared
 }
 
-/// Whether no other copy of an exclusive process can be left anywhere.
+/// Whether no other instance of an exclusive process can still be running.
 fn is_alone(ctx: &Context<'_>, process: &Process<'_>) -> bool {
     let key = ProcessKey { app: process.app.clone(), process: process.name.clone() };
     let fenced = ctx.state.fences.get(&key).is_some_and(|until| *until > ctx.now);
     let of_process = ctx.state.instances_of(process.app).filter(|i| i.process == *process.name);
-    // One that is lost is told to stop first, so that it stays gone if its node comes back.
+    // A lost instance must be marked for stopping first, so that it does not restart if its node returns.
     let gone = |i: &Instance| {
         ctx.state.is_surely_gone(i, ctx.now)
             && (i.desired == Desired::Stop || i.observed.phase == Phase::Stopped)
@@ -169,7 +169,7 @@ fn is_alone(ctx: &Context<'_>, process: &Process<'_>) -> bool {
     !fenced && of_process.map(|i| &**i).all(gone)
 }
 
-/// How many may start, where only so many leave a drained node at a time.
+/// The number of instances that may start, given the limit on concurrent moves off each draining node.
 fn may_start<'a>(
     ctx: &Context<'a>,
     unreplaced: impl Iterator<Item = (&'a Instance, Why<'a>)>,

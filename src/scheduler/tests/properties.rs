@@ -1,5 +1,5 @@
-//! What always holds, whatever people ask for and whatever fails: random histories of a small
-//! cluster, with the real `apply` and `plan` and agents that report at random.
+//! Scheduler invariants under arbitrary operations and failures: random histories of a small cluster, with
+//! the real `apply` and `plan` and agents that report at random.
 
 use super::world::{World, key};
 use crate::model::app::canary::Judgement;
@@ -42,8 +42,8 @@ pub(in crate::scheduler) enum Op {
     Step,
 }
 
-/// Rollouts of one count while nodes are drained: never the first of a zone, so that each zone
-/// has room. (Scaled down at the same time, those on drained nodes go first, even or not.)
+/// Rollouts at a fixed count while nodes drain. A zone's first node is never drained, so each zone has
+/// capacity. (A simultaneous scale-down would stop instances on draining nodes first, regardless of balance.)
 fn draining_ops() -> impl Strategy<Value = Op> {
     let app = 0..APPS.len();
     prop_oneof![
@@ -75,7 +75,7 @@ pub(in crate::scheduler) struct Spec {
     unavailable: Share,
     strategy: Rollout,
     auto_promote: bool,
-    /// Its release has a command.
+    /// The release has a release command.
     prepares: bool,
     auto_revert: bool,
     pub(in crate::scheduler) version: u32,
@@ -320,7 +320,7 @@ fn judge(world: &mut World, app: &AppKey, passed: bool) {
     world.act(Action::Apply { term: 1, changes: vec![Change { expects: vec![], kind }] });
 }
 
-/// Plans by the agenda, compares with the plan of everything, applies, and applies again.
+/// Plans the work queue, compares the result with a full plan, and applies it twice.
 pub(in crate::scheduler) fn step(world: &mut World) -> Plan {
     world.agenda.wake(world.now);
     let planned = plan(&world.state, world.agenda.dirty(), world.now);
@@ -335,7 +335,7 @@ pub(in crate::scheduler) fn step(world: &mut World) -> Plan {
     planned
 }
 
-/// `only`: of that release.
+/// `only`: count just that release.
 fn ready_and_up(world: &World, app: &AppKey, process: &ProcessName, only: Option<ReleaseNumber>) -> u32 {
     let up = |i: &Instance| world.state.nodes.get(&i.node).is_some_and(|n| n.status == NodeStatus::Up);
     let is_of = |i: &Instance| i.process == *process && only.is_none_or(|release| release == i.release);
@@ -344,21 +344,21 @@ fn ready_and_up(world: &World, app: &AppKey, process: &ProcessName, only: Option
 
 type Floor = (AppKey, ProcessName, Option<ReleaseNumber>, u32, u32);
 
-/// Per rolling process of a running app: how many ready ones our own stops must leave. While a release is
-/// on trial the one before counts alone.
+/// The ready count that the scheduler's stops must preserve, per rolling process of a running app. During the
+/// trial stage only the previous release counts.
 fn floors(world: &World) -> Vec<Floor> {
     let mut floors = Vec::new();
     for app in world.state.apps.values().filter(|app| !app.stopped && !app.removing) {
         let running = app.deployment.and_then(|id| world.state.deployments.get(&(app.key.clone(), id)));
         let before = running.filter(|d| d.stage != Stage::Rollout).map(|d| d.previous);
         let is_held = running.is_none() || running.is_some_and(|d| d.paused_at.is_some());
-        // Parts of several releases, each with a count of its own.
+        // Traffic is split between releases, each with its own count.
         if running.is_none() && app.split.is_some() {
             continue;
         }
         let number = before.unwrap_or(app.target);
         let Some(release) = number.and_then(|n| world.state.release(&app.key, n)) else { continue };
-        // While a failed release is held, the one that serves says how instances are replaced.
+        // While a failed release is held, the serving release's strategy applies.
         let serving = app.serving.and_then(|n| world.state.release(&app.key, n));
         if [Some(release), serving].into_iter().flatten().any(|r| r.spec.deploy.strategy == Rollout::Recreate)
         {
@@ -370,7 +370,8 @@ fn floors(world: &World) -> Vec<Floor> {
             if before.is_none() && app.serving != app.target {
                 let earlier =
                     serving.map_or(0, |r| r.spec.processes.get(process).map_or(0, |s| app.count(process, s)));
-                // A deployment keeps what there was, and not more: new ones may need the room of old ones.
+                // A deployment preserves only the previous count: new instances may need the old ones'
+                // capacity.
                 if is_held || earlier > 0 {
                     most = earlier;
                 }
@@ -378,7 +379,7 @@ fn floors(world: &World) -> Vec<Floor> {
             let spare = [Some(release), serving].into_iter().flatten();
             let spare =
                 spare.map(|r| r.spec.deploy.max_unavailable.of_rounded_down(wanted)).max().unwrap_or(0);
-            // Each with its own count: one that failed may want more than the one that serves.
+            // Each release has its own count, and a failed one may want more than the serving one.
             let kept = [Some(release), serving].into_iter().flatten().filter_map(|r| {
                 let wanted = app.count(process, r.spec.processes.get(process)?);
                 Some(wanted.saturating_sub(r.spec.deploy.max_unavailable.of_rounded_down(wanted)))
@@ -408,14 +409,14 @@ fn check_step(world: &mut World) {
         let left = ready_and_up(world, &app, &process, only);
         assert!(left >= floor, "{app}/{process} had {ready} ready, has {left}, needs {floor}: {planned:#?}");
     }
-    // Only a deployment's next stage, or its end, may be left for the next plan, alone, or come of it.
+    // Only a deployment's next stage or its end may be left to the next plan, alone, or result from it.
     let is_end = |change: &Change| {
         matches!(
             change.kind,
             ChangeKind::EndDeployment { .. } | ChangeKind::Advance { .. } | ChangeKind::ShareRequests { .. }
         )
     };
-    // So may some of what a lost node had, which the release before makes up.
+    // So may the previous release's replacements for instances on a lost node.
     let makes_up = |change: &Change| match &change.kind {
         ChangeKind::Place { app, release, .. } => {
             world.state.app(app).is_some_and(|app| app.deployment.is_some() && app.target != Some(*release))
@@ -429,8 +430,8 @@ fn check_step(world: &mut World) {
     }
 }
 
-/// Whether what the operation makes old or surplus all serves: what does not serve goes
-/// first, before balance.
+/// Whether all instances that the operation makes old or surplus are serving. Unready ones stop first,
+/// regardless of balance.
 fn keeps_choice(world: &World, op: &Op) -> bool {
     let all_ready = |app: usize| {
         world.state.instances_of(&key(APPS[app])).all(|i| i.desired == Desired::Stop || i.is_ready())
@@ -450,7 +451,7 @@ fn check_skew(world: &World) {
         let mut zones: BTreeMap<&Zone, u32> = world.state.nodes.values().map(|n| (&n.zone, 0)).collect();
         let mut nodes: BTreeMap<NodeId, u32> = world.state.nodes.keys().map(|id| (*id, 0)).collect();
         let Some(record) = world.state.app(&key(app)) else { continue };
-        // An old one that does not serve goes first anyway: its successor takes its place.
+        // An unready old instance stops first anyway, and its replacement takes its place.
         let counts = |i: &Instance| {
             i.is_ready()
                 || i.desired == Desired::Run
@@ -472,7 +473,7 @@ fn check_skew(world: &World) {
     }
 }
 
-/// Zones alone. One that has to leave counts or not: it is there, and its successor is elsewhere.
+/// Checks zone balance only. A leaving instance may count or not, as its replacement is elsewhere.
 fn check_zones(world: &World, skew: u32) {
     for app in APPS {
         let Some(record) = world.state.app(&key(app)) else { continue };
@@ -559,8 +560,8 @@ proptest! {
         }
     }
 
-    /// Nodes that are drained in the middle of a rollout may cost one more for a step: what has
-    /// to go goes first, even where the zone then has the fewest.
+    /// Draining a node during a rollout may add one to the skew for a step: instances that must leave stop
+    /// first, even from the emptiest zone.
     #[test]
     fn zones_stay_almost_even_through_drains_in_rollouts(
         history in prop::collection::vec(draining_ops(), 1..80),
@@ -623,7 +624,7 @@ proptest! {
                     let spec = &world.state.release(&app.key, target).expect("kept").spec;
                     spec.processes.iter().map(|(p, s)| (p.clone(), app.count(p, s))).collect()
                 }
-                // A failed release that is held: both may stand.
+                // While a failed release is held, instances of both releases may remain.
                 Some(_) => continue,
                 None => BTreeMap::new(),
             };

@@ -1,6 +1,6 @@
-//! What always holds of constraints, limits, volumes, exclusive and everywhere processes, drains
-//! and lost nodes: random histories of a small cluster of differing nodes. What is checked is
-//! computed here anew, from the state, and not with the scheduler's own helpers.
+//! Invariants for constraints, limits, volumes, exclusive and per-node processes, drains and lost nodes, over
+//! random histories of a small heterogeneous cluster. The checks are computed from the state, independently
+//! of the scheduler's helpers.
 
 use super::properties::{name, step};
 use super::world::{World, key};
@@ -21,7 +21,7 @@ use std::time::Duration;
 
 pub(in crate::scheduler) const APPS: [&str; 3] = ["blog", "db", "shop"];
 const NODES: usize = 6;
-/// After so long without its node a shim has killed an exclusive copy (the product's promise).
+/// A shim is guaranteed to kill an exclusive instance after this long without its node.
 const SHIM: Duration = Duration::from_secs(15);
 
 #[derive(Clone, Debug)]
@@ -151,15 +151,15 @@ pub(in crate::scheduler) fn world() -> World {
     world
 }
 
-/// What the agents' side knows, and the cluster may not.
+/// The actual state on the nodes, which the cluster may not know.
 #[derive(Default)]
 pub(in crate::scheduler) struct Truth {
-    /// Exclusive copies that their shims have killed.
+    /// Exclusive instances that their shims have killed.
     dead: BTreeSet<InstanceId>,
 }
 
 impl Truth {
-    /// Shims whose node has been away for their deadline have killed by now.
+    /// Kills the exclusive instances whose node has been down past the shim's deadline.
     fn pass(&mut self, world: &World) {
         for instance in world.state.instances() {
             let down = world.state.nodes.get(&instance.node).and_then(|node| node.down_since);
@@ -169,7 +169,7 @@ impl Truth {
         }
     }
 
-    /// A node that is back starts again what it is to run.
+    /// A node that returns restarts its assigned instances.
     fn back(&mut self, world: &World, node: NodeId) {
         for instance in world.state.instances_on(node).filter(|i| i.desired == Desired::Run) {
             self.dead.remove(&instance.id);
@@ -272,7 +272,7 @@ fn spec_of<'a>(world: &'a World, instance: &Instance) -> Option<&'a ProcessSpec>
     world.state.release(&instance.app, instance.release)?.spec.processes.get(&instance.process)
 }
 
-/// Every placement of the plan, as it stands after it was applied.
+/// Checks every placement of the plan against the state after it was applied.
 fn check_places(world: &World, planned: &Plan) {
     for change in &planned.changes {
         let ChangeKind::Place { app, process, release, generation, node, .. } = &change.kind else {
@@ -315,7 +315,7 @@ fn check_places(world: &World, planned: &Plan) {
     }
 }
 
-/// What holds at every moment.
+/// Checks the invariants that must hold at every step.
 fn check_always(world: &World, truth: &Truth) {
     let mut exclusive: BTreeMap<_, Vec<&Instance>> = BTreeMap::new();
     let mut slots: BTreeMap<_, Vec<&Instance>> = BTreeMap::new();
@@ -387,7 +387,7 @@ proptest! {
             let there = world.state.instances_of(&app.key).filter(of_target).count() as u32;
             let unplaced: u32 =
                 last.report.iter().filter(|u| u.app == app.key).map(|u| u.slots.len() as u32).sum();
-            // While a slot has no place, what it would replace is kept: fewer would serve else.
+            // While a slot is unplaced, its old instance is kept so that the serving count does not drop.
             let others = |i: &&std::sync::Arc<Instance>| i.is_ready() && i.release != target;
             let kept = world.state.instances_of(&app.key).filter(others).count() as u32;
             if spec.placement.extent == Extent::Count {

@@ -1,6 +1,6 @@
-//! What all nodes' projections share, followed change by change, is what one look at the whole
-//! state gives each node: by the random histories of the other properties, with routes, ports,
-//! addresses, nodes that come, go and change their minds. Streams look when they like.
+//! Checks that the incrementally updated shared projection equals a full projection of the state for each
+//! node. Uses the random histories of the other property tests, plus routes, ports, addresses and nodes that
+//! join, leave and change. Streams poll at arbitrary times.
 
 use super::properties::{self, name, step};
 use super::properties_placement as placement;
@@ -16,14 +16,14 @@ use crate::model::resources::Resources;
 use crate::model::routes::RoutingTable;
 use proptest::prelude::*;
 
-/// Those of the worlds, and two that come and go.
+/// The test clusters' nodes, plus two that join and leave.
 const NODES: u128 = 8;
 
 #[derive(Clone, Debug)]
 enum Op {
     Common(Box<properties::Op>),
     Placed(Box<placement::Op>),
-    /// An instance says where it listens.
+    /// An instance reports its listen address.
     Address {
         pick: usize,
         port: u16,
@@ -39,7 +39,7 @@ enum Op {
     Reincarnate,
 }
 
-/// What a stream's other end has.
+/// The state at the receiving end of a stream.
 struct Follower {
     node: NodeId,
     last: Shared,
@@ -54,7 +54,7 @@ impl Follower {
         Follower { node, last: now.clone(), held, assigned }
     }
 
-    /// As the API's stream does it.
+    /// Updates the follower in the same way as the API's stream.
     fn follow(&mut self, now: &Shared) {
         if self.last.version().incarnation != now.version().incarnation {
             *self = Self::begin(self.node, now);
@@ -79,7 +79,7 @@ impl Follower {
     }
 }
 
-/// With something to route to; now and then an app has no port at all.
+/// Adds routes to the spec. Some apps get no port at all.
 fn with_routes(mut spec: AppSpec, app: &str, version: u32) -> AppSpec {
     for process in spec.processes.values_mut() {
         process.port = (version != 3).then_some(8080);
@@ -155,14 +155,14 @@ fn also(others: impl Strategy<Value = Op>) -> impl Strategy<Value = (Op, u8)> {
     (op, any::<u8>())
 }
 
-/// `looks`: a bit for each node that takes what is new after this operation.
+/// `looks`: one bit for each node that polls for updates after the operation.
 fn run(mut world: World, history: Vec<(Op, u8)>) {
     let mut truth = placement::Truth::default();
     let mut shared = Shared::of(&world.state);
     let mut followers: Vec<_> = (1..=NODES).map(|node| Follower::begin(NodeId(node), &shared)).collect();
     for (op, looks) in &history {
         act(&mut world, &mut truth, op);
-        // A server too takes several commands at once.
+        // A server also processes several commands at once.
         if *looks == 0 {
             continue;
         }

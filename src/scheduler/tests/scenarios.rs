@@ -1,11 +1,11 @@
-//! Runs the scripts of `testdata/` and compares what they show with what is written there.
-//! `UPDATE_GOLDEN=1 cargo test --lib scheduler::tests::scenarios` writes it anew: read the
-//! difference before you commit it.
+//! Runs the scripts in `testdata/` and compares their output with the golden output stored there.
+//! `UPDATE_GOLDEN=1 cargo test --lib scheduler::tests::scenarios` regenerates it. Read the diff before
+//! committing.
 
 use super::script;
 use std::path::{Path, PathBuf};
 
-/// A scenario starts at `## its name`; what a command showed starts with `| `.
+/// A scenario starts at `## its name`. Output lines start with `| `.
 fn rerun(text: &str) -> String {
     let mut out: Vec<String> = Vec::new();
     let mut scenario: Vec<&str> = Vec::new();

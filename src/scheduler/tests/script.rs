@@ -1,5 +1,5 @@
-//! The language of the scripted scenarios: one command a line, what it shows below it, each
-//! line of that after `| `. See `testdata/README.md`.
+//! The scenario script language: one command per line, followed by its output lines, each prefixed with `| `.
+//! See `testdata/README.md`.
 
 use super::script_stages;
 use super::world::{World, key};
@@ -24,7 +24,7 @@ pub struct Script {
     out: Vec<String>,
 }
 
-/// Runs one scenario: its text with what each command shows.
+/// Runs one scenario, and returns its commands interleaved with their output.
 pub fn run(commands: &[&str]) -> Vec<String> {
     let mut script = Script { world: World::new(), kept: None, out: Vec::new() };
     let mut text = Vec::new();
@@ -243,7 +243,7 @@ impl Script {
         }
     }
 
-    /// Steps until nothing changes, with every agent doing at once what it is told.
+    /// Steps until nothing changes, with every agent acting instantly.
     fn settle(&mut self) {
         for _ in 0..100 {
             let plan = self.world.plan();
@@ -349,7 +349,7 @@ impl Script {
         self.world.join(name, zone, capacity, labels, pool, witness);
     }
 
-    /// `web=3` makes a process; the other settings are for all of them.
+    /// `web=3` defines a process. The other settings apply to all processes.
     fn deploy(&mut self, app: &str, words: &[&str]) {
         let force = words.contains(&"force");
         let no_revert = words.contains(&"no-revert");
@@ -374,7 +374,7 @@ impl Script {
                     let source = Source::Volume { name: value.to_owned(), size_bytes: None };
                     process.mounts.push(Mount { path: format!("/{value}"), read_only: false, source });
                 }
-                // As a manifest has it, without white space: `with=where={disk="ssd"};pool="x"`.
+                // Manifest syntax without white space: `with=where={disk="ssd"};pool="x"`.
                 "with" => placement = value.replace(';', "\n"),
                 "env" => {
                     env.insert("VALUE".to_owned(), value.to_owned());
@@ -439,7 +439,7 @@ impl Script {
         node.unwrap_or_else(|| panic!("no node {name}")).id
     }
 
-    /// A node's name is one that a node has.
+    /// Parses a `why` subject. The name of an existing node takes precedence.
     fn subject(&self, text: &str) -> explain::Subject {
         if let Some(node) = self.world.state.nodes.values().find(|n| n.name.as_str() == text) {
             return explain::Subject::Node(node.name.clone());
@@ -453,7 +453,7 @@ impl Script {
         }
     }
 
-    /// The newest of that name, or `#id`.
+    /// The newest instance with that name, or the one given as `#id`.
     pub(in crate::scheduler) fn instance(&self, name: &str, desired: Desired) -> InstanceId {
         if let Some(id) = name.strip_prefix('#') {
             return InstanceId(number(id));

@@ -1,5 +1,5 @@
-//! What scripts say of a deployment's stages: `promote`, `pause`, `resume`, `traffic`, what a judge said, how
-//! the release command ended; and the settings of a deploy that are about these.
+//! Script commands for deployment stages (`promote`, `pause`, `resume`, `traffic`, canary verdicts and
+//! release command exits), and the related deploy settings.
 
 use super::script::{Script, number};
 use super::world::key;
@@ -11,7 +11,7 @@ use crate::model::instance::{Desired, Exit, Phase};
 use crate::model::project;
 use std::time::Duration;
 
-/// Whether the setting was one of these.
+/// Applies a stage setting. Returns whether it was recognized.
 pub(in crate::scheduler) fn set(policy: &mut DeployPolicy, name: &str, value: &str) -> bool {
     let canary = &mut policy.canary;
     match name {
@@ -40,7 +40,7 @@ pub(in crate::scheduler) fn release_command(like: &ProcessSpec) -> ProcessSpec {
 }
 
 impl Script {
-    /// Whether the command was one of these.
+    /// Runs a stage command. Returns whether it was recognized.
     pub(in crate::scheduler) fn stage_command(&mut self, words: &[&str]) -> bool {
         match words {
             ["promote", app] => self.act(Action::Promote { app: key(app) }),
@@ -83,7 +83,7 @@ impl Script {
         }
     }
 
-    /// Where its deployment stands, and how its requests are divided.
+    /// Prints the app's deployment stage and traffic split.
     pub(in crate::scheduler) fn show_stage(&mut self, app: &AppKey) {
         let state = &self.world.state;
         let Some(record) = state.app(app) else { return };

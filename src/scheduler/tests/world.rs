@@ -1,5 +1,5 @@
-//! A cluster for tests, in memory and without time of its own: the real `apply` and the real
-//! `plan`, and agents that say what the test has them say.
+//! An in-memory test cluster with a manual clock: the real `apply` and `plan`, and agents whose reports the
+//! test controls.
 
 use crate::model::ClusterState;
 use crate::model::app::AppSpec;
@@ -20,11 +20,11 @@ pub struct World {
     pub now: Timestamp,
     /// Whether each command is followed by a check of the indexes.
     checked: bool,
-    /// Kept as the controller keeps it.
+    /// Maintained in the same way as the controller's work queue.
     pub agenda: WorkQueue,
-    /// All that was touched since a test took it.
+    /// Everything touched since a test last took this value.
     pub touched: Touched,
-    /// The last report of each instance and those before it, to be repeated late.
+    /// All instance reports so far, for replaying late.
     pub reports: Vec<(NodeId, Report)>,
 }
 
@@ -46,7 +46,7 @@ impl World {
         world
     }
 
-    /// For figures: a check costs more than what is measured.
+    /// For benchmarks, where the index checks would dominate the measurement.
     pub fn unchecked() -> Self {
         World { checked: false, ..Self::new() }
     }
@@ -98,7 +98,7 @@ impl World {
         id
     }
 
-    /// Specs that differ make releases that differ.
+    /// Different specs create different releases.
     pub fn deploy(&mut self, app: &str, spec: AppSpec, force: bool) -> Outcome {
         let image = Digest::new(&format!("sha256:{}", "a".repeat(64))).expect("a digest");
         let hash = format!("{spec:?}");
@@ -124,7 +124,7 @@ impl World {
         self.act(Action::Apply { term: 1, changes: plan.changes.clone() })
     }
 
-    /// What the instance's agent says next; without `change` the same again, one step on.
+    /// Sends the instance's next report: the previous one with its step advanced and `change` applied.
     pub fn report(&mut self, id: InstanceId, change: impl FnOnce(&mut Observed)) {
         let Some(instance) = self.state.instance(id).cloned() else { return };
         let mut observed = instance.observed.clone();
@@ -196,7 +196,7 @@ impl World {
         self.state.nodes.get(&instance.node).is_some_and(|n| n.status == NodeStatus::Up)
     }
 
-    /// Every running instance of a reachable node that has not failed says that it is ready.
+    /// Reports as ready every running instance on a reachable node that has not failed.
     pub fn all_ready(&mut self) -> bool {
         let coming = |i: &Instance| {
             i.desired == Desired::Run
@@ -210,7 +210,7 @@ impl World {
         !chosen.is_empty()
     }
 
-    /// Everything that is to stop, on a reachable node, has stopped.
+    /// Reports as stopped every stopping instance on a reachable node.
     pub fn all_gone(&mut self) -> bool {
         let chosen: Vec<_> = self
             .instances()
