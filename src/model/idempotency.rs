@@ -93,7 +93,7 @@ mod tests {
     use crate::model::command::{Action, Command};
     use crate::model::ids::{Digest, TenantName};
 
-    /// A command whose second time would be refused.
+    /// A command that would be rejected if it were applied twice.
     fn remove(call: Call) -> Command {
         let action = Action::RemoveImage { tenant: tenant(), name: "shop:1".into() };
         Command { call: Some(call), ..Command::new(Default::default(), "test", action) }
@@ -128,11 +128,11 @@ mod tests {
         let (again, events) = state.apply(3, &remove(call(7, 1, 1)));
         assert_eq!((again.result, again.reply, events.len()), (None, first.reply, 0));
         assert!(again.touched.is_empty());
-        // Another call is carried out by itself, and so is the same number of another caller.
+        // Another call is applied separately, as is the same number from another caller.
         for other in [call(7, 2, 1), call(8, 1, 1)] {
             let (refused, _) = state.apply(4, &remove(other));
             assert!(refused.result.is_some());
-            // A refusal is an outcome like any other.
+            // A rejection is stored like any other outcome.
             assert_eq!(state.apply(5, &remove(other)).0.result, refused.result);
         }
     }
@@ -152,13 +152,13 @@ mod tests {
     #[test]
     fn what_is_remembered_has_bounds() {
         let mut state = with_an_image();
-        // Number one hangs.
+        // Call 1 hangs.
         for number in 2..ENDED_KEPT as u64 + 10 {
             state.apply(number, &Command { call: Some(call(7, number, 1)), ..no_change() });
         }
         assert_eq!(state.callers[&7].ended.len(), ENDED_KEPT);
         assert_eq!(state.apply(1 << 20, &remove(call(7, 1, 1))).0.reply, Reply::Forgotten);
-        // It ends, and so do the others.
+        // All earlier calls are settled.
         state.apply(1 << 21, &Command { call: Some(call(7, 1 << 20, 1 << 20)), ..no_change() });
         assert_eq!(state.callers[&7].ended.len(), 1);
         for caller in 100..100 + CALLERS_KEPT as u64 {

@@ -153,7 +153,7 @@ mod tests {
         world.deploy("one", spec(&[("web", 8080)], &[]), false);
         let one = App::clone(world.state.app(&key("one")).unwrap());
         let wanted = world.state.allot_number(&key("other")).unwrap();
-        // Somebody has it already, and the next as well.
+        // Other apps have taken that number and the next.
         for (app, number) in [("x", wanted), ("y", wanted % NUMBER_MAX + 1)] {
             world.state.apps.insert(key(app), Arc::new(App { key: key(app), number, ..one.clone() }));
         }
@@ -170,15 +170,15 @@ mod tests {
         let mut world = World::new();
         world.deploy("db", spec(&[("pg", 5432)], &[("pg", None)]), false);
         assert_eq!(services(&world, "db"), [(5432, "pg".into())]);
-        // Its own port is another; its clients know the first.
+        // The process's port changes, but clients still use the first one.
         world.deploy("db", spec(&[("pg", 6000)], &[("pg", None)]), true);
         assert_eq!(services(&world, "db"), [(5432, "pg".into())]);
-        // Not there for a release, and a second process that would have liked that port.
+        // The service is absent for one release, and a second process wants its port.
         world.deploy("db", spec(&[("pg", 6000), ("two", 5432)], &[("two", None)]), true);
         assert_eq!(services(&world, "db"), [(20_000, "two".into())]);
         world.deploy("db", spec(&[("pg", 6000), ("two", 5432)], &[("pg", None), ("two", None)]), true);
         assert_eq!(services(&world, "db"), [(5432, "pg".into()), (20_000, "two".into())]);
-        // What is written wins.
+        // An explicit port wins.
         world.deploy("db", spec(&[("pg", 6000)], &[("pg", Some(7000))]), true);
         assert_eq!(services(&world, "db"), [(7000, "pg".into())]);
     }

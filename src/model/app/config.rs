@@ -348,7 +348,7 @@ mod tests {
     }
 
     proptest::proptest! {
-        /// By another way: the layers from the top, the first that has a variable decides.
+        /// Checks against a reference implementation: the topmost layer that has a variable wins.
         #[test]
         fn a_merge_asks_the_layers_from_the_top(
             layers in proptest::collection::vec(

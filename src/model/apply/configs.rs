@@ -292,7 +292,7 @@ mod tests {
             assert!(refused.contains("deploy again"), "{refused}");
             assert_eq!(world.state.apps.len(), 0);
         }
-        // An app that has had no config at all gets one beside its deploy.
+        // An app's first config is created concurrently with its deploy.
         let plain = world.state.configure(&app, &spec(&[], &[("A", "1")])).unwrap();
         let mut beside = World::new();
         change(&mut beside, ConfigKey::of_app(&app), &[("B", Some("2"))]).unwrap();

@@ -377,7 +377,7 @@ mod tests {
         act(world, Action::Rollback { app: key("shop"), release: ReleaseNumber(number), force })
     }
 
-    /// A release whose deployment ended so, without instances.
+    /// Creates a release without instances, and ends its deployment with `status`.
     fn deployed(world: &mut World, image: u64, status: DeploymentStatus) {
         let image = crate::model::ids::Digest::new(&format!("sha256:{image:064x}")).expect("a digest");
         let action = Action::Deploy {
@@ -425,7 +425,7 @@ mod tests {
         assert!(refused.contains("being deployed already (v1)"), "{refused}");
         end(&mut world, DeploymentStatus::Done);
         assert_eq!(release(&world.state), (Some(1), Some(1)));
-        // There and back.
+        // A second rollback would return to v2.
         assert_eq!(world.state.served_before(&key("shop")), Some(ReleaseNumber(2)));
         assert!(matches!(back(&mut world, 9, false), Err(Rejection::NotFound(_))));
         assert_eq!(world.state.releases_of(&key("shop")).count(), 3, "no number is made");

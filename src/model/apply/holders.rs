@@ -227,7 +227,7 @@ mod tests {
                 reset_scale: false,
                 reads: Default::default(),
             });
-            // Somebody else is to hold it.
+            // Record another node as the holder.
             world.act(change(image, &[9], &[]));
             world.state.holders.insert(digest(image), [NodeId(9)].into_iter().collect());
         }

@@ -313,7 +313,7 @@ mod tests {
         AppSpec { secrets: [("PASSWORD".to_owned(), secret)].into(), ..AppSpec::default() }
     }
 
-    /// Deploys what pins the newest version, and has it done.
+    /// Deploys the spec with the newest secret versions, and completes the deployment.
     fn deploy(world: &mut World, app: &str, spec: &AppSpec) {
         let configured = world.state.configure(&key(app), spec).expect("it is there");
         let action = Action::Deploy {
@@ -373,7 +373,7 @@ mod tests {
         deploy(&mut world, "shop", &AppSpec::default());
         remove(&mut world, "db").expect("no more in use");
         assert!(matches!(remove(&mut world, "db"), Err(Rejection::NotFound(_))));
-        // The way back is closed until it is there again, and then leads to no other value.
+        // The rollback is rejected even after the secret is set again, since versions are not reused.
         let back = |world: &mut World| {
             let release = crate::model::ids::ReleaseNumber(1);
             act(world, Action::Rollback { app: key("shop"), release, force: false })

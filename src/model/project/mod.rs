@@ -339,7 +339,7 @@ mod tests {
         }
     }
 
-    /// Of an app with these processes, of which those after the bar have a TCP service: what people reach.
+    /// Checks which process is public. Each case lists processes; those after `|` have a TCP service.
     #[test]
     fn a_port_that_is_for_containers_is_not_everybodys() {
         let public = |processes: &str| {

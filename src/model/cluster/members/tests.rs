@@ -1,4 +1,4 @@
-//! Tests of who may join and what becomes of members.
+//! Tests of joins and cluster membership.
 
 use super::*;
 use crate::model::command::{Action, Command};
@@ -106,7 +106,7 @@ fn who_did_not_hear_that_it_is_in_asks_again() {
     let state = world.state.clone();
     assert_eq!(world.join(1, "one", RequestedRole::Any).unwrap(), first);
     assert_eq!((world.state.nodes.len(), &world.state.tokens), (1, &state.tokens));
-    // Whoever else knows its id has to know a token, too.
+    // Knowing the node's id is not enough: a retry needs the token too.
     let token = Action::Join {
         token: "t".into(),
         secret_hash: [2; 32],

@@ -149,7 +149,7 @@ fn non_empty_strings(field: &Field<'_>, kind: &str, example: &str) -> Option<Vec
     Some(strings)
 }
 
-/// `None` is a fault, `Some(None)` is not written.
+/// Returns `None` for an invalid value and `Some(None)` for an absent key.
 fn transpose<T>(read: Option<Option<T>>) -> Option<Option<T>> {
     match read {
         Some(None) => None,

@@ -1,4 +1,4 @@
-//! What is refused, and the exact words.
+//! Invalid manifests and their exact error messages.
 
 use super::faults;
 
@@ -35,7 +35,7 @@ fn cases() -> Vec<(&'static str, &'static str)> {
             "3: unknown key \"hots\" in [[route]]: did you mean \"host\"?",
         ),
         ("[build]\nstatc = \"a\"", "3: unknown key \"statc\" in [build]: did you mean \"static\"?"),
-        // Later work, by name.
+        // Keys reserved for later versions.
         (
             "config = [\"common\", 3]",
             "2: \"config\" at the top level must be names of config sets in quotes, such as [\"common\"]; it is a list",
@@ -123,7 +123,7 @@ fn cases() -> Vec<(&'static str, &'static str)> {
             "[[route]]\nhost = \"a.example\"\ntcp = 1",
             "4: unknown key \"tcp\" in [[route]]: it belongs in [[tcp]]",
         ),
-        // Where instances run, and with what data.
+        // Placement and volumes.
         (
             "[process.web]\nwhere = { disk = 1.5 }",
             "3: \"disk\" in [process.web] where must be a value, or a test such as { in = […] }, { like = \"…\" }, { unlike = \"…\" }, { not = \"…\" } or { exists = true }; it is a number with a fraction",
@@ -662,7 +662,7 @@ fn hostile_texts_end_in_faults_and_not_in_a_panic() {
 fn no_prefix_of_a_manifest_makes_the_reader_panic() {
     let text = "app = \"shop\"\n[process.web]\nhealth = { http = \"/é\", interval = \"2s\" }\n[[route]]\nhost = \"ü.example\"\n[deploy]\nmax_surge = \"25%\"\n";
     for (end, _) in text.char_indices() {
-        // Whatever it says, it returns.
+        // Any result is fine, as long as it does not panic.
         let _verdict = super::parse("nodectl.toml", &text[..end]);
     }
 }

@@ -1,4 +1,4 @@
-//! What is accepted, and the spec that it means.
+//! Valid manifests and the specs that they produce.
 
 use super::read;
 use crate::model::app::canary::{Canary, Condition};

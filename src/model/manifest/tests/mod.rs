@@ -1,4 +1,4 @@
-//! Manifests as people write them, good and bad, with what must come of them.
+//! Tests of valid and invalid manifests.
 
 mod bad;
 mod docker;
@@ -7,7 +7,7 @@ mod routes;
 
 use super::*;
 
-/// The faults of a text, one a line.
+/// The errors of a manifest, one per line.
 fn faults(text: &str) -> String {
     match parse("nodectl.toml", text) {
         Ok(manifest) => panic!("accepted: {text}\n{manifest:?}"),
