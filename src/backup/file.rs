@@ -9,24 +9,24 @@ use hpke::{Deserializable, Kem, OpModeR, OpModeS, Serializable};
 use prost::Message;
 use std::io::{self, Read, Write};
 
-/// How their names end.
+/// File name suffix of backups.
 pub const SUFFIX: &str = ".nodectl-backup";
 
 const MAGIC: &[u8] = b"nodectl-backup 1\n";
-/// Of what is not sealed yet, in one piece.
+/// Plaintext size of one chunk.
 const PIECE_BYTES: usize = 64 << 10;
 const TAG_BYTES: usize = 16;
-/// A header names a cluster and some numbers.
+/// A header holds only a cluster id and a few numbers.
 const HEADER_BYTES_MAX: usize = 4 << 10;
 const KEYS_BYTES_MAX: usize = 64 << 10;
-/// What is bound to each piece.
+/// Associated data that marks a chunk as intermediate or last.
 const GOES_ON: &[u8] = b"goes on";
 const LAST: &[u8] = b"last";
 
 type Sealing = AeadCtxS<ChaCha20Poly1305, HkdfSha256, X25519HkdfSha256>;
 type Opening = AeadCtxR<ChaCha20Poly1305, HkdfSha256, X25519HkdfSha256>;
 
-/// Why a backup is of no use.
+/// Why a backup could not be read.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error("this file is not a nodectl backup")]
@@ -46,7 +46,7 @@ pub enum Error {
 /// Writes a whole backup: `body` writes the state. The header's keys are filled in here.
 ///
 /// # Errors
-/// Of `out`, and of `body`.
+/// Writing to `out` failed, or `body` returned an error.
 pub fn write<W: Write>(
     mut out: W,
     to: Recipient,
@@ -56,7 +56,7 @@ pub fn write<W: Write>(
 ) -> io::Result<W> {
     let public = <X25519HkdfSha256 as Kem>::PublicKey::from_bytes(&to.0).map_err(io::Error::other)?;
     header.recovery_key = bytes::Bytes::copy_from_slice(&to.0);
-    // The header is bound to the stream but for the key that starts it, which binds itself.
+    // Bind the header to the stream, except for the encapsulated key, which HPKE already binds.
     header.encapsulated_key = bytes::Bytes::new();
     let bound = header.encode_to_vec();
     let (start, context): (_, Sealing) =
@@ -95,7 +95,7 @@ impl<W: Write> SealingWriter<W> {
 
 impl<W: Write> Write for SealingWriter<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        // Sealed only when more comes: the last piece is to be marked.
+        // Seal a full chunk only when more data arrives, because the last chunk must be marked.
         if self.held.len() == PIECE_BYTES {
             self.seal(GOES_ON)?;
         }
@@ -109,13 +109,13 @@ impl<W: Write> Write for SealingWriter<W> {
     }
 }
 
-/// A backup of which the header was read.
+/// A backup whose header has been read.
 pub struct Sealed<R> {
     from: R,
     pub header: v1::BackupHeader,
 }
 
-/// A backup of which the keys were read; the state is to be read from it, to its end.
+/// A backup whose keys have been decrypted. Read `body` to its end to get the state.
 pub struct Opened<R> {
     pub header: v1::BackupHeader,
     pub keys: v1::BackupKeys,
@@ -124,7 +124,7 @@ pub struct Opened<R> {
 
 impl<R: Read> Sealed<R> {
     /// # Errors
-    /// It is no backup, of a newer version, or cut short.
+    /// The file is not a backup, is from a newer version, or is truncated.
     pub fn read(mut from: R) -> Result<Self, Error> {
         let mut magic = [0; MAGIC.len()];
         from.read_exact(&mut magic).map_err(|_| Error::NoBackup)?;
@@ -146,7 +146,7 @@ impl<R: Read> Sealed<R> {
     }
 
     /// # Errors
-    /// It is another's, or was changed.
+    /// The backup was encrypted to another key, or was modified.
     pub fn open(self, key: &RecoveryKey) -> Result<Opened<R>, Error> {
         let Self { from, header } = self;
         if header.recovery_key[..] != key.recipient().0 {
@@ -181,7 +181,7 @@ fn read_keys<R: Read>(body: &mut OpeningReader<R>) -> Result<v1::BackupKeys, Err
     v1::BackupKeys::decode(&keys[..]).map_err(|_| Error::Damaged("its keys are invalid"))
 }
 
-/// The reader's own errors, out of their disguise.
+/// Converts the `io::Error`s of [`OpeningReader`] back into backup errors.
 fn unsealed(error: io::Error) -> Error {
     match error.kind() {
         io::ErrorKind::InvalidData => Error::Changed,
@@ -190,7 +190,7 @@ fn unsealed(error: io::Error) -> Error {
     }
 }
 
-/// A big-endian length; `None` at the end of what is read.
+/// Reads a big-endian length; `None` at the end of the input.
 pub(super) fn length(from: &mut impl Read) -> io::Result<Option<usize>> {
     let mut bytes = [0; 4];
     let mut read = 0;
@@ -206,7 +206,7 @@ pub(super) fn length(from: &mut impl Read) -> io::Result<Option<usize>> {
     Ok(Some(u32::from_be_bytes(bytes) as usize))
 }
 
-/// What was sealed. Ends without an error only where it was whole.
+/// Decrypts the body. Reaches the end without an error only if the backup is complete and intact.
 pub struct OpeningReader<R> {
     from: R,
     context: Opening,
@@ -226,11 +226,11 @@ impl<R: Read> OpeningReader<R> {
         }
         let mut sealed = vec![0; length];
         self.from.read_exact(&mut sealed)?;
-        // A piece that is not full is the last one.
+        // A chunk that is not full is the last one.
         self.is_last = length < PIECE_BYTES + TAG_BYTES;
         let bound = if self.is_last { LAST } else { GOES_ON };
         let opened = self.context.open(&sealed, bound).or_else(|error| {
-            // A full one may be the last, too.
+            // A full chunk may also be the last.
             self.is_last = true;
             self.context.open(&sealed, LAST).map_err(|_| error)
         });

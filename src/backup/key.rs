@@ -8,13 +8,13 @@ use std::fmt;
 use std::str::FromStr;
 
 const PREFIX: &str = "nodectl-recovery-";
-/// Of its BLAKE3: a mistyped key is told from a wrong one.
+/// Bytes of BLAKE3 checksum, which distinguishes a mistyped key from a wrong one.
 const CHECK_BYTES: usize = 4;
 
-/// The secret half.
+/// The private key.
 pub struct RecoveryKey(pub(super) <X25519HkdfSha256 as Kem>::PrivateKey);
 
-/// The public half: whom a backup is sealed to.
+/// The public key that backups are encrypted to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Recipient(pub [u8; 32]);
 
@@ -27,7 +27,7 @@ pub enum KeyError {
 }
 
 impl RecoveryKey {
-    /// A fresh one, of the system's randomness.
+    /// Generates a key from the system's random number generator.
     pub fn generate() -> Self {
         Self(X25519HkdfSha256::gen_keypair().0)
     }
@@ -36,7 +36,7 @@ impl RecoveryKey {
         Recipient(X25519HkdfSha256::sk_to_pk(&self.0).to_bytes().into())
     }
 
-    /// For the operator's eyes, once. There is no `Display`, so that none is logged by accident.
+    /// The text shown once to the operator. There is no `Display`, so the key cannot be logged by accident.
     pub fn to_text(&self) -> String {
         let secret: [u8; 32] = self.0.to_bytes().into();
         let mut bytes = secret.to_vec();

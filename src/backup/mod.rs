@@ -4,8 +4,8 @@
 //! ```text
 //! "nodectl-backup 1\n" · length · header (readable) · { length · sealed piece } … the last, marked
 //! ```
-//! The pieces are one HPKE stream (RFC 9180): none can be changed, left out, moved, or cut off
-//! at the end without its being noticed, and the header is bound to them.
+//! The chunks form one HPKE stream (RFC 9180) that is bound to the header, so modifying, omitting, reordering
+//! or truncating them is detected.
 
 pub(crate) mod archive;
 mod file;

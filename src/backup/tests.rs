@@ -1,4 +1,4 @@
-//! A backup is whole or refused, whatever was done to it.
+//! A backup is either restored intact or rejected, however it was modified.
 
 use super::*;
 use crate::proto::v1;
@@ -16,7 +16,7 @@ fn backup(key: &RecoveryKey, body: &[u8]) -> Vec<u8> {
     write(Vec::new(), key.recipient(), header(), &keys(), |out| out.write_all(body)).expect("a Vec takes it")
 }
 
-/// The body, or that it is not to be had.
+/// The decrypted body, or `None` if the backup is rejected.
 fn restored(bytes: &[u8], key: &RecoveryKey) -> Option<Vec<u8>> {
     let mut opened = Sealed::read(bytes).ok()?.open(key).ok()?;
     assert_eq!((opened.header.index, &opened.keys), (7, &keys()));
@@ -35,7 +35,7 @@ fn what_was_sealed_is_opened_whatever_its_length() {
         assert_eq!(restored(&bytes, &key).as_deref(), Some(&body[..]), "{length} bytes");
         assert!(bytes.len() < overhead + length + 40 * (1 + length / (64 << 10)));
     }
-    // One whose last piece is exactly full.
+    // A backup whose last chunk is exactly full.
     let room = (64 << 10) - prost::Message::encode_length_delimited_to_vec(&keys()).len();
     let bytes = backup(&key, &vec![1; room]);
     assert_eq!(restored(&bytes, &key).map(|body| body.len()), Some(room));
@@ -47,7 +47,7 @@ fn no_byte_can_be_changed_and_no_end_cut_off() {
     let body = vec![3; 150_000];
     let bytes = backup(&key, &body);
     let step = (bytes.len() / 60).max(1);
-    // All of its head, and here and there what is sealed.
+    // Cover the header densely and sample the encrypted part.
     for at in (0..200).step_by(2).chain((200..bytes.len()).step_by(step)) {
         let mut changed = bytes.clone();
         changed[at] ^= 0x10;
@@ -57,7 +57,7 @@ fn no_byte_can_be_changed_and_no_end_cut_off() {
     let mut longer = bytes.clone();
     longer.push(0);
     assert_eq!(restored(&longer, &key), None, "something after its end");
-    // Its second piece left out, and given twice.
+    // Omit the second chunk, and duplicate it.
     let header_length = u32::from_be_bytes(bytes[17..21].try_into().expect("four")) as usize;
     let second = 21 + header_length + 4 + (64 << 10) + 16;
     let third = second + 4 + (64 << 10) + 16;

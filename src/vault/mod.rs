@@ -4,7 +4,7 @@
 //! ```text
 //!   value ─seal─▶ Sealed (state) ─open─▶ SecretValue ─BoxTo::seal─▶ box ─NodeKey::open─▶ container
 //! ```
-//! Who may have what is not known here: the state says it, and the API's table.
+//! Access control is not here: the state and the API's access table decide it.
 
 mod edge;
 mod node;
@@ -23,7 +23,7 @@ use chacha20poly1305::aead::{Aead, Payload};
 use chacha20poly1305::{KeyInit, XChaCha20Poly1305};
 use zeroize::Zeroizing;
 
-/// Why a secret does not open, for people.
+/// Why a secret could not be decrypted. The messages are shown to users.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     #[error("the secret {0} (version {1}) does not exist")]
@@ -36,7 +36,7 @@ pub enum Error {
     OtherNode,
 }
 
-/// The cluster's key, as a server has it.
+/// Encrypts and decrypts with a server's copy of the cluster key.
 #[derive(Clone, Debug)]
 pub struct Vault(ClusterKey);
 
@@ -50,9 +50,9 @@ impl Vault {
         Zeroizing::new(blake3::derive_key(purpose, &self.0.0))
     }
 
-    /// A fresh key for values.
+    /// Generates a data key for encrypting values.
     pub fn new_data_key(&self, cluster: u128, now: Timestamp) -> DataKey {
-        // 0 is none.
+        // 0 means no key.
         let id = clock::random_u64().max(1);
         let secret = Zeroizing::new(clock::random_bytes::<32>());
         let wrapped = encrypt(&self.0.0, &of_data_key(cluster, id), &secret[..]);
@@ -65,13 +65,13 @@ impl Vault {
         opened.map(Zeroizing::new).ok_or_else(|| Error::Changed("the secrets key".into()))
     }
 
-    /// Whether values can be sealed under it, and opened.
+    /// Whether this cluster key can unwrap `key`, and so encrypt and decrypt values with it.
     pub fn unwraps(&self, cluster: u128, key: &DataKey) -> bool {
         self.unwrap(cluster, key).is_ok()
     }
 
     /// # Errors
-    /// The data key is of another cluster.
+    /// The data key belongs to another cluster.
     pub fn seal(
         &self,
         cluster: u128,
@@ -88,7 +88,7 @@ impl Vault {
     /// The value of a secret in the state.
     ///
     /// # Errors
-    /// It is not there, or was tampered with.
+    /// The secret does not exist, or was tampered with.
     pub fn open(&self, state: &ClusterState, id: &SecretId, version: u64) -> Result<SecretValue, Error> {
         let missing = || Error::Missing(id.to_string(), version);
         let sealed = &state.sealed(id, version).ok_or_else(missing)?.sealed;
@@ -100,7 +100,7 @@ impl Vault {
     }
 }
 
-/// A random nonce of 24 bytes may be met twice after some 2^96 values: never.
+/// Random 24-byte nonces are safe: a collision is expected only after about 2^96 values.
 fn encrypt(key: &[u8; 32], bound: &[u8], value: &[u8]) -> Ciphertext {
     let nonce = clock::random_bytes::<24>();
     let cipher = XChaCha20Poly1305::new(&(*key).into());
@@ -118,7 +118,7 @@ fn of_data_key(cluster: u128, id: u64) -> Vec<u8> {
     format!("nodectl data key\0{cluster:032x}\0{id:016x}").into_bytes()
 }
 
-/// Names have no NUL, so no two of these are the same.
+/// Associated data for a value. Names contain no NUL, so the encoding is unambiguous.
 fn of_value(cluster: u128, id: &SecretId, version: u64, key: u64) -> Vec<u8> {
     format!("nodectl secret\0{cluster:032x}\0{}\0{}\0{version}\0{key:016x}", id.tenant, id.name).into_bytes()
 }

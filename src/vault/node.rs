@@ -14,10 +14,10 @@ use prost::Message;
 use std::collections::BTreeMap;
 use zeroize::{Zeroize, Zeroizing};
 
-/// What a node is to have, in the clear.
+/// A node's secrets in plaintext.
 pub type Opened = BTreeMap<(SecretId, u64), SecretValue>;
 
-/// The secret half, in the node's keyring.
+/// The node's private key, stored in its keyring.
 pub struct NodeKey(<X25519HkdfSha256 as Kem>::PrivateKey);
 
 impl std::fmt::Debug for NodeKey {
@@ -26,7 +26,7 @@ impl std::fmt::Debug for NodeKey {
     }
 }
 
-/// Whom a box is for: the public half of its key, and its identity, which the box is bound to.
+/// The recipient of a box: its public key, and the identity that the box is bound to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BoxTo {
     pub key: [u8; 32],
@@ -35,7 +35,7 @@ pub struct BoxTo {
 }
 
 impl NodeKey {
-    /// Any 32 bytes are one; those of a keyring are random.
+    /// Any 32 bytes are a valid key; the keyring's are random.
     pub fn from_bytes(bytes: &[u8; 32]) -> Self {
         Self(<X25519HkdfSha256 as Kem>::PrivateKey::from_bytes(bytes).expect("32 bytes are a key of X25519"))
     }
@@ -45,7 +45,7 @@ impl NodeKey {
     }
 
     /// # Errors
-    /// It was sealed to another key, or for another node, or was changed.
+    /// The box was sealed to another key or for another node, or was modified.
     pub fn open(&self, cluster: u128, node: NodeId, sealed: &v1::SealedSecrets) -> Result<Opened, Error> {
         let secrets = v1::NodeSecrets::decode(&self.decrypt(&bound("secrets", cluster, node), sealed)?[..]);
         let mut values = Opened::new();
@@ -85,7 +85,7 @@ impl NodeKey {
 
 impl BoxTo {
     /// # Errors
-    /// The key is none.
+    /// The public key is invalid.
     pub fn seal(&self, values: &Opened) -> Result<v1::SealedSecrets, Error> {
         let secret = |((id, version), value): (&(SecretId, u64), &SecretValue)| v1::NodeSecret {
             tenant: id.tenant.to_string(),

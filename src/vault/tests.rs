@@ -1,4 +1,4 @@
-//! What is sealed opens where it should, and nowhere else.
+//! Sealed values decrypt only in the context they were sealed for.
 
 use super::*;
 use crate::model::command::{Action, Command};
@@ -54,7 +54,7 @@ fn a_sealed_value_is_of_its_cluster_name_version_and_key() {
     let mut moved = state.clone();
     act(&mut moved, Action::SetSecret { id: id("db"), version: 2, sealed: sealed.clone() });
     assert!(!opens(&moved, "db", 2));
-    // As another secret's.
+    // Passed off as another secret.
     let mut moved = state.clone();
     act(&mut moved, Action::SetSecret { id: id("other"), version: 1, sealed: sealed.clone() });
     assert!(!opens(&moved, "other", 1));
@@ -62,14 +62,14 @@ fn a_sealed_value_is_of_its_cluster_name_version_and_key() {
     let mut moved = state.clone();
     moved.cluster_id = 8;
     assert!(!opens(&moved, "db", 1));
-    // Of another data key.
+    // Attributed to another data key.
     let mut moved = state.clone();
     let key = vault.new_data_key(CLUSTER, Timestamp::default());
     act(&mut moved, Action::AddDataKey { key: key.clone(), replaces: state.data_key });
     let forged = Sealed { data_key: key.id, ..sealed.clone() };
     act(&mut moved, Action::Reseal { items: vec![(id("db"), 1, forged)] });
     assert!(!opens(&moved, "db", 1));
-    // Each bit counts.
+    // A change to any byte is detected.
     for at in 0..sealed.text.bytes.len() {
         let mut bytes = sealed.text.bytes.to_vec();
         bytes[at] ^= 1;

@@ -1,5 +1,4 @@
-//! A store whose bytes have changed: it opens with everything that was acknowledged, or says
-//! that it is damaged. Nothing in between, and no panic.
+//! A corrupted store either opens with every acknowledged write or reports the damage. It never panics.
 
 use super::super::open::open_store;
 use super::super::types::open_entry;
@@ -20,8 +19,8 @@ fn config(dir: &Path) -> Config {
     Config { snapshot_every_entries: SNAPSHOT_EVERY, segment_bytes: 128 << 10, ..Config::new(dir) }
 }
 
-/// A store with two snapshots, a purged log, entries of one byte to some chunks; and the state
-/// that everything acknowledged adds up to.
+/// Builds a store with two snapshots, a purged log and entries of various sizes. Returns the state after all
+/// acknowledged writes.
 async fn real_store(dir: &Path) -> ClusterState {
     let store = open(config(dir)).await.expect("a new store");
     store
@@ -67,7 +66,7 @@ fn copy(from: &Path, to: &Path) {
     fs::create_dir_all(to.join("names/blobs")).expect("made");
 }
 
-/// The state that a start would come to, without starting Raft.
+/// The state that startup would reach, without starting Raft.
 fn state_at_start(dir: &Path) -> Result<ClusterState, Error> {
     let store = open_store(&config(dir))?;
     let mut state = store.recovered.applied.view.state.clone();
@@ -100,7 +99,7 @@ fn rounds() -> u64 {
     std::env::var("NODECTL_DAMAGE_ROUNDS").ok().and_then(|n| n.parse().ok()).unwrap_or(12)
 }
 
-/// Damages one copy after another; counts what became of them.
+/// Damages a series of copies and counts the outcomes.
 fn damage_each(what: &str, source: &Path, whole: &ClusterState, damage: impl Fn(&Path, &mut Spread)) {
     let mut counts: BTreeMap<String, u64> = BTreeMap::new();
     let mut spread = Spread(0x5eed);
@@ -172,7 +171,7 @@ async fn a_truncated_or_missing_file_is_harmless_or_reported() {
     }
 }
 
-/// The whole log is put back to an earlier day, which no checksum can tell.
+/// The whole log is rolled back to an earlier copy, which no checksum can detect.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_log_that_lost_acknowledged_entries_is_reported() {
     let dir = tempfile::tempdir().expect("a folder");
@@ -193,7 +192,7 @@ async fn a_log_that_lost_acknowledged_entries_is_reported() {
     assert!(error.to_string().contains("the log is missing"), "{error}");
 }
 
-/// A supervisor starts a node again at once: the second start must not trust what the first did not.
+/// A supervisor restarts a node at once: the second start must reject what the first rejected.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_missing_mark_is_reported_each_time_whatever_else_is_missing() {
     let source = tempfile::tempdir().expect("a folder");
@@ -226,7 +225,7 @@ async fn the_older_snapshot_and_the_log_stand_in_for_a_damaged_newest() {
     assert_eq!(snapshots.len(), 2);
     let newest = snapshots.pop().expect("two");
     fs::write(&newest, "not a snapshot").expect("written");
-    // With the short interval, the start would write a new, sound snapshot.
+    // With the short interval, startup would write a new, intact snapshot.
     let without_snapshots = Config { snapshot_every_entries: 10_000, ..config(dir.path()) };
     let store = open(without_snapshots).await.expect("opened");
     assert_eq!(store.view().state, whole);

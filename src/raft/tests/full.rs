@@ -1,5 +1,5 @@
-//! A disk that fills up under the store, and a start while it is full: what was acknowledged is
-//! there as soon as there is room, and until then the start says what is wrong.
+//! The disk fills up while the store runs, and the store restarts while it is full. Startup reports the full
+//! disk until there is space, and no acknowledged write is lost.
 
 use super::super::{Config, open};
 use super::support::{app_key, deploy};
@@ -9,7 +9,7 @@ use std::path::Path;
 
 const DISK: &str = "size=24m,mode=0700";
 
-/// In a mount namespace of this thread, and of those that it starts: gone with the last of them.
+/// Mounts a small disk in a mount namespace that lasts as long as this thread and those it starts.
 fn small_disk(at: &Path) -> nix::Result<()> {
     unshare(CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_FS)?;
     let none = None::<&str>;
@@ -37,7 +37,7 @@ async fn fill_and_start_again(at: &Path) {
     let config = Config { snapshot_every_entries: 40, segment_bytes: 1 << 20, ..Config::new(&dir) };
     let filler = at.join("filler");
     for round in 0..3u64 {
-        // Each round ends at another place: between files of the log, or within a snapshot.
+        // Each round fills the disk at a different point: between log segments, or within a snapshot.
         std::fs::write(&filler, vec![1; (9 << 20) + round as usize * 300_000]).expect("room for it");
         let store = open(config.clone()).await.expect("there is room to start");
         let mut acknowledged = 0;

@@ -64,7 +64,7 @@ async fn start(authority: &Authority, dir: &Path, raft_id: u64, address: &str) -
 }
 
 impl Node {
-    /// As a killed process: its connections end, nothing is said.
+    /// Simulates a killed process: its connections close without notice.
     async fn kill(self) {
         self.stop.cancel();
         self.serving.await.unwrap();
@@ -237,7 +237,7 @@ async fn without_a_quorum_a_change_is_refused_with_who_is_missing() {
     let mut nodes = three(&authority, dir.path()).await;
     nodes.pop().unwrap().kill().await;
     nodes.pop().unwrap().kill().await;
-    // What is proposed while the others die may hang for a moment; soon it is known.
+    // A proposal made while the others stop may hang briefly before the lost quorum is detected.
     let mut last = None;
     for _ in 0..20 {
         let error = nodes[0].store.propose("test", set("x")).await.unwrap_err();

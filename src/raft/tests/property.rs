@@ -48,7 +48,7 @@ fn node_facts(n: u128) -> NodeFacts {
     }
 }
 
-/// Few names, so that most commands meet something that is there.
+/// Uses few names, so that most commands refer to something that exists.
 fn action() -> impl Strategy<Value = Action> {
     let app = || (0..3u8).prop_map(|n| app_key(&format!("app-{n}")));
     let node = || (1..3u128).prop_map(NodeId);
@@ -116,7 +116,7 @@ fn action() -> impl Strategy<Value = Action> {
     ]
 }
 
-/// Of a cluster that is made: without an id it takes no secrets.
+/// Starts by initializing the cluster, which accepts no secrets without an id.
 fn actions(count: std::ops::Range<usize>) -> impl Strategy<Value = Vec<Action>> {
     vec(action(), count).prop_map(|mut actions| {
         actions.insert(0, Action::InitCluster { cluster_id: 7, timing: Default::default() });
@@ -150,7 +150,7 @@ fn configs_and_secrets() -> impl Strategy<Value = Action> {
             let change = SettingChange::set(format!("test/{key}"), "value").with_secret(secret);
             Action::ChangeSettings(vec![change, SettingChange::remove(format!("test/{}", key + 1))])
         }),
-        // One that pins a secret.
+        // A deployment that pins a secret.
         4 => (0..3u8, name(), 1..4u64).prop_map(|(app, name, version)| {
             let mut action = deploy(&format!("app-{app}"), 100 + version, 10);
             if let Action::Deploy { spec, hash, .. } = &mut action {
@@ -216,7 +216,7 @@ proptest! {
     fn a_snapshot_is_the_state_it_was_taken_of(actions in actions(0..120)) {
         let mut view = View::default();
         for (index, action) in (1..).zip(actions) {
-            // None has ended for its caller: all outcomes are kept, in several records.
+            // No call is settled, so all outcomes are kept and span several records.
             let call = Some(Call { caller: index % 7 / 6, number: index, settled: 1 });
             let at = Timestamp::from_unix_ms(index * 10);
             let command = Command { call, ..Command::new(at, "test", action) };

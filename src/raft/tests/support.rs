@@ -1,4 +1,4 @@
-//! What the tests of this room share: commands, and a store that is opened again.
+//! Shared helpers that build commands for this module's tests.
 
 use crate::model::app::{AppSpec, ProcessSpec};
 use crate::model::command::{Action, ImageRecord};
@@ -14,7 +14,7 @@ pub fn digest(n: u64) -> Digest {
     Digest::new(&format!("sha256:{n:064x}")).expect("64 digits")
 }
 
-/// A deployment whose command has about `payload_bytes`.
+/// A deployment whose command is about `payload_bytes` long.
 pub fn deploy(name: &str, n: u64, payload_bytes: usize) -> Action {
     let mut spec = AppSpec::default();
     spec.processes.insert(ProcessName::new("web").expect("a label"), ProcessSpec::default());

@@ -1,4 +1,4 @@
-//! Records of other versions: older ones stay readable, newer ones are named as such.
+//! Records from other versions: older ones stay readable, and newer ones are reported as newer.
 
 use super::super::disk::{Disk, Name, Op};
 use super::super::envelope::{Kind, seal};
@@ -48,8 +48,8 @@ fn replay(records: &[(u64, Bytes)]) -> View {
     view
 }
 
-/// An old log means for ever what it meant, also to a version whose `apply` has learnt more:
-/// that is what `feature_level` is for. An old snapshot is that state.
+/// An old log must always produce the same state, even after `apply` gains features; `feature_level` ensures
+/// this. The old snapshot holds that state.
 #[test]
 fn the_log_and_the_snapshot_of_the_first_format_are_still_read_and_mean_the_same() {
     let view = replay(&fixture_records());
@@ -111,7 +111,7 @@ fn sealed(entry: v1::StoredEntry) -> Op {
     Op::PutEntry { index, record: seal(Kind::Entry, &index.to_be_bytes(), &entry).into() }
 }
 
-/// A store, closed, whose log goes on with one more entry that this version did not write.
+/// Appends an entry from an unknown version to a closed store, and returns the error from opening it.
 async fn store_with(dir: &Path, payload: Option<v1::stored_entry::Payload>) -> Error {
     let store = open(Config::new(dir)).await.expect("a new store");
     store.propose("test", deploy("shop", 1, 100)).await.expect("deployed");
@@ -132,7 +132,7 @@ async fn store_with(dir: &Path, payload: Option<v1::stored_entry::Payload>) -> E
 #[tokio::test(flavor = "multi_thread")]
 async fn an_unknown_command_halts_the_node_and_says_what_to_do() {
     let dir = tempfile::tempdir().expect("a folder");
-    // Field 999 of Command: an action that this version has never heard of.
+    // Field 999 of `Command`: an action unknown to this version.
     let command = Bytes::from_static(&[0x08, 0x01, 0xba, 0x3e, 0x00]);
     let error = store_with(dir.path(), Some(v1::stored_entry::Payload::Command(command))).await;
     let text = error.to_string();

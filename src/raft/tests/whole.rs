@@ -146,12 +146,12 @@ async fn the_log_is_purged_and_its_files_go() {
     store.shutdown().await;
 }
 
-/// On a full disk these would be what keeps it full.
+/// On a full disk, these partial files would keep it full.
 #[test]
 fn a_snapshot_that_was_not_finished_goes_at_once_or_at_the_next_start() {
     let dir = tempfile::tempdir().expect("a folder");
     let snapshots = dir.path().join("snapshots");
-    // It can't take its place.
+    // A directory at the destination makes the rename fail.
     std::fs::create_dir_all(snapshots.join("empty.snapshot")).expect("made");
     snapshot::write(&snapshots, &snapshot::Applied::default()).expect_err("no room for it");
     let left = || std::fs::read_dir(&snapshots).expect("read").count();

@@ -51,7 +51,7 @@ pub(super) struct Wal {
 struct Tail {
     segment: Arc<Segment>,
     offset: u64,
-    /// Up to where the segment's blocks have been written.
+    /// The offset up to which the segment's blocks have been written.
     written: u64,
     /// Sequence number of the last group.
     sequence: u64,

@@ -1,5 +1,5 @@
-//! The log alone: what a crash at any byte leaves, what damage is told from it, and that old
-//! segments go without taking a name with them.
+//! Tests of the log alone: recovery from a crash at any byte, telling corruption from a crash, and removing
+//! old segments without losing a named record.
 
 use super::super::disk::{Name, Op};
 use super::segment::{self, START};
@@ -61,7 +61,7 @@ fn a_crash_at_any_byte_of_a_group_leaves_everything_before_it_and_can_be_written
     for cut in (start..end as usize).rev() {
         let dir = tempfile::tempdir().expect("a folder");
         let mut torn = bytes.clone();
-        // What a disk may hold there: nothing yet, or something else altogether.
+        // The unwritten part may hold zeros or unrelated data.
         torn[cut..end as usize].fill(if cut % 2 == 0 { 0 } else { 0xa5 });
         std::fs::write(segment::path(dir.path(), number), torn).expect("written");
         let wal = reopen(dir.path()).expect("a crash leaves this");
@@ -82,7 +82,7 @@ fn a_group_that_went_bad_with_a_sound_one_after_it_is_damage() {
             write(&wal, &[entry(index, 300)]);
         }
         assert_eq!(wal.tail().segment.number, 2);
-        // The last of the first segment has no sound group behind it in its own file.
+        // The first segment's last group has no intact group after it in the same file.
         let place = |n: u64| wal.held().entries.get(n).expect("there");
         let last = (0..60).rev().map(place).find(|place| place.segment == 1).expect("some");
         let RecordLocation { segment, offset, .. } = if spoilt == 1 { place(1) } else { last };
@@ -94,7 +94,7 @@ fn a_group_that_went_bad_with_a_sound_one_after_it_is_damage() {
     }
 }
 
-/// Each claims to be as long as what is left: to check them all would take an hour.
+/// Each fake group declares a huge length: checksumming them all would take an hour.
 #[test]
 fn bytes_that_were_chosen_to_look_like_groups_do_not_hold_a_start_up() {
     let dir = tempfile::tempdir().expect("a folder");
@@ -102,7 +102,7 @@ fn bytes_that_were_chosen_to_look_like_groups_do_not_hold_a_start_up() {
     write(&wal, &[vote(1), entry(0, 10)]);
     let offset = wal.tail().offset;
     drop(wal);
-    // A variable can hold this: it is text.
+    // These bytes are valid text, so a variable can contain them.
     let record = b"ngrp\x01\x01\x01\x01xxxxxxxx".repeat(1 << 20);
     let file = File::options().write(true).open(segment::path(dir.path(), 1)).expect("opened");
     file.write_all_at(&record, offset).expect("written");
@@ -132,7 +132,7 @@ fn a_missing_file_in_the_middle_and_one_of_another_log_are_told() {
     assert_eq!(all(&reopen(dir.path()).expect("sound")).len(), 150);
 }
 
-/// Else a new log would be written over it, or the store be called damaged.
+/// Otherwise a new log would overwrite it, or the store would be reported as damaged.
 #[test]
 fn a_folder_that_cannot_be_read_is_not_taken_for_one_without_a_log() {
     let dir = tempfile::tempdir().expect("a folder");
@@ -168,8 +168,8 @@ fn old_files_go_with_their_entries_and_names_stay() {
     );
 }
 
-/// Killed between write and sync: what is read then is in the kernel's memory, and a power cut
-/// would take it from under the groups that follow.
+/// After a kill between write and sync, the last group is only in the page cache, and a power cut could lose
+/// it while later groups survive.
 #[test]
 fn what_was_read_at_the_start_is_made_durable_before_it_is_trusted() {
     let dir = tempfile::tempdir().expect("a folder");
@@ -183,12 +183,12 @@ fn what_was_read_at_the_start_is_made_durable_before_it_is_trusted() {
     let wal = reopen(dir.path()).expect("sound");
     assert_eq!(all(&wal).len(), 2);
     assert!(segment::SYNCS.get() > before, "the last group may be lost, and the next one not");
-    // A sync that failed leaves pages that no later sync writes, unless they are written again.
+    // After a failed sync, no later sync writes those pages unless they are rewritten.
     let modified = file.metadata().and_then(|meta| meta.modified()).expect("a time");
     assert!(modified > std::time::UNIX_EPOCH, "the last group was not written again");
 }
 
-/// A crash between the making of a file and its first group, then on.
+/// A crash between creating a segment and writing its first group, followed by more writes.
 #[test]
 fn a_new_file_without_a_group_still_gets_the_names() {
     let dir = tempfile::tempdir().expect("a folder");
@@ -206,7 +206,7 @@ fn a_new_file_without_a_group_still_gets_the_names() {
     assert_eq!(all(&wal).len(), 1);
 }
 
-/// The same, where no entry keeps the file that the names are in.
+/// The same, when no entry keeps alive the segment that holds the named records.
 #[test]
 fn the_names_file_stays_as_long_as_the_new_one_has_no_group() {
     let dir = tempfile::tempdir().expect("a folder");
@@ -217,7 +217,7 @@ fn the_names_file_stays_as_long_as_the_new_one_has_no_group() {
     drop(wal);
     segment::create(dir.path(), 2, sequence, SEGMENT_BYTES, b"whose").expect("made");
     let wal = reopen(dir.path()).expect("a crash leaves this");
-    // As for a write of which nothing is the log's: a list of snapshots.
+    // Like a write that has nothing for the log, such as the list of snapshots.
     write(&wal, &[]);
     drop(wal);
     let wal = reopen(dir.path()).expect("sound");
@@ -251,7 +251,7 @@ fn a_reader_keeps_what_it_reads_while_the_file_is_let_go() {
     assert_eq!(bytes, [0; 100], "the file was written again under the reader");
 }
 
-/// `log.rs` would take that for damage.
+/// `log.rs` would treat an empty result as corruption.
 #[test]
 fn a_reader_that_a_purge_overtakes_still_gets_what_is_left() {
     let dir = tempfile::tempdir().expect("a folder");
@@ -267,7 +267,7 @@ fn a_reader_that_a_purge_overtakes_still_gets_what_is_left() {
             });
         }
         for index in 1..40_000 {
-            // Without the disk, which would take most of the time.
+            // Bypass the disk, which would take most of the time.
             let mut moved_on = Vec::new();
             group::encode(&mut moved_on, &[entry(index, 10), Op::RemoveEntries(0..index)]);
             wal.held().take(1, &moved_on, 0, START as u32).expect("taken");
@@ -276,7 +276,7 @@ fn a_reader_that_a_purge_overtakes_still_gets_what_is_left() {
     });
 }
 
-/// One thing that is done to a log.
+/// One operation on a log.
 #[derive(Clone, Debug)]
 enum Deed {
     Append(usize),
@@ -348,8 +348,8 @@ fn files(dir: &Path) -> Files {
     std::fs::read_dir(dir).expect("a folder").map(read).collect()
 }
 
-/// What a power cut leaves of a write that was not synced: of each sector what it was, or what it
-/// was to be. A new file's first block is durable before anything else of it.
+/// Simulates a power cut during an unsynced write: each sector keeps either its old or its new contents. A
+/// new file's header block is durable before the rest of the file.
 fn cut_power(dir: &Path, before: &Files, keeps: impl Fn(usize) -> bool) {
     for (name, mut now) in files(dir) {
         let was_spare = before.get(std::ffi::OsStr::new(segment::SPARE)).filter(|b| b.len() == now.len());
@@ -369,7 +369,7 @@ fn cut_power(dir: &Path, before: &Files, keeps: impl Fn(usize) -> bool) {
     }
 }
 
-/// What is done in the test below: operations, and what becomes of the power then.
+/// One step of the test below: an operation, and whether a crash follows it.
 fn life() -> impl Strategy<Value = (Deed, u64)> {
     (deed(), prop_oneof![3 => Just(0), 1 => Just(1), 2 => any::<u64>()])
 }
@@ -382,7 +382,7 @@ fn content(wal: &Wal) -> Content {
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 60, ..ProptestConfig::default() })]
-    /// Synced, killed before the sync, or a power cut that keeps sectors by lot.
+    /// Each write is synced, killed before the sync, or hit by a power cut that keeps random sectors.
     #[test]
     fn whatever_sectors_a_power_cut_keeps_a_write_is_there_whole_or_not_at_all(
         lives in prop::collection::vec(life(), 1..80)
@@ -390,14 +390,14 @@ proptest! {
         let dir = tempfile::tempdir().expect("a folder");
         let mut wal = create(dir.path());
         for (step, (deed, fate)) in lives.into_iter().enumerate() {
-            // What a write does first, and syncs: the rest of it is what the power may be cut from.
+            // A write does this first and syncs it, so the power cut can affect only the rest.
             wal.tail().forget_torn().expect("synced");
             let before = files(dir.path());
             let was = content(&wal);
             let first = was.0.first().map_or(0, |(index, _)| *index);
             let next = was.0.last().map_or(first, |(index, _)| index + 1);
             let ops = match deed {
-                // Writes that share sectors' bytes, and some that don't.
+                // Some writes have the same bytes in a sector as earlier ones, and some do not.
                 Deed::Append(length) => {
                     let record = vec![if length % 2 == 0 { 0 } else { step as u8 }; length].into();
                     vec![Op::PutEntry { index: next, record }, vote(step as u8), entry(next + 1, 20)]
