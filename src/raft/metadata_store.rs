@@ -5,6 +5,8 @@
 //!   file's length nor the drive's cache): each write is a flush and then fdatasync of sled's
 //!   file.
 //! - Its page cache may grow to 1 GiB by default.
+//! - It panics on some damaged files (see `guarded`), and after a start on a full disk it may not open again.
+//!   `parts.rs` can rebuild its contents from the snapshots.
 
 use super::disk::Name;
 use bytes::Bytes;
