@@ -19,7 +19,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 use tokio::sync::{mpsc, oneshot, watch};
 
-/// How a container is.
+/// A container's lifecycle state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum State {
     Created,
@@ -27,7 +27,7 @@ pub enum State {
     Exited(Exit),
 }
 
-/// What a container uses at the moment; zero where the host doesn't count.
+/// A container's current resource usage; zero where the host has no accounting.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Stats {
     pub memory_bytes: u64,
@@ -68,7 +68,7 @@ pub(crate) struct Link {
 }
 
 impl Link {
-    /// Reads the first word of a shim: how its container is, or why there is none.
+    /// Reads a shim's first message: its container's state, or why creation failed.
     pub(crate) async fn hear(socket: &mut UnixStream, buffer: &mut Vec<u8>) -> Result<Snapshot, String> {
         loop {
             match protocol::take::<Reply>(buffer).map_err(|e| e.to_string())?.and_then(|reply| reply.answer) {
@@ -85,21 +85,21 @@ impl Link {
         }
     }
 
-    /// Watches from now on; runs until the shim ends.
+    /// Spawns a task that watches the shim until it exits.
     ///
-    /// The end of the connection is the end of the shim and of all that it forked and that
-    /// did not yet execute the app: each has a copy of the socket, and dies with the shim.
+    /// EOF means that the shim has exited, along with every child that has not yet executed the app: each
+    /// holds a copy of the socket and dies with the shim.
     pub(crate) fn open(socket: UnixStream, buffer: Vec<u8>, started: bool, remains: Leftovers) -> Self {
         let (state, state_rx) = watch::channel(if started { State::Running } else { State::Created });
         let (gone, gone_rx) = watch::channel(false);
-        // A caller waits for its answer, so a few are all there ever are.
+        // Each caller waits for its response, so few requests are ever queued.
         let (requests, requests_rx) = mpsc::channel(8);
         tokio::spawn(async move {
             let exit = converse(socket, buffer, requests_rx, &state).await;
             let exit = match exit.or_else(|| exit_record(&remains.folder)) {
                 Some(exit) => exit,
                 None => {
-                    // It died with its container alive, or half dead: end that first.
+                    // The shim died, and its container may still be running: kill it first.
                     let cgroup = remains.cgroup.clone();
                     let _ =
                         tokio::task::spawn_blocking(move || cgroup.destroy(Duration::from_secs(10))).await;
@@ -135,8 +135,8 @@ async fn ask(requests: &mpsc::Sender<ShimRequest>, verb: Verb) -> Result<(), Str
     let (answer, mut reply) = oneshot::channel();
     let ended = || "it has ended".to_owned();
     requests.send(ShimRequest { verb, answer }).await.map_err(|_| ended())?;
-    // What is sent while the other end is dropped is neither taken nor dropped: it lies in the channel, and
-    // with it the sender of its answer, for as long as we hold ours.
+    // A request sent while the receiver is being dropped stays in the channel, together with its response
+    // sender, for as long as this sender exists.
     let answer = tokio::select! {
         answer = &mut reply => answer.ok(),
         () = requests.closed() => reply.try_recv().ok(),
@@ -147,7 +147,7 @@ async fn ask(requests: &mpsc::Sender<ShimRequest>, verb: Verb) -> Result<(), Str
     }
 }
 
-/// Passes requests and answers until the shim closes; how the container ended, if it said so.
+/// Relays requests and responses until the shim disconnects; returns the exit, if one was reported.
 async fn converse(
     mut socket: UnixStream,
     mut buffer: Vec<u8>,
@@ -189,14 +189,14 @@ async fn converse(
                     }
                     waiting.insert(id, answer);
                 }
-                // All handles are dropped: the container goes on, and so does the watch.
+                // All handles are dropped; the container keeps running and is still watched.
                 None => open = false,
             },
         }
     }
 }
 
-/// The record that a shim left in a run folder.
+/// Reads the exit record that a shim left in a run directory.
 pub(crate) fn exit_record(folder: &Path) -> Option<Exit> {
     let mut bytes = std::fs::read(folder.join(shim::EXIT_RECORD)).ok()?;
     protocol::take::<protocol::Ended>(&mut bytes).ok()?.map(Exit::from)
@@ -225,7 +225,7 @@ impl Container {
         self.shared.order.attempt
     }
 
-    /// `instance.attempt`: its name in networks, folders and control groups.
+    /// `instance.attempt`: the container's name in networks, directories and cgroups.
     pub fn key(&self) -> &str {
         &self.shared.remains.key
     }
@@ -235,12 +235,12 @@ impl Container {
         &self.shared.order.name
     }
 
-    /// Its first process, as the host counts.
+    /// The host pid of the container's first process.
     pub fn pid(&self) -> i32 {
         self.shared.pid
     }
 
-    /// With the pid names that process for one boot.
+    /// The first process's start time, which with the pid identifies it within one boot.
     pub fn start_time(&self) -> u64 {
         self.shared.start_time
     }
@@ -263,7 +263,6 @@ impl Container {
         self.shared.runtime.wiring.detach(self.key()).await
     }
 
-    /// What is mounted into it.
     pub fn mounts(&self) -> &[crate::runtime::Mount] {
         &self.shared.order.mounts
     }
@@ -310,13 +309,14 @@ impl Container {
         ask(&self.shared.requests, Verb::Signal(signal)).await.map_err(|why| self.error("signal", why))
     }
 
-    /// Signal, grace, SIGKILL to all of it; returns how it ended. `None`: as its launch says.
+    /// Sends the stop signal, waits for the grace period, then kills all processes; returns the exit. `None`
+    /// uses the launch's setting.
     ///
     /// A container's first process ignores signals that it has no handler for; the grace
     /// bounds that.
     ///
     /// # Cancel safety
-    /// Once begun, the shim carries it through.
+    /// Once requested, the shim completes the stop.
     pub async fn stop(&self, signal: Option<i32>, grace: Option<Duration>) -> Exit {
         let order = &self.shared.order;
         let grace_ms =
@@ -326,30 +326,30 @@ impl Container {
         self.wait().await
     }
 
-    /// Whether its shim kills it unless it is renewed.
+    /// Whether the shim kills the container unless its lease is renewed.
     pub fn has_lease(&self) -> bool {
         self.shared.order.lease.is_some()
     }
 
-    /// Lets it live on: the servers were asked then, and said that it may.
+    /// Renews the lease; `asked_at` is when the granted renewal was requested from the servers.
     ///
     /// # Errors
-    /// It has ended, or its shim knows no deadline: such a one must not be left to run.
+    /// The container has exited, or its shim has no deadline, in which case it must not keep running.
     pub async fn renew(&self, asked_at: BootTime) -> Result<(), Error> {
         let renew = protocol::Renew { asked_at_ms: asked_at.0 };
         ask(&self.shared.requests, Verb::Renew(renew)).await.map_err(|why| self.error("renew", why))
     }
 
-    /// Kills all of it at once.
+    /// Kills all of the container's processes immediately.
     pub async fn kill(&self) -> Exit {
         let _ = ask(&self.shared.requests, Verb::Kill(protocol::Kill {})).await;
         self.wait().await
     }
 
-    /// Removes everything that it had on this host but its logs; kills it first if need be.
+    /// Removes all of the container's host resources except its logs, killing it first if needed.
     ///
     /// # Errors
-    /// The kernel or the disk keeps something; try again.
+    /// A resource could not be released; retry.
     ///
     /// # Cancel safety
     /// Can be called again until it succeeds.
@@ -367,7 +367,7 @@ impl Container {
         }
     }
 
-    /// What it uses now; zeros once it has ended.
+    /// The current resource usage; zeros after exit.
     pub fn stats(&self) -> Stats {
         let cgroup = &self.shared.order.cgroup;
         Stats {
@@ -378,10 +378,10 @@ impl Container {
         }
     }
 
-    /// Runs another process in it, confined as its own are.
+    /// Runs another process in the container, with the same confinement.
     ///
     /// # Errors
-    /// It doesn't run, or the command can't be executed in it.
+    /// The container is not running, or the command cannot be executed.
     pub async fn exec(&self, spec: ExecSpec) -> Result<ExecSession, Error> {
         self.open_session(spec, None).await
     }
@@ -436,7 +436,7 @@ impl std::fmt::Debug for Container {
 mod tests {
     use super::*;
 
-    /// One in some ten thousand: a container that could not be removed until the node ended.
+    /// Regression test: about one container in ten thousand could not be removed until the node exited.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn what_is_asked_while_a_shim_ends_is_answered() {
         for round in 0..100_000 {

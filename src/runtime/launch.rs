@@ -1,8 +1,7 @@
 //! The agent's launch request ([`Launch`]) and the container configuration sent to the shim.
 //!
-//! An order is written to the container's run folder and read by a shim of this same
-//! binary, and by nodes and exec helpers of any later version: JSON, fields are only ever
-//! added, with a default.
+//! The configuration is written as JSON to the container's run directory. It is read by a shim of the same
+//! binary, and by nodes and exec helpers of any later version, so fields are only ever added, with a default.
 
 use crate::model::ids::{AppName, InstanceId, TenantName};
 use crate::model::routes::policy::Caller;
@@ -16,9 +15,9 @@ use std::time::Duration;
 #[derive(Clone, Debug)]
 pub struct Launch {
     pub instance: InstanceId,
-    /// Counts restarts in place; (instance, attempt) names a container for ever.
+    /// Counts in-place restarts; (instance, attempt) is never reused.
     pub attempt: u32,
-    /// `app/process.slot`, for people and for the log's place: `shop/web.1`.
+    /// `app/process.slot`, used for display and for the log path: `shop/web.1`.
     pub name: String,
     pub hostname: String,
     /// Unpacked layers, the top one first. Shared and never written to.
@@ -27,14 +26,14 @@ pub struct Launch {
     pub image: oci_spec::image::Config,
     /// Replaces the image's CMD (after its ENTRYPOINT), as Docker does.
     pub command: Option<Vec<String>>,
-    /// Wins over the image's.
+    /// Overrides the image's environment.
     pub env: Variables,
     pub resources: Resources,
     pub read_only_root: bool,
-    /// In any order; none lies in another.
+    /// In any order; mounts are not nested.
     pub mounts: Vec<Mount>,
-    /// It must never run twice: when the servers were asked whether it may. It is killed soon after
-    /// that, unless it is renewed.
+    /// For an instance that must never run twice: when its lease was requested from the servers. The
+    /// container is killed soon after unless the lease is renewed.
     pub lease: Option<BootTime>,
     pub user_namespace: UserNamespace,
     pub stop: Stop,
@@ -59,10 +58,10 @@ pub struct Options {
     pub allow_setuid: bool,
 }
 
-/// Something that is mounted into a container beside its image.
+/// A mount added to a container on top of its image.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Mount {
-    /// Inside, absolute; links of the image are followed inside its root only.
+    /// Absolute path in the container; the image's symlinks are resolved within its root.
     pub path: String,
     pub read_only: bool,
     pub source: MountSource,
@@ -70,19 +69,19 @@ pub struct Mount {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MountSource {
-    /// The folder of a volume: see [`crate::runtime::volumes`].
+    /// A volume's directory: see [`crate::runtime::volumes`].
     Volume { folder: PathBuf },
     /// A file or directory of the node. It must be on the node's allow-list.
     Host { path: PathBuf },
-    /// Memory, counted in the container's limit.
+    /// A tmpfs, counted against the container's memory limit.
     Tmpfs { size_bytes: u64, mode: u32 },
-    /// Memory with these files, for the container's user to read.
+    /// A tmpfs with these files, readable by the container's user.
     Files { files: Vec<MountedFile> },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MountedFile {
-    /// Plain: no path.
+    /// A file name without directory components.
     pub name: String,
     pub content: Content,
     /// `None` is 0400, or 0444 in a root container without `user`, to stay readable after `su`.
@@ -98,7 +97,7 @@ pub struct MountedFile {
 pub struct Resources {
     /// The share when the CPU is contended, in thousandths of a core.
     pub cpu_milli: Option<u32>,
-    /// The most that it ever gets, in thousandths of a core.
+    /// The hard CPU cap, in thousandths of a core.
     pub cpu_max_milli: Option<u32>,
     /// Memory; it gets no swap beyond this.
     pub memory_bytes: Option<u64>,
@@ -106,20 +105,20 @@ pub struct Resources {
     pub pids_max: Option<u32>,
 }
 
-/// Whose user ids the container has.
+/// The user namespace that the container runs in.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum UserNamespace {
-    /// Its own range of 65,536 ids: its root is nobody on the host.
+    /// A private range of 65,536 ids; the container's root is unprivileged on the host.
     #[default]
     Private,
-    /// The host's: only for what names this on purpose.
+    /// The host's user namespace; requires an explicit opt-in.
     Host,
 }
 
-/// How to end it politely.
+/// Graceful shutdown settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Stop {
-    /// `None`: what the image says, else SIGTERM.
+    /// `None` uses the image's stop signal, or else SIGTERM.
     pub signal: Option<i32>,
     /// From the signal to SIGKILL.
     pub grace: Duration,
@@ -131,7 +130,7 @@ impl Default for Stop {
     }
 }
 
-/// How much log is kept for each instance slot.
+/// Log retention limits for each instance slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogLimits {
     pub file_bytes: u64,
@@ -139,7 +138,7 @@ pub struct LogLimits {
 }
 
 impl Default for LogLimits {
-    /// 4 × 8 MiB: some days of an ordinary app, and a bound that a disk never notices.
+    /// 4 × 8 MiB: a few days of a typical app's logs, at negligible disk cost.
     fn default() -> Self {
         Self { file_bytes: 8 << 20, files: 4 }
     }
@@ -162,7 +161,7 @@ pub struct ContainerConfig {
     pub args: Vec<String>,
     pub env: Variables,
     pub cwd: String,
-    /// Folders to make where the image lacks them: its volumes.
+    /// The image's volume directories, created if the image lacks them.
     #[serde(default)]
     pub volumes: Vec<String>,
     #[serde(default)]
@@ -215,7 +214,7 @@ pub enum ProcessError {
 /// ENTRYPOINT and CMD as Docker combines them: a command of the launch replaces CMD.
 ///
 /// # Errors
-/// Nothing is left to run.
+/// The resulting command is empty or contains a NUL byte.
 pub fn args(
     image: &oci_spec::image::Config,
     command: Option<&[String]>,
@@ -238,7 +237,7 @@ pub fn args(
 /// The image's environment, overlaid by the launch's; PATH has a default.
 ///
 /// # Errors
-/// A name or value that no process can be given.
+/// A name or value contains a NUL byte.
 pub fn env(
     image: &oci_spec::image::Config,
     launch: &[(String, String)],
@@ -272,7 +271,7 @@ pub const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bi
 /// The image's working directory; `/` without one.
 ///
 /// # Errors
-/// It is relative, or no path at all.
+/// The path is relative or contains a NUL byte.
 pub fn cwd(image: &oci_spec::image::Config) -> Result<String, ProcessError> {
     match image.working_dir().as_deref() {
         None | Some("") => Ok("/".into()),
@@ -282,8 +281,8 @@ pub fn cwd(image: &oci_spec::image::Config) -> Result<String, ProcessError> {
     }
 }
 
-/// The image's VOLUMEs. What a manifest mounts nothing at is part of the container's own root, but
-/// apps count on the folders, which Docker makes where the image lacks them.
+/// The image's VOLUME paths. Without a mount in the manifest they are part of the container's root, but apps
+/// expect the directories to exist, because Docker creates them.
 pub fn volumes(image: &oci_spec::image::Config) -> Vec<String> {
     let volumes = image.volumes().iter().flatten();
     volumes.filter(|path| path.starts_with('/') && !path.contains('\0')).cloned().collect()

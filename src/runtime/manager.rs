@@ -1,8 +1,8 @@
-//! The node's side of containers: start them through shims, find them again, clean up.
+//! Node-side container management: starts containers through shims, adopts them and cleans up.
 //!
-//! Everything on disk is named by (instance, attempt). A run folder (on a tmpfs) exists from
-//! before a container's first resource to after its last, so a sweep that goes by run folders
-//! misses nothing. What belongs to another node on this host has another tag, and is not touched.
+//! All on-disk state is named by (instance, attempt). A run directory (on a tmpfs) is created before a
+//! container's first resource and removed after its last, so a sweep of run directories misses nothing.
+//! Resources of another node on this host have a different tag and are not touched.
 
 use crate::model::app::placement::EXCLUSIVE_LIFE;
 use crate::runtime::cgroup::cpu_weights::{self, PROXY_GROUP};
@@ -36,28 +36,28 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio_util::task::TaskTracker;
 
-/// Where containers live on this host.
+/// Host paths and settings for containers.
 #[derive(Clone)]
 pub struct Config {
-    /// On a tmpfs: run folders with orders (which hold the environment), sockets, exit records.
+    /// On a tmpfs: run directories with container configs (including the environment), sockets, exit records.
     pub run_dir: PathBuf,
     /// On a disk: writable layers and logs.
     pub data_dir: PathBuf,
-    /// Short and unique for each data folder; names control groups and who owns an id range.
+    /// Short and unique per data directory; names cgroups and the owner of an id range.
     pub tag: String,
     pub log_limits: LogLimits,
     /// Shared by all nodes of the host, on a tmpfs: see [`ids`].
     pub id_pool_dir: PathBuf,
     pub id_base: u32,
-    /// The group below which ours are made: `""`, or what systemd delegated to us.
+    /// The parent of the node's cgroups: `""`, or the cgroup that systemd delegated.
     pub cgroup_parent: String,
-    /// What shims execute; `None` is a copy of this process's own binary.
+    /// The binary that shims execute; `None` is a copy of this process's own binary.
     pub exe: Option<SealedExe>,
     pub wiring: Arc<dyn Wiring>,
 }
 
 impl Config {
-    /// The usual places for a data folder; `tag` tells nodes of one host apart.
+    /// The default paths for a data directory; `tag` distinguishes nodes on one host.
     pub fn new(data_dir: PathBuf, tag: &str, wiring: Arc<dyn Wiring>) -> Self {
         Self {
             run_dir: Path::new("/run/nodectl").join(tag),
@@ -93,7 +93,7 @@ pub enum Error {
          \"host\" for this process"
     )]
     NoIdMap { name: String, why: String },
-    /// Nothing is made for it: its shim would end at once.
+    /// The container is not created, because its shim would exit immediately.
     #[error("its exclusive lease has expired")]
     WordTooOld,
     #[error("could not {what} {path}")]
@@ -133,24 +133,24 @@ pub(crate) struct Inner {
     ids: Pool,
     base: CgroupPath,
     seccomp: Vec<Program>,
-    /// Why private user namespaces can't be had; `None` when they can.
+    /// Why private user namespaces are unavailable; `None` if they are available.
     no_idmap: Option<String>,
-    /// Starts under way, and removals of what nobody waited for: [`Runtime::close`] lets them end.
+    /// In-flight starts, and removals after cancelled starts. [`Runtime::close`] waits for them.
     under_way: TaskTracker,
 }
 
-/// A shim makes a container in milliseconds; a host that needs this long is not well.
+/// A shim creates a container in milliseconds; a host that needs this long is unhealthy.
 const CREATE_DEADLINE: Duration = Duration::from_secs(60);
-/// A node that stops waits for nobody longer than people wait for it.
+/// Bounds the shutdown wait to about as long as an operator would wait for the node.
 const UNDER_WAY_PATIENCE: Duration = Duration::from_secs(20);
-/// What an image has at a volume's path is copied when the volume is new: gigabytes, perhaps.
+/// A new volume is seeded from the image's files at its path, which may be gigabytes.
 const FILL_DEADLINE: Duration = Duration::from_secs(600);
 
 impl Runtime {
-    /// Checks the host and lays out the folders. Starts and stops nothing: see [`adopt`](Self::adopt).
+    /// Checks the host and creates the directories. Starts and stops nothing: see [`adopt`](Self::adopt).
     ///
     /// # Errors
-    /// What the host lacks, and what to do about it.
+    /// The host lacks a prerequisite; the message says how to fix it.
     pub async fn open(config: Config) -> Result<Self, Error> {
         if !rustix::process::geteuid().is_root() {
             return Err(Error::NotRoot);
@@ -184,12 +184,12 @@ impl Runtime {
         })
     }
 
-    /// Why private user namespaces can't be had on this host; `None` when they can.
+    /// Why private user namespaces are unavailable on this host; `None` if they are available.
     pub fn why_no_user_namespaces(&self) -> Option<&str> {
         self.inner.no_idmap.as_deref()
     }
 
-    /// Where the logs of `app/process.slot` are.
+    /// The log directory of `app/process.slot`.
     pub fn log_dir(&self, name: &str) -> Option<PathBuf> {
         logs::dir(&self.inner.config.data_dir, name)
     }
@@ -207,13 +207,13 @@ impl Runtime {
         cpu_weights::Turns(self.inner.base.clone())
     }
 
-    /// Creates, connects and starts a container. On any failure nothing is left of it.
+    /// Creates, connects and starts a container. A failure leaves nothing behind.
     ///
     /// # Errors
-    /// The launch makes no sense, or the host refuses: the text is for people.
+    /// The launch is invalid, or a host operation fails. The message is user-facing.
     ///
     /// # Cancel safety
-    /// When dropped, what was begun is finished and then removed.
+    /// If the future is dropped, the start completes and the container is then removed.
     pub async fn start(&self, launch: Launch) -> Result<Container, Error> {
         if launch.lease.is_some_and(|asked_at| asked_at.age() >= EXCLUSIVE_LIFE) {
             return Err(Error::WordTooOld);
@@ -229,8 +229,8 @@ impl Runtime {
         told.await.unwrap_or_else(|_| Err(Error::Spawn(io::Error::other("the node is shutting down"))))
     }
 
-    /// Finds the containers of an earlier life of this node: running ones are watched again,
-    /// ended ones tell how, half-made and orphaned ones are removed. Call once, before any start.
+    /// Adopts the containers of a previous node process: running ones are watched again, exited ones report
+    /// their exit, partly created and orphaned ones are removed. Call once, before any start.
     pub async fn adopt(&self) -> Vec<Container> {
         let mut containers = Vec::new();
         let entries = fs::read_dir(&self.inner.config.run_dir).into_iter().flatten().flatten();
@@ -254,13 +254,13 @@ impl Runtime {
         containers
     }
 
-    /// Removes the groups and the folder that hold containers' ones, when none is left;
-    /// otherwise leaves all as it is, for the next node to adopt.
+    /// Removes the parent cgroups and the run directory if no container is left; otherwise leaves everything
+    /// for the next node process to adopt.
     pub async fn close(self) {
         self.inner.under_way.close();
         let _ = tokio::time::timeout(UNDER_WAY_PATIENCE, self.inner.under_way.wait()).await;
-        // The shim of a removed container, or the maker of one whose shim was killed, may be in
-        // its last moments, and hold its group: ten seconds, for a slow machine's many mounts.
+        // An exiting process may still hold a cgroup: a removed container's shim, or the maker of a killed
+        // shim. Allow ten seconds, for a slow machine with many mounts.
         for _ in 0..2000 {
             if self.inner.remove_empty_groups() {
                 break;
@@ -287,7 +287,7 @@ impl Inner {
             let _ = self.wiring.detach(&key).await;
             let cgroup = remains.cgroup.clone();
             let _ = tokio::task::spawn_blocking(move || cgroup.destroy(Duration::from_secs(10))).await;
-            // Without its container a shim ends, and its mounts with it.
+            // A shim exits once its container is gone, which releases its mounts.
             if let Some(ended) = shim_ended {
                 let _ = tokio::time::timeout(Duration::from_secs(10), ended).await;
             }
@@ -389,7 +389,7 @@ impl Inner {
         })
     }
 
-    /// A container by what its run folder holds; `None` when only remains are left of it.
+    /// Rebuilds a container from its run directory; `None` if only leftovers remain.
     async fn adopt(self: &Arc<Self>, key: &str) -> Option<Container> {
         let folder = self.folder(key);
         let order: ContainerConfig =
@@ -398,7 +398,7 @@ impl Inner {
         let link = match spawn::connect(&folder).await {
             Some((socket, buffer, snapshot)) => {
                 if !snapshot.started {
-                    // Half made when its node died: no network, perhaps, and nobody waits for it.
+                    // The node died during creation: the container may have no network, and no caller waits.
                     Link::open(socket, buffer, false, remains).abandon().await;
                     return None;
                 }
@@ -412,7 +412,7 @@ impl Inner {
         Some(Container::new(self.clone(), order, remains, &Snapshot::default(), None, link))
     }
 
-    /// False while only shims that are about to end, or the proxy, keep a group. Never kills.
+    /// Returns false while only exiting shims or the proxy keep a cgroup busy. Never kills.
     fn remove_empty_groups(&self) -> bool {
         for group in [self.base.child(shim::GROUP), self.base.child(PROXY_GROUP), self.base.clone()] {
             group.dirs().iter().for_each(|dir| drop(fs::remove_dir(dir)));

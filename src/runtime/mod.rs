@@ -1,7 +1,7 @@
 //! The container runtime: container setup, shims, logs and exec.
 //!
-//! Here: everything between "run this" and a process in its namespaces. Not here: which
-//! containers should run (`agent`), where layers come from (`images`).
+//! Covers everything between a launch request and a process in its namespaces. `agent` decides which
+//! containers should run, and `images` provides the layers.
 //!
 //! ```text
 //!  node process (tokio)                     shim (one for each container, one thread)

@@ -1,7 +1,7 @@
-//! Control groups of containers, on v1, v2 and hybrid hosts: where they are, kill, count, remove.
+//! Locates, kills, measures and removes container cgroups on v1, v2 and hybrid hosts.
 //!
-//! libcontainer makes them and writes the limits on v2, [`cgroup_v1`](crate::runtime) on v1;
-//! here is what happens afterwards.
+//! libcontainer creates the cgroups and writes the limits on v2, and [`cgroup_v1`](crate::runtime) does so on
+//! v1. This module manages them afterwards.
 //! A container's group is `<parent>/nodectl-<tag>/<instance>.<attempt>`, the same in each
 //! hierarchy; on v2 shims live beside them in `<parent>/nodectl-<tag>/shims`, outside every
 //! container's limits.
@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 
 pub(crate) const MOUNT: &str = "/sys/fs/cgroup";
 
-/// How the host has its controllers. libcgroups looks at the same mount points.
+/// The host's cgroup layout. libcgroups checks the same mount points.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Layout {
     /// One tree with all controllers.
@@ -32,7 +32,7 @@ pub enum Layout {
 /// Reads the host's layout.
 ///
 /// # Errors
-/// No control groups are mounted where systemd and everything else mounts them.
+/// No cgroups are mounted at the standard mount point.
 pub fn layout() -> io::Result<Layout> {
     if Path::new(MOUNT).join("cgroup.controllers").exists() {
         return Ok(Layout::V2);
@@ -67,7 +67,7 @@ impl CgroupPath {
         CgroupPath { layout: self.layout, path: path.to_owned() }
     }
 
-    /// Its folder in each hierarchy where it exists.
+    /// The cgroup's directory in each hierarchy where it exists.
     pub fn dirs(&self) -> Vec<PathBuf> {
         let relative = self.path.trim_start_matches('/');
         match self.layout {
@@ -94,7 +94,7 @@ impl CgroupPath {
     /// Makes the group on a v2 host and moves this process into it.
     ///
     /// # Errors
-    /// The kernel refuses.
+    /// The cgroup cannot be created or joined.
     pub fn enter(&self) -> io::Result<()> {
         fs::create_dir_all(self.file("", ""))?;
         self.join()
@@ -103,18 +103,18 @@ impl CgroupPath {
     /// Moves this process, which has one thread, into the group, wherever it exists.
     ///
     /// # Errors
-    /// It exists nowhere, or the kernel refuses.
+    /// The cgroup does not exist, or the kernel rejects the move.
     pub fn join(&self) -> io::Result<()> {
         self.door()?.enter()
     }
 
-    /// The way in, to be taken later.
+    /// Opens a handle for joining the cgroup later.
     ///
     /// # Errors
-    /// It exists nowhere, or may not be entered.
+    /// The cgroup does not exist, or permission is denied.
     pub fn door(&self) -> io::Result<CgroupHandle> {
         let open = |dir: PathBuf| {
-            // v1's way for a thread that moves itself waits for nobody; v2 has only the other.
+            // On v1, a thread that moves itself through `tasks` does not block; v2 has only `cgroup.procs`.
             let tasks = dir.join("tasks");
             let file = if tasks.exists() { tasks } else { dir.join("cgroup.procs") };
             fs::OpenOptions::new().write(true).open(file)
@@ -131,7 +131,7 @@ impl CgroupPath {
         self.pids_but(&[])
     }
 
-    /// Likewise, without those that are only in folders of `kept`.
+    /// Like `pids`, but omits processes that are only in the directories in `kept`.
     pub fn pids_but(&self, kept: &[PathBuf]) -> Vec<i32> {
         let mut pids = Vec::new();
         self.dirs_but(kept).iter().for_each(|dir| add_processes(dir, &mut pids));
@@ -144,7 +144,7 @@ impl CgroupPath {
         self.dirs().into_iter().filter(|dir| !kept.contains(dir)).collect()
     }
 
-    /// Sends SIGKILL to all that is in the group now.
+    /// Sends SIGKILL to every process currently in the cgroup.
     pub fn kill(&self) {
         self.kill_but(&[]);
     }
@@ -163,15 +163,15 @@ impl CgroupPath {
         }
     }
 
-    /// Kills what is in the group and removes it from every hierarchy; idempotent.
+    /// Kills the cgroup's processes and removes it from every hierarchy; idempotent.
     ///
     /// # Errors
-    /// Something in it does not die within `patience` (a process stuck in the kernel).
+    /// A process does not exit within `patience` (it is stuck in the kernel).
     pub fn destroy(&self, patience: Duration) -> io::Result<()> {
         self.destroy_but(&[], patience)
     }
 
-    /// Likewise, but for the folders of `kept` and what is in them alone.
+    /// Like `destroy`, but spares the directories in `kept` and processes that are only in them.
     ///
     /// # Errors
     /// As [`destroy`](Self::destroy).
@@ -211,7 +211,7 @@ impl CgroupPath {
         entries.filter(|e| e.path().is_dir()).filter_map(|e| e.file_name().into_string().ok()).collect()
     }
 
-    /// Processes that the kernel killed in this group for want of memory.
+    /// The number of OOM kills in this cgroup.
     pub fn oom_kills(&self) -> u64 {
         let file = match self.layout {
             Layout::V2 => self.file("memory", "memory.events"),
@@ -242,14 +242,14 @@ impl CgroupPath {
         }
     }
 
-    /// Sets what the group has beside its neighbours while the processors are contended, in thousandths of one.
+    /// Sets the cgroup's CPU weight relative to its siblings, in thousandths of a core.
     ///
     /// # Errors
-    /// The host has no such controller, or the kernel refuses.
+    /// The host has no CPU controller, or the write fails.
     pub fn set_cpu(&self, milli: u32) -> io::Result<()> {
         let (file, weight) = match self.layout {
             Layout::V1 => ("cpu.shares", v1::shares(milli)),
-            // 100 is the default, as 1,024 is there.
+            // The default is 100 on v2, and 1,024 on v1.
             Layout::V2 => ("cpu.weight", (u64::from(milli) / 10).clamp(1, 10_000)),
         };
         fs::write(self.file("cpu", file), weight.to_string())
@@ -268,7 +268,7 @@ impl CgroupPath {
         fs::read_to_string(self.file("pids", "pids.current")).ok()?.trim().parse().ok()
     }
 
-    /// Whether its processes are held.
+    /// Whether the cgroup is frozen or freezing.
     pub fn is_frozen(&self) -> bool {
         let (file, frozen) = match self.layout {
             Layout::V2 => ("cgroup.freeze", "1"),
@@ -277,7 +277,7 @@ impl CgroupPath {
         fs::read_to_string(self.file("freezer", file)).is_ok_and(|state| state.starts_with(frozen))
     }
 
-    /// Whether limits may name swap: kernels can be built or booted without counting it.
+    /// Whether swap limits are supported: kernels can be built or booted without swap accounting.
     pub fn counts_swap(&self) -> bool {
         match self.layout {
             Layout::V2 => {
@@ -288,8 +288,8 @@ impl CgroupPath {
         }
     }
 
-    /// Leaves the host a quarter of its processes, however many containers there are in the group: without one left
-    /// nobody can even log in. Best effort: each container has its own limit.
+    /// Reserves a quarter of the host's pids, however many containers the cgroup has: with none left, even
+    /// login fails. Best effort, since each container has its own limit.
     pub fn leave_processes_to_host(&self) {
         let number = |file: &str| fs::read_to_string(file).ok()?.trim().parse::<u64>().ok();
         let most =
@@ -315,14 +315,15 @@ impl CgroupHandle {
     /// Moves this process, which has one thread, into the group.
     ///
     /// # Errors
-    /// The kernel refuses.
+    /// The kernel rejects the move.
     pub fn enter(&self) -> io::Result<()> {
         self.0.iter().try_for_each(|mut file| file.write_all(b"0"))
     }
 }
 
-/// Where a hierarchy is unmounted crun writes plain folders and files: the pids in them are anybody's by now. Nor
-/// is what somebody has mounted over a group that group: it may be the top, with every process of the host.
+/// Whether `dir` is a real cgroup. If a hierarchy is unmounted, crun writes plain directories and files,
+/// whose pids may have been reused. A mount over a cgroup is excluded too: it may be the root cgroup, with
+/// every process of the host.
 fn is_group(dir: &Path) -> bool {
     let kinds = [libc::CGROUP_SUPER_MAGIC, libc::CGROUP2_SUPER_MAGIC];
     let is_in_hierarchy =

@@ -1,12 +1,12 @@
 //! Creates a container from an OCI spec without starting it. This is the only entry to
 //! libcontainer, used by the shim (`shim::maker`) and the OCI command line (`oci::create`).
 //!
-//! Called in a process of its own ([`forked`](crate::runtime::forked)): libcontainer changes its
-//! caller's control groups, oom_score_adj, dumpable flag and working folder. Other habits of
-//! libcontainer 0.7 that are worked around here: it has no system call filter without libseccomp;
-//! it drops capabilities before a filter could be installed; it reads mount propagation and forgets
-//! it; it joins the session keyring of whoever calls it; it keeps the supplementary groups of its
-//! caller where a specification names none; a failing execve after the start is told to nobody.
+//! Runs in a separate process ([`forked`](crate::runtime::forked)), because libcontainer changes its caller's
+//! cgroups, `oom_score_adj`, dumpable flag and working directory. Other libcontainer 0.7 behaviour worked
+//! around here: it has no system call filter without libseccomp; it drops capabilities before a filter could
+//! be installed; it parses mount propagation but ignores it; it joins the caller's session keyring; it keeps
+//! the caller's supplementary groups if the spec lists none; it does not report an execve failure after the
+//! start.
 
 use crate::runtime::create::confine::{CapabilitySets, Confinement};
 use crate::runtime::create::init;
@@ -27,35 +27,35 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
-/// What a specification does not say.
+/// Creation parameters that are not part of the OCI spec.
 pub(crate) struct Bundle<'a> {
     pub id: &'a str,
-    /// An existing folder of ours for the specification as libcontainer is to see it.
+    /// An existing runtime-owned directory for the spec that is passed to libcontainer.
     pub folder: &'a Path,
     /// libcontainer's root: its state, and the socket that starts the container.
     pub state: &'a Path,
     /// Standard input, output and error; `None` leaves the caller's own.
     pub streams: Option<[OwnedFd; 3]>,
-    /// Where the master of its terminal is sent.
+    /// The socket that receives the terminal's master descriptor.
     pub console_socket: Option<&'a Path>,
     pub no_pivot: bool,
-    /// Descriptors from 3 on that the process keeps.
+    /// The number of descriptors, starting at 3, that the process keeps.
     pub keep_fds: i32,
     /// System call filters, compiled: libcontainer has none.
     pub filters: Filters,
-    /// What is left to do inside before the process is executed.
+    /// Setup steps to run inside the container before execve.
     pub inside: Inside,
-    /// Closed by a successful execve; before that, carries why there was none.
+    /// Closed by a successful execve; otherwise carries the error.
     pub executing: OwnedFd,
-    /// A process, by descriptor, with which the container has to die.
+    /// The pidfd of a process whose exit must kill the container.
     pub watch: Option<OwnedFd>,
-    /// A process that makes it and then leaves it alone.
+    /// Set if the creating process detaches from the container after creation.
     pub creator: Option<Creator>,
 }
 
-/// The other end of a socket of whoever makes a container. Its process shows itself there, with its
-/// pid as the kernel says it, waits until that is written down, and until then dies with its
-/// parent: nothing is left that nobody knows of.
+/// A socket to the process that creates the container. The container process announces itself on it (the
+/// kernel supplies the pid) and waits until the pid is recorded. Until then it dies with its parent, so no
+/// untracked process is left behind.
 #[derive(Clone, Debug)]
 pub(crate) struct Creator(Arc<OwnedFd>);
 
@@ -72,8 +72,8 @@ impl Creator {
         }
     }
 
-    /// Puts this process under a filter that asks an agent, of which only our maker knows where it is. It
-    /// takes the descriptor by its number: any call but write(2) may wait for that agent already.
+    /// Installs a seccomp filter that notifies an agent, whose address only the creator knows. The creator
+    /// fetches the descriptor by number, since any call but write(2) may already block on the agent.
     fn listen(&self, filters: &Filters) -> io::Result<()> {
         let listener = seccomp::install_listening(filters)
             .map_err(|error| io::Error::other(crate::runtime::shim::chain(&error)))?;
@@ -85,7 +85,7 @@ impl Creator {
     }
 }
 
-/// Why there is no container.
+/// Why container creation failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
     #[error("could not write the specification")]
@@ -97,7 +97,8 @@ pub(crate) enum Error {
 }
 
 impl Error {
-    /// libcontainer hands on the outermost of its reasons ("failed to prepare rootfs"), and logs the innermost.
+    /// Appends the root cause, which libcontainer only logs; it returns just the outermost error ("failed to
+    /// prepare rootfs").
     fn explained(self, told: &ErrorCapture) -> Self {
         let Error::Libcontainer(error) = &self else { return self };
         let why = crate::runtime::shim::chain(error);
@@ -108,7 +109,7 @@ impl Error {
     }
 }
 
-/// Whether the one has all that the other would add.
+/// Whether `more` would add nothing to `why`.
 fn says(why: &str, more: &str) -> bool {
     let innermost = why.rsplit(": ").next().unwrap_or_default();
     more.contains(innermost) || why.contains(more)
@@ -134,7 +135,7 @@ impl ErrorCapture {
         Ok(tracing::Dispatch::new(lines.finish()))
     }
 
-    /// The first was told where it happened.
+    /// The first logged error, which is closest to the cause.
     fn first(&self) -> Option<String> {
         let mut text = vec![0; 4096];
         let length = self.0.read_at(&mut text, 0).ok()?;
@@ -143,10 +144,10 @@ impl ErrorCapture {
     }
 }
 
-/// Makes the container; the pid of its first process, which waits for the start.
+/// Creates the container and returns the pid of its first process, which waits for the start.
 ///
 /// # Errors
-/// The kernel or libcontainer refuses something that the specification wants.
+/// The kernel or libcontainer rejects part of the spec.
 pub(crate) fn make(spec: Spec, bundle: Bundle<'_>) -> Result<i32, Error> {
     let told = ErrorCapture::new().map_err(Error::Write)?;
     let dispatch = told.dispatch().map_err(Error::Write)?;
@@ -177,7 +178,7 @@ fn build(mut spec: Spec, bundle: Bundle<'_>) -> Result<i32, Error> {
     Ok(container.pid().map_or(0, |pid| pid.as_raw()))
 }
 
-/// The socket of libcontainer by which a container that was made is started.
+/// The libcontainer socket that starts a created container.
 pub(crate) fn start_socket(state: &Path, id: &str) -> PathBuf {
     state.join(id).join("notify.sock")
 }
@@ -198,12 +199,12 @@ struct Confined {
     watch: Option<Arc<OwnedFd>>,
     creator: Option<Creator>,
     keep_fds: i32,
-    /// What is to be executed, where a filter is in place from before the start.
+    /// The program to execute, resolved early if a filter is installed before the start.
     program: Arc<OnceLock<Option<PathBuf>>>,
 }
 
 impl Confined {
-    /// Takes over from the specification what libcontainer would do too early.
+    /// Removes from the spec the settings that libcontainer would apply too early, to apply them later.
     fn new(
         spec: &mut Spec,
         filters: Filters,
@@ -231,16 +232,15 @@ impl Confined {
         }
     }
 
-    /// In the container's process, with its ids and its mounts, and still all capabilities.
+    /// Runs in the container's process, with its ids and mounts, before capabilities are dropped.
     fn prepare(&self, spec: &Spec) -> io::Result<()> {
-        // What `ps` shows until the start: libcontainer gives it the name of another runtime.
+        // The name that `ps` shows until the start; libcontainer sets another runtime's name.
         let _ = rustix::thread::set_name(c"nodectl-init");
-        // The first of our steps in the container's process, which next tells that it is ready
-        // and then waits for the start: without this it would wait for a dead supervisor for
-        // ever, and hold a copy of the node's socket, which would never see its end.
+        // Do this first: the process next reports readiness and waits for the start. Otherwise it could wait
+        // forever for a dead supervisor, holding a copy of the node's socket and preventing EOF.
         self.die_with_maker()?;
         self.inside.finish()?;
-        // Again: a change of the user that owns files has undone it.
+        // Repeat: changing the fsuid cleared the parent-death signal.
         self.die_with_maker()?;
         set_groups(spec)?;
         let program = if self.inside.idle_for.is_some() { None } else { find_executable(spec)? };
@@ -258,20 +258,20 @@ impl Confined {
 
     /// The last steps, after the start.
     fn confine(&self) -> io::Result<()> {
-        // Before the hooks, whose programs are the image's, too.
+        // Close descriptors before the hooks run, since their programs also come from the image.
         let spared: Vec<&OwnedFd> = self.watch.as_deref().into_iter().chain([&*self.errors]).collect();
         // SAFETY: `exec` uses no others, and never returns to libcontainer.
         unsafe { sys::close_all_but(3 + self.keep_fds, &spared) }.map_err(|error| {
             io::Error::other(format!("close_range: {error}; a profile with SCMP_ACT_NOTIFY has to allow it"))
         })?;
         self.inside.run_start_hooks()?;
-        // Again: the change of the user ids since has undone it. Without its supervisor nobody
-        // would hold the app to a deadline, nor hear of its end, and its node may stand still.
+        // Repeat: the uid change cleared the parent-death signal. Without the supervisor nothing would
+        // enforce the app's deadline or report its exit, and the node may be stalled.
         self.die_with_watched()?;
-        // What this process set for itself would survive execve.
+        // This process's signal settings would survive execve.
         sys::reset_signals();
         if self.confinement.filters.notifies {
-            // It is under it since its agent was told.
+            // The filter was already installed when the agent was notified.
             return Ok(());
         }
         self.confinement.filter().map_err(|error| io::Error::other(crate::runtime::shim::chain(&error)))
@@ -287,8 +287,8 @@ impl Confined {
     }
 }
 
-/// The specification's supplementary groups and no others. libcontainer leaves its caller's where
-/// there are none, and the caller's may open what is the host's.
+/// Sets exactly the spec's supplementary groups. If the spec has none, libcontainer keeps its caller's, which
+/// may grant access to host files.
 fn set_groups(spec: &Spec) -> io::Result<()> {
     let user = spec.process().as_ref().map(oci_spec::runtime::Process::user);
     let groups = user.and_then(|user| user.additional_gids().clone()).unwrap_or_default();
@@ -297,16 +297,16 @@ fn set_groups(spec: &Spec) -> io::Result<()> {
         return Ok(());
     }
     let why = io::Error::last_os_error();
-    // A user namespace may forbid it (user_namespaces(7), "/proc/pid/setgroups"): then there must be
-    // nothing to change.
+    // A user namespace may forbid setgroups (user_namespaces(7), "/proc/pid/setgroups"). The groups must then
+    // match already.
     match rustix::process::getgroups()?.iter().map(|group| group.as_raw()).eq(groups) {
         true => Ok(()),
         false => Err(io::Error::new(why.kind(), format!("could not set the supplementary groups: {why}"))),
     }
 }
 
-/// By the path that was found: execvp(3) would give what is no program, like one for another architecture, to the
-/// shell.
+/// Executes the resolved path. execvp(3) would pass an unrecognized file, such as a binary for another
+/// architecture, to the shell.
 fn execute(spec: &Spec, program: Option<PathBuf>) -> io::Result<Infallible> {
     let args = spec.process().as_ref().and_then(|process| process.args().as_ref());
     let (Some(program), Some(args)) = (program, args) else {
@@ -319,7 +319,7 @@ fn execute(spec: &Spec, program: Option<PathBuf>) -> io::Result<Infallible> {
         nix::Error::ENOEXEC => {
             "exec format error: it is for another architecture, or a script without #!".to_owned()
         }
-        // In the words of other runtimes: docker looks for them.
+        // Use the same wording as other runtimes: Docker matches on it.
         error => error.desc().to_lowercase(),
     };
     Err(io::Error::other(format!("could not execute {name}: {why}")))
@@ -327,7 +327,7 @@ fn execute(spec: &Spec, program: Option<PathBuf>) -> io::Result<Infallible> {
 
 impl Executor for Confined {
     fn exec(&self, spec: &Spec) -> Result<(), ExecutorError> {
-        // A filter might not let it look.
+        // Resolve the program first: the seccomp filter might block the lookup.
         let program = self.program.get().cloned().map_or_else(|| find_executable(spec), Ok);
         let fork = |()| match self.inside.idle_for {
             Some(duration) => init::idle(duration),

@@ -1,10 +1,10 @@
 //! The final setup steps in the container's own process, inside its root and with its IDs, before
 //! capabilities are dropped.
 //!
-//! libcontainer 0.7 accepts a mount's propagation and then forgets it; it knows no `tmpcopyup`,
-//! which podman asks for; it makes devices in whatever is bound at /dev; in what it makes read-only nothing can be
-//! executed; it reopens /dev/null for reading alone; the terminal keeps the size and the owner that it was made with; and
-//! the process would share the session keyring of its maker.
+//! Works around libcontainer 0.7, which ignores mount propagation; lacks `tmpcopyup`, which podman requests;
+//! creates devices in any directory bound at /dev; makes its read-only paths non-executable; reopens
+//! /dev/null read-only; leaves the terminal's initial size and owner; and shares the creator's session
+//! keyring with the process.
 
 use crate::runtime::create::{confine, hooks};
 use crate::runtime::host::sys;
@@ -22,44 +22,44 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// What is to be done; by default nothing.
+/// The steps to perform; none by default.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Inside {
-    /// In the order in which they are mounted.
+    /// Staged mounts, in mount order.
     pub aside: Vec<Aside>,
     pub mounts: Vec<Finish>,
-    /// The name of a session keyring of its own.
+    /// The name of a new session keyring for the process.
     pub keyring: Option<String>,
     /// Rows and columns of its terminal.
     pub console_size: Option<(u16, u16)>,
-    /// The user to whom the terminal belongs that was made for it, so that it can open /dev/stdout again.
+    /// The user who is given the container's terminal, so that the process can reopen /dev/stdout.
     pub terminal_owner: Option<u32>,
     pub masks: Masks,
     /// Stay behind as PID 1 and run the program as a child.
     pub init: bool,
     /// Idle for this long instead of running the program.
     pub idle_for: Option<std::time::Duration>,
-    /// For a container without a mount namespace of its own: whose mounts it is to see, and the folder of its root there.
+    /// For a container without its own mount namespace: the namespace to join, and its root directory there.
     pub outside: Option<Arc<(OwnedFd, PathBuf)>>,
-    /// Where it stands, which something may be mounted over.
+    /// The working directory, which a mount may cover.
     pub folder: Option<PathBuf>,
-    /// Hooks for between the start and the execution, with the state that they are told.
+    /// Hooks that run between the start and execve, with the state passed to them.
     pub start_hooks: Option<(Vec<Hook>, Value)>,
 }
 
-/// A mount that waits beside its place.
+/// A mount staged at a temporary path (`beside`) next to its destination (`place`).
 #[derive(Clone, Debug)]
 pub(crate) struct Aside {
     pub place: PathBuf,
     pub beside: PathBuf,
-    /// Mounts below its place that stay in sight.
+    /// Mounts below the destination that must stay visible.
     pub above: Vec<PathBuf>,
 }
 
 impl Aside {
-    /// Takes it from beside its place, with what stays above it.
+    /// Detaches the staged mount and returns it with the mounts that go on top of it.
     fn take(&self) -> io::Result<Vec<(&Path, OwnedFd)>> {
-        // Else what is unmounted here would be on the host, too, where the root is shared with it.
+        // Otherwise the unmount would propagate to the host if the root mount is shared.
         let alone = MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC;
         rustix::mount::mount_change(&self.beside, alone)?;
         let mut trees = vec![(self.place.as_path(), sys::open_whole_tree(&self.beside)?)];
@@ -67,13 +67,13 @@ impl Aside {
             trees.push((path, sys::open_whole_tree(path)?));
         }
         rustix::mount::unmount(&self.beside, UnmountFlags::DETACH)?;
-        // Whichever it is.
+        // The mount point may be a file or a directory.
         let _ = std::fs::remove_file(&self.beside).or_else(|_| std::fs::remove_dir(&self.beside));
         Ok(trees)
     }
 }
 
-/// Mounts a tree at a path, which is made if it is missing; no link leads that out of the root.
+/// Mounts a tree at a path, creating the path if needed. Symlinks cannot escape the root.
 fn put(path: &Path, tree: &OwnedFd) -> io::Result<()> {
     let open = |flags: OFlags, mode: u32| {
         let (flags, mode) = (flags | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::from_raw_mode(mode));
@@ -93,41 +93,41 @@ fn make_folder(path: &Path) -> io::Result<()> {
     made.map_err(|error| io::Error::other(crate::runtime::shim::chain(&error)))
 }
 
-/// What is left to do to one mount.
+/// The remaining setup steps for one mount.
 #[derive(Clone, Debug)]
 pub(crate) struct Finish {
     pub mount: Placed,
     pub propagation: Vec<MountPropagationFlags>,
-    /// It begins with a copy of what it hides.
+    /// Seed the mount with a copy of the files that it covers.
     pub copy_up: bool,
-    /// How its file system writes, if that is said.
+    /// The file system's write options, if specified.
     pub writes: Option<Writes>,
-    /// From then on.
+    /// Make the mount read-only after the copy.
     pub is_read_only: bool,
-    /// Attributes of mount_setattr(2) that a bind mount has from its source, and loses.
+    /// mount_setattr(2) attributes to clear, which a bind mount inherits from its source.
     pub cleared: u64,
 }
 
 #[derive(Clone, Debug)]
 pub(crate) struct Writes {
     pub flags: MountFlags,
-    /// The options of a tmpfs: that is mounted once more, since the kernel lets nobody change all of these.
+    /// The options of a tmpfs, which is mounted afresh because a remount cannot change all of them.
     pub tmpfs: Option<String>,
 }
 
 impl Finish {
-    /// One that a later mount hides needs nothing, and that one must not get it instead.
+    /// Skips a mount hidden by a later one, which must not receive these settings instead.
     fn finish(&self) -> io::Result<()> {
         if let Some(writes) = &self.writes {
             self.mount.open().map_or(Ok(()), |mount| write_so(&self.mount.path, &mount, writes))?;
         }
         let mount = match self.mount.require() {
-            // A read-only copy is still writable, and may be in sight elsewhere.
+            // A read-only copy is still writable at this point, and may be visible elsewhere.
             Err(_) if !(self.copy_up && self.is_read_only) => return Ok(()),
             mount => mount?,
         };
         match sys::mount_clearattr(&mount, self.cleared) {
-            // In a user namespace it stays as strict as the host has it (mount_namespaces(7)).
+            // A user namespace cannot relax the host's restrictions (mount_namespaces(7)).
             Err(error) if error.raw_os_error() == Some(libc::EPERM) => {}
             cleared => cleared?,
         }
@@ -143,20 +143,20 @@ impl Finish {
 
 impl Inside {
     /// # Errors
-    /// The kernel refuses.
+    /// A system call fails.
     pub(crate) fn finish(&self) -> io::Result<()> {
         reopen_null().map_err(|error| named("open /dev/null", &error))?;
         let is_in = as_root(|| {
             self.mount()?;
             let Some(folder) = &self.folder else { return Ok(true) };
-            // One below a mount could not be made before; where that fails, entering it says why.
+            // A directory below a mount could not be created earlier. On failure, chdir reports the cause.
             let umask = rustix::process::umask(Mode::empty());
             let _ = make_folder(folder);
             rustix::process::umask(umask);
             Ok(std::env::set_current_dir(folder).is_ok())
         })?;
         if let Some(folder) = &self.folder {
-            // Some are open to the user and not to root.
+            // Some directories are accessible to the user but not to root.
             let entered = if is_in { Ok(()) } else { std::env::set_current_dir(folder) };
             entered
                 .and_then(|()| stay_inside())
@@ -194,17 +194,17 @@ impl Inside {
     }
 
     /// # Errors
-    /// One of them fails.
+    /// A hook fails.
     pub(crate) fn run_start_hooks(&self) -> io::Result<()> {
         let Some((start, state)) = &self.start_hooks else { return Ok(()) };
         let mut state = state.clone();
-        // As this process knows itself: it is told in the container's namespaces.
+        // The hooks run in the container's namespaces, so pass the pid as seen from inside.
         state["pid"] = std::process::id().into();
         hooks::run(start, &state).map_err(|error| io::Error::other(crate::runtime::shim::chain(&error)))
     }
 }
 
-/// For those of the standard streams that lead there: the container's own, to read and to write.
+/// Reopens standard streams that point to /dev/null on the container's own /dev/null, read-write.
 fn reopen_null() -> io::Result<()> {
     let null = std::fs::OpenOptions::new().read(true).write(true).open("/dev/null")?;
     let device = null.metadata()?.rdev();
@@ -230,9 +230,9 @@ fn named(what: &str, error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("could not {what}: {error}"))
 }
 
-/// Copies to a mounted memory file system what the root has below it.
+/// Copies the root file system's files at `path` into the tmpfs mounted over them.
 fn copy_up(path: &Path, mount: &OwnedFd) -> io::Result<()> {
-    // The root's mount alone, without what is mounted on it.
+    // Only the root mount, without submounts.
     let root = sys::open_tree(Path::new("/"))?;
     let inside = path.strip_prefix("/").unwrap_or(path);
     let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
@@ -246,7 +246,7 @@ fn copy_up(path: &Path, mount: &OwnedFd) -> io::Result<()> {
     volume_content::copy(&below, &above, None)
 }
 
-/// What else the mount has been told stays as it is: a remount sets all of it anew.
+/// Applies the write options and preserves the mount's other flags, which a remount would reset.
 fn write_so(path: &Path, mount: &OwnedFd, writes: &Writes) -> io::Result<()> {
     use rustix::fs::StatVfsMountFlags as Held;
     let held = rustix::fs::fstatvfs(mount)?.f_flag;
@@ -263,7 +263,7 @@ fn write_so(path: &Path, mount: &OwnedFd, writes: &Writes) -> io::Result<()> {
         flags.set(flag, held.contains(is));
     }
     flags.set(MountFlags::STRICTATIME, !held.intersects(Held::NOATIME | Held::RELATIME));
-    // These calls take no descriptor; the working folder is entered later.
+    // These calls take no descriptor; the working directory is set later.
     rustix::process::fchdir(mount)?;
     let Some(options) = &writes.tmpfs else { return Ok(rustix::mount::mount_remount(".", flags, c"")?) };
     rustix::mount::unmount(".", UnmountFlags::DETACH)?;
@@ -271,22 +271,22 @@ fn write_so(path: &Path, mount: &OwnedFd, writes: &Writes) -> io::Result<()> {
     Ok(rustix::mount::mount("tmpfs", path, "tmpfs", flags, options.as_c_str())?)
 }
 
-/// As root of the container for the files' owners: a folder may be closed to a user whatever he is capable of, where its
-/// group is none of the user namespace's.
+/// Runs `act` with fsuid 0. Capabilities do not grant access to a directory whose group is not mapped in the
+/// user namespace.
 fn as_root<T>(act: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
     let user = nix::unistd::setfsuid(nix::unistd::Uid::from_raw(0));
     let done = act();
     nix::unistd::setfsuid(user);
-    // The kernel takes those back that are about files.
+    // Restoring the fsuid drops the file-related capabilities.
     confine::raise()?;
     done
 }
 
-/// Goes over to another mount namespace, with all that was mounted for this process: its root is a folder there. Until
-/// then nothing was changed in it, as by whoever prepares a root in it.
+/// Switches to another mount namespace, moves this process's mounts to `root` there and chroots into it. That
+/// namespace is not modified before this point, as preparing a root in it would do.
 fn go_outside(namespace: &OwnedFd, root: &Path) -> io::Result<()> {
     let tree = sys::open_whole_tree(Path::new("/"))?;
-    // It will be unmounted, and with it what the host has in a shared volume.
+    // The tree is unmounted later, which must not propagate to the host's mounts in a shared volume.
     sys::mount_propagate(&tree, MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC)?;
     nix::sched::setns(namespace, nix::sched::CloneFlags::CLONE_NEWNS)?;
     sys::move_mount(&tree, root)?;
@@ -294,8 +294,8 @@ fn go_outside(namespace: &OwnedFd, root: &Path) -> io::Result<()> {
     Ok(rustix::process::chroot(".")?)
 }
 
-/// Refuses a working folder that a link, or whoever changes the root meanwhile, has led out of it (CVE-2024-21626):
-/// getcwd(2) knows no path there.
+/// Rejects a working directory that escaped the root through a symlink or a concurrent change
+/// (CVE-2024-21626). getcwd(2) returns no absolute path in that case.
 fn stay_inside() -> io::Result<()> {
     match std::env::current_dir() {
         Ok(path) if path.is_absolute() => Ok(()),
@@ -311,8 +311,8 @@ fn join_keyring(name: &str) -> io::Result<()> {
     }
 }
 
-/// The program that is to be executed, or `None` where there is none to be. One that isn't there is refused before
-/// anything waits for it, in the words that callers know: podman tells statuses 126 and 127 by them.
+/// Resolves the program to execute; `None` if the spec has no command. A missing program fails before the
+/// start, with the wording that podman matches to choose between exit statuses 126 and 127.
 ///
 /// # Errors
 /// The container has no such program, or it may not be executed.
@@ -324,13 +324,13 @@ pub(crate) fn find_executable(spec: &Spec) -> io::Result<Option<PathBuf>> {
     };
     let none = Vec::new();
     let path = process.env().as_ref().unwrap_or(&none).iter().find_map(|entry| entry.strip_prefix("PATH="));
-    // As execvp(3) looks where there is no PATH.
+    // The default search path of execvp(3).
     let path = path.unwrap_or("/bin:/usr/bin");
     let candidates: Vec<PathBuf> = match name.contains('/') {
         true => vec![PathBuf::from(name)],
         false => path.split(':').map(|dir| Path::new(dir).join(name)).collect(),
     };
-    // As whoever this is: execvp(3) goes on to the next one, too.
+    // Check with the effective ids; execvp(3) also skips candidates that it may not execute.
     let may = |path: &Path| rustix::fs::accessat(CWD, path, Access::EXEC_OK, AtFlags::EACCESS).is_ok();
     let is_program = |path: &&PathBuf| path.is_file() && may(path);
     if let Some(found) = candidates.iter().find(is_program) {

@@ -1,8 +1,8 @@
-//! Ranges of host ids for user namespaces: one of 65,536 ids for each living container.
+//! Allocates host id ranges for user namespaces: 65,536 ids for each running container.
 //!
-//! The pool is a folder with a file for each range in use, created exclusively, so several
-//! nodes on one host share it safely. The file says whose it is: `tag key`. Ranges that
-//! /etc/subuid or /etc/subgid promise to somebody else are left alone.
+//! The pool is a directory with a file for each range in use, created exclusively, so several nodes on one
+//! host can share it. Each file names its owner: `tag key`. Ranges assigned in /etc/subuid or /etc/subgid are
+//! skipped.
 
 use crate::runtime::rootfs::users::RANGE;
 use std::fs::{self, OpenOptions};
@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 /// Above what distributions, systemd-nspawn (to 1,879,048,191) and subuid tools hand out.
 pub const DEFAULT_BASE: u32 = 1_879_048_192;
 
-/// As many as fit below 2^31, where signed readers of ids stumble.
+/// As many as fit below 2^31, above which programs that treat ids as signed break.
 const RANGES: u32 = 4096;
 
 /// The host's pool of id ranges.
@@ -22,11 +22,10 @@ const RANGES: u32 = 4096;
 pub struct Pool {
     dir: PathBuf,
     base: u32,
-    /// Who takes: ours to release and to sweep.
+    /// This node's tag; marks the ranges that it may release and sweep.
     tag: String,
     foreign: Vec<(u64, u64)>,
-    /// Where to look next: ranges rest before they are used again, and a busy host need not
-    /// try all that are taken.
+    /// The next index to try. Rotating delays reuse, and saves a busy host from trying every used range.
     next: Arc<AtomicU32>,
 }
 
@@ -40,7 +39,7 @@ pub struct Range {
 
 impl Pool {
     /// # Errors
-    /// The folder cannot be made.
+    /// The directory cannot be created.
     pub fn open(dir: PathBuf, base: u32, tag: &str) -> io::Result<Self> {
         fs::create_dir_all(&dir)?;
         let text = |path: &str| fs::read_to_string(path).unwrap_or_default();
@@ -52,7 +51,7 @@ impl Pool {
     /// Takes a free range for `key`.
     ///
     /// # Errors
-    /// The disk refuses, or all ranges are taken.
+    /// Disk I/O fails, or all ranges are in use.
     pub fn take(&self, key: &str) -> io::Result<Range> {
         for _ in 0..RANGES {
             let index = self.next.fetch_add(1, Ordering::Relaxed) % RANGES;
@@ -76,18 +75,18 @@ impl Pool {
         )))
     }
 
-    /// Gives back the range that begins at this host id; idempotent.
+    /// Releases the range that begins at this host id; idempotent.
     pub fn release_base(&self, base: u32) {
         let index = base.saturating_sub(self.base) / RANGE;
         let _ = fs::remove_file(self.file(index));
     }
 
-    /// Gives back every range of `key`; idempotent.
+    /// Releases every range of `key`; idempotent.
     pub fn release(&self, key: &str) {
         self.release_where(|owner| owner == key);
     }
 
-    /// Gives back every range of ours whose key is not kept: after a crash of the node.
+    /// Releases this node's ranges whose keys `keep` rejects. Used after a node crash.
     pub fn sweep(&self, keep: impl Fn(&str) -> bool) {
         self.release_where(|owner| !keep(owner));
     }

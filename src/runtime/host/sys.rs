@@ -1,6 +1,6 @@
-//! The few system calls that no crate of ours wraps, and process identity from /proc.
+//! System calls that no dependency wraps, and process identity from /proc.
 //!
-//! Everything here is a thin, checked call; what to do with it is decided elsewhere.
+//! These are thin, checked wrappers; policy belongs to the callers.
 
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use std::ffi::CString;
@@ -10,8 +10,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 
-/// Ends the process as a kill would: nothing that was registered for its exit runs, and nothing
-/// that another thread holds is waited for.
+/// Exits immediately, without running exit handlers or waiting for locks that other threads hold.
 pub fn end_at_once(status: i32) -> ! {
     // SAFETY: it takes a plain integer, and does not return.
     unsafe { libc::_exit(status) }
@@ -38,8 +37,9 @@ pub(crate) fn close_from(first: RawFd) {
     unsafe { libc::syscall(libc::SYS_close_range, first, libc::c_uint::MAX, 0) };
 }
 
-/// Closes every descriptor from `first` on, but those of `spared`, which execve closes. To leave all of them to execve is
-/// not enough: it first follows /proc/self/fd/N to a program or its interpreter, out of any root (CVE-2024-21626).
+/// Closes every descriptor from `first` on except `spared`, which execve closes. Close-on-exec alone is not
+/// enough: execve first follows /proc/self/fd/N to a program or its interpreter, outside any root
+/// (CVE-2024-21626).
 ///
 /// # Safety
 /// No value that owns one of the others is used or dropped afterwards: the process ends in execve or `_exit`.
@@ -61,7 +61,7 @@ pub(crate) unsafe fn close_all_but(first: RawFd, spared: &[&OwnedFd]) -> io::Res
     close(first, RawFd::MAX, libc::CLOSE_RANGE_CLOEXEC)
 }
 
-/// Lets this process open as many files as its hard limit allows, if the kernel agrees; returns the limit of before.
+/// Raises the open-file limit to the hard limit, best effort; returns the previous limit.
 pub(crate) fn raise_file_limit() -> rustix::process::Rlimit {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     let before = getrlimit(Resource::Nofile);
@@ -74,10 +74,10 @@ pub(crate) fn pipe() -> io::Result<(OwnedFd, OwnedFd)> {
     Ok(nix::unistd::pipe2(nix::fcntl::OFlag::O_CLOEXEC)?)
 }
 
-/// A text on a descriptor that execve does not close.
+/// Returns a memfd that holds `text` and stays open across execve.
 pub(crate) fn inherited_text(text: &str) -> io::Result<OwnedFd> {
     use rustix::fs::{MemfdFlags, memfd_create};
-    // Kernels before 6.3 know no such flag, and have no setting that asks for it.
+    // Kernels before 6.3 lack this flag, and also the sysctl that requires it.
     let fd = memfd_create("nodectl-hooks", MemfdFlags::NOEXEC_SEAL)
         .or_else(|_| memfd_create("nodectl-hooks", MemfdFlags::empty()))?;
     let mut file = std::fs::File::from(fd);
@@ -85,7 +85,7 @@ pub(crate) fn inherited_text(text: &str) -> io::Result<OwnedFd> {
     Ok(file.into())
 }
 
-/// Reads such a text whole and closes the descriptor. Others that read it are not in the way.
+/// Reads all of an inherited memfd and closes it. Concurrent readers do not interfere.
 pub(crate) fn take_inherited_text(fd: RawFd) -> io::Result<Vec<u8>> {
     use std::os::unix::fs::FileExt;
     if fd < 3 {
@@ -103,7 +103,7 @@ pub(crate) fn open_tree(path: &Path) -> io::Result<OwnedFd> {
     clone_tree(path, 0)
 }
 
-/// The same with all that is mounted below it.
+/// Like `open_tree`, but includes submounts.
 pub(crate) fn open_whole_tree(path: &Path) -> io::Result<OwnedFd> {
     clone_tree(path, libc::AT_RECURSIVE as libc::c_uint)
 }
@@ -138,7 +138,7 @@ pub(crate) fn mount_setattr(tree: &OwnedFd, attr_set: u64, userns: Option<&Owned
     change_mount(tree, attr, 0)
 }
 
-/// Takes attributes from one mount.
+/// Clears attributes of one mount.
 pub(crate) fn mount_clearattr(mount: &OwnedFd, attr_clr: u64) -> io::Result<()> {
     change_mount(mount, MountAttr { attr_clr, ..MountAttr::default() }, 0)
 }
@@ -193,7 +193,7 @@ pub(crate) fn join_session_keyring(name: &str) -> io::Result<()> {
     check(unsafe { libc::syscall(libc::SYS_keyctl, JOIN, name.as_ptr()) }).map(drop)
 }
 
-/// Tells a terminal how large the window is; programs in it get SIGWINCH.
+/// Sets a terminal's window size; its programs get SIGWINCH.
 pub(crate) fn resize(terminal: impl AsFd, rows: u16, columns: u16) -> io::Result<()> {
     let size = libc::winsize { ws_row: rows, ws_col: columns, ws_xpixel: 0, ws_ypixel: 0 };
     // SAFETY: TIOCSWINSZ reads a struct winsize, which lives through the call.
@@ -203,7 +203,7 @@ pub(crate) fn resize(terminal: impl AsFd, rows: u16, columns: u16) -> io::Result
     Ok(())
 }
 
-/// What bpf(2) takes to load a program: the start of union bpf_attr, the rest of which is zero.
+/// The bpf(2) arguments for loading a program: the start of `union bpf_attr`; the rest is zero.
 #[repr(C)]
 struct LoadProgram {
     kind: u32,
@@ -217,7 +217,7 @@ struct LoadProgram {
     flags: u32,
 }
 
-/// What bpf(2) takes to attach one.
+/// The bpf(2) arguments for attaching a program.
 #[repr(C)]
 struct AttachProgram {
     target: u32,
@@ -226,7 +226,7 @@ struct AttachProgram {
     flags: u32,
 }
 
-/// Loads a program that judges the use of devices (BPF_PROG_TYPE_CGROUP_DEVICE).
+/// Loads a device access filter (`BPF_PROG_TYPE_CGROUP_DEVICE`).
 pub(crate) fn load_device_filter(instructions: &[u64]) -> io::Result<OwnedFd> {
     const LOAD: libc::c_int = 5;
     const CGROUP_DEVICE: u32 = 15;
@@ -250,7 +250,7 @@ pub(crate) fn load_device_filter(instructions: &[u64]) -> io::Result<OwnedFd> {
     Ok(unsafe { OwnedFd::from_raw_fd(fd as RawFd) })
 }
 
-/// Puts a group of the unified hierarchy under such a program, beside those that it is under.
+/// Attaches a device filter to a v2 cgroup, in addition to its existing filters.
 pub(crate) fn attach_device_filter(group: &OwnedFd, program: &OwnedFd) -> io::Result<()> {
     const ATTACH: libc::c_int = 8;
     const CGROUP_DEVICE: u32 = 6;
@@ -266,14 +266,14 @@ pub(crate) fn attach_device_filter(group: &OwnedFd, program: &OwnedFd) -> io::Re
         .map(drop)
 }
 
-/// A folder in an open one, through no link.
+/// Opens a subdirectory of `parent` without following a symlink.
 pub(crate) fn open_folder(parent: &OwnedFd, name: &str) -> Result<OwnedFd, rustix::io::Errno> {
     use rustix::fs::{Mode, OFlags};
     let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     rustix::fs::openat(parent, name, flags, Mode::empty())
 }
 
-/// A descriptor for the process itself, which its pid is not.
+/// Opens a pidfd, which unlike a pid always refers to the same process.
 pub(crate) fn pidfd_open(pid: i32) -> io::Result<OwnedFd> {
     // SAFETY: plain integers.
     let fd = check(unsafe { libc::syscall(libc::SYS_pidfd_open, pid, 0) })?;
@@ -284,7 +284,7 @@ pub(crate) fn pidfd_open(pid: i32) -> io::Result<OwnedFd> {
 /// A copy of the descriptor that another process has by this number.
 ///
 /// # Errors
-/// It has none, or may not be looked into.
+/// The process has no such descriptor, or access is denied.
 pub(crate) fn take_descriptor(process: &OwnedFd, number: RawFd) -> io::Result<OwnedFd> {
     // SAFETY: a descriptor and plain integers.
     let fd = check(unsafe { libc::syscall(libc::SYS_pidfd_getfd, process.as_raw_fd(), number, 0) })?;
@@ -292,13 +292,13 @@ pub(crate) fn take_descriptor(process: &OwnedFd, number: RawFd) -> io::Result<Ow
     Ok(unsafe { OwnedFd::from_raw_fd(fd as RawFd) })
 }
 
-/// Sends a signal to the process that started then and has had this pid since.
+/// Sends a signal to the process identified by `pid` and its start time.
 ///
 /// # Errors
-/// ESRCH: it is gone. Or the kernel refuses.
+/// `ESRCH` if the process is gone, or another kernel error.
 pub(crate) fn send_signal(pid: i32, started: u64, number: i32) -> io::Result<()> {
     let process = pidfd_open(pid)?;
-    // The descriptor keeps the pid from being used again; this tells that it was not before.
+    // The pidfd guards against later pid reuse; the start time detects earlier reuse.
     if start_time(pid) != Some(started) {
         return Err(io::Error::from_raw_os_error(libc::ESRCH));
     }
@@ -323,7 +323,7 @@ pub(crate) fn start_time(pid: i32) -> Option<u64> {
     stat.rsplit_once(')')?.1.split_ascii_whitespace().nth(19)?.parse().ok()
 }
 
-/// Whether the process that started then has not ended: a zombie has.
+/// Whether the process with this pid and start time is running; false for a zombie.
 pub(crate) fn is_alive(pid: i32, started: u64) -> bool {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     let Some((_, rest)) = stat.rsplit_once(')') else { return false };
@@ -332,12 +332,12 @@ pub(crate) fn is_alive(pid: i32, started: u64) -> bool {
     !has_ended && fields.nth(18).and_then(|ticks| ticks.parse().ok()) == Some(started)
 }
 
-/// How many threads this process has.
+/// The number of threads in this process.
 pub(crate) fn thread_count() -> usize {
     std::fs::read_dir("/proc/self/task").map_or(0, Iterator::count)
 }
 
-/// Every signal back to its default, none blocked: what execve keeps must not be ours.
+/// Resets all signal dispositions and the signal mask, which would otherwise survive execve.
 pub(crate) fn reset_signals() {
     for number in 1..=64 {
         // SAFETY: SIG_DFL is valid for every signal; where it may not be set, the call fails.
@@ -358,7 +358,7 @@ pub(crate) fn reset_signals() {
 /// The parent is dead already.
 pub(crate) fn die_with(parent: &OwnedFd) -> io::Result<()> {
     die_with_parent()?;
-    // Only now: what dies after this is told by the signal, what died before by the descriptor.
+    // Check afterwards: the signal covers a later death of the parent, the pidfd an earlier one.
     let mut ended = [PollFd::new(parent.as_fd(), PollFlags::POLLIN)];
     match poll(&mut ended, PollTimeout::ZERO)? {
         0 => Ok(()),
@@ -372,14 +372,14 @@ pub(crate) fn die_with_parent() -> io::Result<()> {
     check(i64::from(unsafe { libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL) })).map(drop)
 }
 
-/// Undoes that.
+/// Undoes `die_with_parent`.
 pub(crate) fn live_without_parent() -> io::Result<()> {
     // SAFETY: plain integers.
     check(i64::from(unsafe { libc::prctl(libc::PR_SET_PDEATHSIG, 0) })).map(drop)
 }
 
-/// The pid of whoever wrote the next byte to a socket, as this process counts; `None` at its end. The
-/// socket was made to tell it (SO_PASSCRED) before that.
+/// Returns the pid, in this process's pid namespace, of the sender of the socket's next byte; `None` at EOF.
+/// `SO_PASSCRED` must have been set beforehand.
 pub(crate) fn receive_pid(socket: &OwnedFd) -> io::Result<Option<i32>> {
     use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg};
     let mut space = [std::mem::MaybeUninit::uninit(); rustix::cmsg_space!(ScmCredentials(1))];
@@ -399,7 +399,7 @@ pub(crate) fn receive_pid(socket: &OwnedFd) -> io::Result<Option<i32>> {
 /// Sends `text` whole, and with its first byte a descriptor.
 ///
 /// # Errors
-/// The other end is gone, or the kernel refuses.
+/// The peer has closed the socket, or the send fails.
 pub(crate) fn send_descriptor(socket: &UnixStream, text: &[u8], fd: &OwnedFd) -> io::Result<()> {
     use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
     let fds = [fd.as_fd()];

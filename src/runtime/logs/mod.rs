@@ -1,13 +1,12 @@
 //! Logs of containers: bounded files that outlive them, in the format of CRI.
 //!
-//! `2026-11-21T12:00:00.123456789Z stdout F text` is one line; `P` in place of `F` means that
-//! the next entry of the same stream goes on with it. The shim writes ([`writer`]); the node
-//! reads, also while it is being written ([`reader`]).
+//! `2026-11-21T12:00:00.123456789Z stdout F text` is one line; `P` in place of `F` means that the stream's
+//! next entry continues it. The shim writes ([`writer`]) while the node reads ([`reader`]).
 //!
-//! A slot of an app (`shop/web.1`) has a folder. Each container there writes files of its own,
-//! `<start in ms>-<instance.attempt>.<number>.log`, so that the last one of a release and the
-//! first of the next never share a file, and files sort by age. Rotation starts a new file and
-//! never renames: a reader simply goes on with the next.
+//! Each app slot (`shop/web.1`) has a directory. Each container writes its own files there, `<start in
+//! ms>-<instance.attempt>.<number>.log`, so that containers of consecutive releases never share a file, and
+//! files sort by age. Rotation starts a new file and never renames, so a reader just continues with the next
+//! file.
 //!
 //! Outside the default tenant, the app's part of the name is `APP.TENANT`: `shop.billing/web.1`.
 
@@ -20,9 +19,9 @@ pub use instances::{Source, sources};
 
 use std::path::{Path, PathBuf};
 
-/// The folder of `app/process.slot` below the data folder.
+/// The log directory of `app/process.slot` below the data directory.
 ///
-/// `None` when the name is not of that form, or would leave the folder.
+/// `None` if the name is not of that form, or would escape the directory.
 pub fn dir(data_dir: &Path, name: &str) -> Option<PathBuf> {
     let (app, rest) = name.split_once('/')?;
     let (process, slot) = rest.rsplit_once('.')?;
@@ -35,13 +34,13 @@ pub fn dir(data_dir: &Path, name: &str) -> Option<PathBuf> {
     ok.then(|| data_dir.join("logs").join(app).join(process).join(slot))
 }
 
-/// Makes a log folder and those above it, for the node alone.
+/// Creates a log directory and its parents, accessible only to the node.
 pub(crate) fn make_folder(dir: &Path) -> std::io::Result<()> {
     use std::os::unix::fs::DirBuilderExt;
     std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)
 }
 
-/// One log file's place in the order of its folder.
+/// A parsed log file name; sorts by age.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct FileName {
     pub start_ms: u64,
@@ -63,7 +62,7 @@ impl std::fmt::Display for FileName {
     }
 }
 
-/// The log files in a folder, oldest first.
+/// The log files in a directory, oldest first.
 pub(crate) fn files(dir: &Path) -> Vec<FileName> {
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
     let mut files: Vec<FileName> =

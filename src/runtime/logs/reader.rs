@@ -1,8 +1,7 @@
 //! Reading logs: the last N lines, everything since a time, and following while they grow.
 //!
-//! Follows across rotation, across restarts of the container and to its next instance, since
-//! all write into the slot's folder. Reading is blocking file work in small steps; the async
-//! [`follow`] runs it and polls for growth.
+//! Follows across rotation, container restarts and later instances, since all write to the slot's directory.
+//! Reads are small blocking steps; the async [`follow`] runs them and polls for growth.
 
 use super::format::{Entry, parse};
 use super::instances::{dir_of, parse_key};
@@ -12,19 +11,19 @@ use std::io::{Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-/// Which lines to begin with.
+/// Selects the initial lines.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Query {
-    /// At most the last so many; `None` is all that are kept.
+    /// The maximum number of most recent lines; `None` is all retained lines.
     pub tail: Option<usize>,
     pub since: Option<SystemTime>,
 }
 
-/// A place in a slot's logs, from which reading goes on.
+/// A cursor in a slot's logs.
 #[derive(Debug)]
 pub struct Reader {
     dir: PathBuf,
-    /// The file being read and how far; `None` before the first file exists.
+    /// The current file and offset; `None` before the first file exists.
     at: Option<(FileName, u64)>,
     torn: Vec<u8>,
     only: Option<InstanceFilter>,
@@ -35,7 +34,7 @@ pub struct Reader {
 struct InstanceFilter {
     data_dir: PathBuf,
     instance: u64,
-    /// Earlier attempts are passed over; `None` until the first look says which is the last.
+    /// Earlier attempts are skipped; `None` until the first listing finds the latest attempt.
     from_attempt: Option<u32>,
 }
 
@@ -44,8 +43,8 @@ impl Reader {
         Self { dir: dir.to_owned(), at: None, torn: Vec::new(), only: None }
     }
 
-    /// What one instance has written and will write, with all its attempts or from the last
-    /// on. It may not have written yet.
+    /// Reads one instance's logs, from all attempts or from the latest onward. The instance need not have
+    /// written anything yet.
     pub fn of_instance(data_dir: &Path, instance: u64, earlier_attempts: bool) -> Self {
         let only = InstanceFilter {
             data_dir: data_dir.to_owned(),
@@ -71,13 +70,13 @@ impl Reader {
         files
     }
 
-    /// What the query asks for of what was there when it was asked, oldest first; the reader
-    /// then stands at that end or a little past it. It ends however fast the log grows.
+    /// Returns the existing entries that match the query, oldest first, and leaves the reader at or slightly
+    /// past their end. Terminates however fast the log grows.
     pub fn begin(&mut self, query: Query) -> Vec<Entry> {
         if let (None, Some(tail), None) = (&self.at, query.tail, query.since) {
             self.skip_to_last(tail);
         }
-        // After that: files that came in between would lie past it, and nothing would be read.
+        // Find the end after skipping; otherwise the cursor could be in a newer file and read nothing.
         let Some(end) = self.end() else { return Vec::new() };
         let mut entries = std::collections::VecDeque::new();
         while self.at.as_ref().is_none_or(|at| *at < end) {
@@ -98,15 +97,14 @@ impl Reader {
         entries.into()
     }
 
-    /// The end of what is there now.
+    /// The current end of the log.
     fn end(&mut self) -> Option<(FileName, u64)> {
         let newest = self.files().pop()?;
         let length = std::fs::metadata(self.dir.join(newest.to_string())).map_or(0, |meta| meta.len());
         Some((newest, length))
     }
 
-    /// Begins with the newest file from which on there are `tail` lines: the others need not
-    /// be read for them.
+    /// Seeks to the newest file that, with its successors, holds `tail` lines; older files are not read.
     fn skip_to_last(&mut self, tail: usize) {
         let mut lines = 0;
         for file in self.files().into_iter().rev() {
@@ -119,7 +117,7 @@ impl Reader {
         }
     }
 
-    /// What was written since the last call; empty at the end. At most 1 MiB at a time.
+    /// Returns the entries written since the last call; empty at the end. Reads at most 1 MiB at a time.
     pub fn read_on(&mut self) -> Vec<Entry> {
         loop {
             let all = self.files();
@@ -130,7 +128,7 @@ impl Reader {
                     None => return Vec::new(),
                 },
             };
-            // Looked for before reading: a file that has a successor is complete.
+            // Check before reading: a file that has a successor is complete.
             let next = all.into_iter().find(|file| *file > name);
             let entries = self.read_file(&name, offset);
             match (entries.is_empty(), next) {
@@ -145,7 +143,7 @@ impl Reader {
 
     fn read_file(&mut self, name: &FileName, offset: u64) -> Vec<Entry> {
         let mut bytes = Vec::new();
-        // A file that is gone was rotated away: nothing to read, go on with the next.
+        // A missing file was rotated away; continue with the next.
         let read = File::open(self.dir.join(name.to_string())).and_then(|mut file| {
             file.seek(SeekFrom::Start(offset))?;
             file.take(1 << 20).read_to_end(&mut bytes)
@@ -160,8 +158,8 @@ impl Reader {
     }
 }
 
-/// The last lines that a container has written, oldest first, from the last 16 KiB of its
-/// newest file: what a report needs, at the same cost however long the log is.
+/// Returns a container's last lines for a report, oldest first. Reads only the last 16 KiB of its newest
+/// file, so the cost does not depend on the log's size.
 pub fn last_words(dir: &Path, key: &str, lines: usize) -> Vec<String> {
     const ENOUGH: u64 = 16 << 10;
     let Some(file) = files(dir).into_iter().rev().find(|file| file.key == key) else { return Vec::new() };
@@ -185,9 +183,9 @@ pub fn last_words(dir: &Path, key: &str, lines: usize) -> Vec<String> {
     last
 }
 
-/// Sends what the query asks for, then each new line, until the receiver goes away.
+/// Sends the entries that match the query, then each new line, until the receiver is dropped.
 ///
-/// Polls every 100 ms: what a person reading along doesn't notice, and cheap.
+/// Polls every 100 ms, which is cheap and too short for a user to notice.
 ///
 /// # Cancel safety
 /// Dropping the future stops reading; nothing is left behind.

@@ -1,24 +1,23 @@
-//! The container network of one node: a bridge, a veth pair for each instance, and the rules
-//! that say who may talk to whom. Egress is by NAT; the way in is the node's proxy alone.
+//! The container network of one node: a bridge, a veth pair for each instance, and the firewall rules. Egress
+//! uses NAT; ingress goes only through the node's proxy.
 //!
-//! What lives here is [`Network`], which remembers who is attached and orders the steps. Start
-//! reading there. The rest, in the order in which a packet would need it:
+//! Start reading at [`Network`], which tracks attachments and orders the steps. The submodules:
 //!
 //! ```text
 //!  subnet   which addresses (pure)          inside   the container's end, in its namespace
 //!  host     one node's bridge and tables    foreign  beside Docker's and the host's firewalls
 //!  links    rtnetlink: bridge, veth, …      rules    the firewall as a value (pure)
 //!  netlink  framing, for links and nft      rule     one rule's matches and verdict
-//!  records  what survives kill -9           nft      tables of rules, as the kernel wants them
-//!  egress   limits on outside networks      watch    hears of changes to the host's firewall
+//!  records  state kept on kill -9           nft      tables of rules, as the kernel wants them
+//!  egress   limits on outside networks      watch    detects changes to the host's firewall
 //! ```
 //!
-//! `wires`, and `slow` beside it, are for others: several machines of one host on a network of their
-//! own.
+//! `wires` and `slow` serve a different purpose: a private network between several machines simulated on one
+//! host.
 //!
-//! Everything here belongs to the network namespace that [`Network::open`] was called in. All
-//! work is done on short-lived plain threads: netlink answers at once, but takes the kernel's
-//! networking lock, which a removal elsewhere may hold for a while.
+//! All state belongs to the network namespace in which [`Network::open`] was called. Work runs on short-lived
+//! OS threads: netlink responds synchronously, but takes the kernel's networking lock, which a removal
+//! elsewhere may hold for a while.
 
 mod egress;
 mod foreign;
@@ -89,7 +88,7 @@ fn hint(source: &io::Error) -> &'static str {
     }
 }
 
-/// Says what was being done when the kernel refused.
+/// Wraps a kernel error with the operation that failed.
 fn kernel(what: impl Into<String>) -> impl FnOnce(io::Error) -> Error {
     let what = what.into();
     move |source| Error::Kernel { what, source }
@@ -100,7 +99,7 @@ pub(crate) fn container_mtu() -> io::Result<Option<u32>> {
     links::container_mtu(&mut netlink::Socket::route()?)
 }
 
-/// A transport protocol of which the gateway offers a port.
+/// The transport protocol of a gateway port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Proto {
     Tcp,
@@ -119,20 +118,20 @@ impl Proto {
 
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// One to six lower-case letters or digits, different for each data folder of a host: the
-    /// bridge is `ndctl-TAG`, the tables `nodectl-TAG`.
+    /// One to six lower-case letters or digits, unique per data directory on a host. The bridge is named
+    /// `ndctl-TAG` and the tables `nodectl-TAG`.
     pub tag: String,
     /// On tmpfs. Attachments are recorded here.
     pub run_dir: PathBuf,
     /// On disk. The chosen subnet is remembered here.
     pub state_dir: PathBuf,
     pub addressing: Addressing,
-    /// What containers may reach on the gateway's address: DNS, the proxy.
+    /// Gateway ports that containers may reach: DNS and the proxy.
     pub allowed_gateway_ports: Vec<(Proto, u16)>,
-    /// At which the other nodes serve people: all that containers reach of them.
+    /// The other nodes' client-facing ports, the only ones there that containers may reach.
     pub people_ports: Vec<u16>,
-    /// Ports of the gateway's address to which containers are led; `None`: names and apps' addresses
-    /// lead nowhere.
+    /// Gateway ports to which container traffic is redirected; `None` disables the redirects for DNS and app
+    /// addresses.
     pub inside: Option<Inside>,
 }
 
@@ -156,16 +155,16 @@ pub(crate) fn check_subnet(text: &str) -> Result<(), Error> {
     subnet::configured(text, &in_use).map(drop)
 }
 
-/// Ports of the gateway's address that containers don't see: they are led there.
+/// Gateway ports that containers reach only through a redirect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Inside {
     /// For connections to apps' addresses.
     pub tcp: u16,
-    /// For what asks at port 53, by UDP and by TCP; `None`: nobody answers.
+    /// The UDP and TCP targets for DNS queries to port 53; `None` if there is no resolver.
     pub names: Option<(u16, u16)>,
 }
 
-/// What one container got.
+/// The addresses assigned to one container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Attachment {
     pub address: IpAddr,
@@ -173,12 +172,12 @@ pub struct Attachment {
     pub gateway: IpAddr,
 }
 
-/// The open network of a node. Dropping it leaves everything in place, for containers outlive
-/// the node process; [`Network::close`] takes it away.
+/// A node's container network. Dropping it leaves everything in place, because containers outlive the node
+/// process; [`Network::close`] removes it.
 ///
 /// # Cancel safety
-/// Every method runs to its end even if its future is dropped; the result is then lost, and the
-/// next call for the same key finds what it left (or [`Error::Busy`] while it still runs).
+/// Every method runs to completion even if its future is dropped. The result is then lost, and the next call
+/// for the same key sees its effects (or [`Error::Busy`] while it still runs).
 #[derive(Debug)]
 pub struct Network {
     shared: Arc<Shared>,
@@ -189,16 +188,16 @@ struct Shared {
     host: Host,
     records: Records,
     state: Mutex<State>,
-    /// Held while the kernel's table is brought in line with `state`, so that a replacement
-    /// made from an older look at it does not undo an addition.
+    /// Held while the kernel's table is synced with `state`, so that a replacement built from a stale
+    /// snapshot does not undo an addition.
     firewall: Mutex<Firewall>,
 }
 
-/// Whether there are rules of ours to keep.
+/// Whether the node's firewall rules should be maintained.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Firewall {
     Standing,
-    /// By [`Network::close`]: nothing may be put back.
+    /// Removed by [`Network::close`]; the rules must not be restored.
     TakenAway,
 }
 
@@ -216,26 +215,26 @@ struct Entry {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
-    /// A call is working on it; its slot is taken.
+    /// An attach or detach is in progress; the slot is reserved.
     Busy,
     Attached,
-    /// Something of it is left that could not be taken away; the next detach or sweep tries again.
+    /// Cleanup failed; the next detach or sweep retries.
     Failed,
 }
 
 impl Network {
-    /// The node's network, made or found again. Found again, nothing that lives in it loses a
-    /// packet: links are left alone and the tables are rewritten in one transaction.
+    /// Creates the node's network or reopens an existing one. Reopening drops no packets: links are left
+    /// untouched and the tables are rewritten in one transaction.
     ///
     /// # Errors
-    /// When it is refused by the kernel, or no subnet is free; nothing is left half-made.
+    /// A kernel operation fails, or no subnet is free. No partial state is left.
     pub async fn open(config: Config) -> Result<Network, Error> {
         let shared = blocking(move || Shared::open(&config)).await?;
         Ok(Network { shared: Arc::new(shared) })
     }
 
-    /// Gives the network namespace of process `pid` an `eth0` with the next free address. A key
-    /// that is attached already is detached first, for its old namespace is not known to be this.
+    /// Gives the network namespace of process `pid` an `eth0` with the next free address. An already attached
+    /// key is detached first, because its old namespace may be a different one.
     ///
     /// # Errors
     /// After an error, nothing of this attachment is left.
@@ -244,8 +243,8 @@ impl Network {
         self.with(move |shared| shared.attach(&key, pid)).await
     }
 
-    /// As [`Network::attach`], for a namespace that is held open: whatever becomes of the
-    /// process that it was made for, this one is meant.
+    /// Like [`Network::attach`], but takes a namespace descriptor, which stays valid even if the namespace's
+    /// process exits.
     ///
     /// # Errors
     /// After an error, nothing of this attachment is left.
@@ -254,32 +253,30 @@ impl Network {
         self.with(move |shared| shared.attach_namespace(&key, Namespace::of_descriptor(namespace))).await
     }
 
-    /// Takes the attachment away; it is no error if there is none, or if the veth is gone with
-    /// its namespace.
+    /// Removes the attachment. Succeeds if there is none, or if the veth vanished with its namespace.
     pub async fn detach(&self, key: &str) -> Result<(), Error> {
         let key = key.to_owned();
         self.with(move |shared| shared.detach(&key)).await
     }
 
-    /// Detaches all but `keep`, veths of ours that no record knows among them, and puts back what
-    /// others have taken from our tables and inserted rules.
+    /// Detaches everything except `keep`, including this node's unrecorded veths, and restores tables and
+    /// inserted rules that other programs removed.
     pub async fn sweep(&self, keep: &BTreeSet<String>) -> Result<(), Error> {
         let keep = keep.clone();
         self.with(move |shared| shared.sweep(&keep)).await
     }
 
-    /// What will keep containers from the network although our own side is right, with what to do
-    /// about it. Not an error: a node without egress can still serve. Worth a look after `open`.
+    /// Reports host problems that will block container traffic, with suggested fixes. They are only warnings,
+    /// since a node without egress can still serve. Worth calling after `open`.
     pub async fn diagnose(&self) -> Result<Vec<Warning>, Error> {
         self.with(move |shared| shared.host.diagnose()).await
     }
 
-    /// Puts back, as long as it is polled, what others take from our rules: Docker may start after
-    /// us, a firewall may reload or be flushed. What cannot be put right and is not among `told` is
-    /// told, once each.
+    /// While polled, restores rules that other programs remove: Docker may start later, or a firewall may be
+    /// reloaded or flushed. Each unfixable problem not in `told` is reported once through `tell`.
     ///
     /// # Errors
-    /// The kernel tells nothing of changes to its rules.
+    /// The kernel's firewall change notifications are unavailable.
     pub async fn keep(&self, mut told: BTreeSet<String>, mut tell: impl FnMut(String)) -> Result<(), Error> {
         const LISTEN: &str = "listen for changes of the host's firewall";
         let socket = self.with(|_| watch::listen().map_err(kernel(LISTEN))).await?;
@@ -289,7 +286,7 @@ impl Network {
                 Ok(warnings) => warnings.into_iter().map(|warning| warning.message).collect::<Vec<_>>(),
                 Err(error) => vec![chain(&error)],
             };
-            // What has gone may come again, and is then told again.
+            // Forget resolved problems so that they are reported again if they recur.
             told.retain(|message| found.contains(message));
             for message in found {
                 if told.insert(message.clone()) {
@@ -300,28 +297,28 @@ impl Network {
         }
     }
 
-    /// From now on containers are led to these ports.
+    /// Sets the ports to which container traffic is redirected.
     ///
     /// # Errors
-    /// The kernel refuses the rules; those that were there stay.
+    /// The kernel rejects the rules; the previous rules stay.
     pub async fn set_inside(&self, inside: Option<Inside>) -> Result<(), Error> {
         self.with(move |shared| shared.set_inside(inside)).await
     }
 
-    /// From now on these are the apps' addresses and ports at which something is served: what is
-    /// not among them is refused. Until it was called, it is what an earlier life of this node said.
+    /// Sets the app addresses and ports that are served; connections to others are rejected. Until the first
+    /// call, the set of the previous node process applies.
     ///
     /// # Errors
-    /// The kernel refuses the set; what was in it stays.
+    /// The kernel rejects the update; the previous set stays.
     pub async fn set_served(&self, served: BTreeSet<SocketAddrV4>) -> Result<(), Error> {
         self.with(move |shared| shared.write_set(|host| host.set_served(served))).await
     }
 
-    /// From now on these are the other nodes' addresses, of which containers reach what people do. Until it was
-    /// called, it is what an earlier life of this node said.
+    /// Sets the other nodes' addresses, at which containers may reach only the client-facing ports. Until the
+    /// first call, the set of the previous node process applies.
     ///
     /// # Errors
-    /// The kernel refuses the set; what was in it stays.
+    /// The kernel rejects the update; the previous set stays.
     pub async fn set_members(&self, members: BTreeSet<Ipv4Addr>) -> Result<(), Error> {
         self.with(move |shared| shared.write_set(|host| host.set_members(members))).await
     }
@@ -345,7 +342,7 @@ impl Network {
         self.shared.records.egress()
     }
 
-    /// `None` while the key is not, or not wholly, attached.
+    /// `None` unless the key is fully attached.
     pub fn attachment(&self, key: &str) -> Option<Attachment> {
         let entry = *self.shared.state().entries.get(key)?;
         (entry.phase == Phase::Attached).then(|| self.shared.host.attachment(entry.slot))
@@ -364,7 +361,7 @@ impl Network {
         (self.shared.host.subnet.base().into(), self.shared.host.subnet.prefix_len())
     }
 
-    /// Removes the bridge, veths, tables, what we inserted in others' chains and the records.
+    /// Removes the bridge, veths, tables, records and the rules inserted into other programs' chains.
     pub async fn close(&self) -> Result<(), Error> {
         self.with(move |shared| shared.close()).await
     }
@@ -420,8 +417,8 @@ impl Shared {
         Ok(shared)
     }
 
-    /// Veths of ours that no record knows (someone emptied `run_dir`) may be those of the living:
-    /// they keep their slots, under keys that no caller can have, until a sweep says otherwise.
+    /// Adopts unrecorded veths (`run_dir` was emptied), which may belong to running containers. They keep
+    /// their slots, under keys that no caller can use, until a sweep removes them.
     fn adopt_strangers(&self) -> Result<(), Error> {
         let known = self.slots();
         let strangers = self.host.connected_slots()?.into_iter().filter(|slot| !known.contains(slot));
@@ -450,13 +447,13 @@ impl Shared {
         let result = self.connect(slot, &namespace);
         match &result {
             Ok(_) => self.mark(key, Phase::Attached),
-            // The first error is the one to tell.
+            // Report the original error, not a cleanup error.
             Err(_) => _ = self.release(key, slot),
         }
         result
     }
 
-    /// Takes a slot and writes it down, before the kernel has anything of it.
+    /// Reserves and records a slot before any kernel state is created for it.
     fn reserve(&self, key: &str) -> Result<u32, Error> {
         let mut state = self.state();
         if state.entries.contains_key(key) {
@@ -524,7 +521,7 @@ impl Shared {
         let attached: Vec<String> = self.state().entries.keys().cloned().collect();
         for key in attached.iter().filter(|key| !keep.contains(*key)) {
             match self.detach(key) {
-                // Someone is working on it at this moment: it is no leftover.
+                // Another call is working on this key, so it is not a leftover.
                 Err(Error::Busy { .. }) => {}
                 other => other?,
             }
@@ -560,7 +557,7 @@ impl Shared {
             return Ok(Vec::new());
         }
         self.host.repair_tables(self.slots())?;
-        // Puts our rules into others' chains, too.
+        // Also inserts this node's rules into other programs' chains.
         self.host.diagnose()
     }
 
@@ -576,7 +573,7 @@ impl Shared {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        // Each change of the state is one assignment: a panic elsewhere leaves it whole.
+        // Each state change is a single assignment, so a panic cannot leave it inconsistent.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

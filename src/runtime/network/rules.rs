@@ -6,14 +6,14 @@
 //!                bridge prerouting               │               container, no metadata service
 //!            its own MAC and address or nothing  └─ postrouting  masquerade
 //!                        │
-//!               inet apps: what is not served at apps' addresses is refused
+//!               inet apps: reject unserved ports at app addresses
 //!                        │
-//!               inet lead_inside: names and apps' addresses, to the proxy
+//!               inet lead_inside: redirect DNS and app addresses to the proxy
 //! ```
 //!
-//! Two tables of one name. The `bridge` one sees each frame as it enters and ties it to the
-//! port's owner; the `inet` one then may believe source addresses. Isolation of ports from each
-//! other is the bridge's own (see `links::restrict_port`).
+//! There are two tables with the same name. The `bridge` table checks each incoming frame against its port's
+//! owner, so the `inet` table can trust source addresses. The bridge itself isolates the ports from each
+//! other (see `links::restrict_port`).
 
 use super::egress::{self, EgressLimits};
 use std::collections::BTreeSet;
@@ -27,11 +27,11 @@ use super::subnet::{Subnet, mac_of};
 use super::{Inside, Proto};
 use crate::model::routes::internal::range;
 
-/// The set, in the bridge table, of who owns which port.
+/// The set, in the bridge table, of each port's allowed MAC and IP address.
 pub const PORTS: &str = "ports";
 /// The set, in the inet table, of other bridges that hold containers or virtual machines.
 pub const OTHER_BRIDGES: &str = "other_bridges";
-/// The set, in the inet table, of apps' addresses and ports at which something is served.
+/// The set, in the inet table, of app addresses and ports that are served.
 pub const SERVED: &str = "served";
 
 /// The set, in the inet table, of the other nodes' addresses.
@@ -47,13 +47,12 @@ pub(super) const IPV4_DESTINATION: (Layer, u32) = (Layer::Network, 16);
 const ICMP: u8 = 1;
 const ICMP_ECHO_REQUEST: u8 = 8;
 
-/// Interfaces whose names say that containers or machines live behind them, our own bridge among
-/// them: what the gateway is asked to send back to it is for another container. Docker's own
-/// networks, `br-` and twelve hex digits, are found by looking ([`is_container_bridge`]): a
-/// prefix would also hit a `br-lan` that is the way out.
+/// Name prefixes of bridges that host containers or VMs, including this node's: traffic routed back to it is
+/// for another container. Docker's `br-` plus twelve hex digits is matched separately
+/// ([`is_container_bridge`]), because a prefix would also match an uplink named `br-lan`.
 const CONTAINER_BRIDGE_PREFIXES: [&str; 7] = ["ndctl-", "docker", "virbr", "podman", "cni", "lxcbr", "lxdbr"];
 
-/// What the rules of one node depend on.
+/// The inputs of one node's rules.
 #[derive(Debug, Clone)]
 pub struct Facts<'a> {
     pub table: &'a str,
@@ -62,13 +61,13 @@ pub struct Facts<'a> {
     pub subnet: Subnet,
     pub allowed_gateway_ports: &'a [(Proto, u16)],
     pub inside: Option<Inside>,
-    /// `None`: as it was.
+    /// `None` keeps the current set.
     pub served: Option<&'a BTreeSet<SocketAddrV4>>,
-    /// `None`: as it was.
+    /// `None` keeps the current set.
     pub members: Option<&'a BTreeSet<Ipv4Addr>>,
-    /// `None`: as it was.
+    /// `None` keeps the current limits.
     pub egress: Option<&'a EgressLimits>,
-    /// At which nodes serve people, and so containers, too.
+    /// The nodes' client-facing ports, which containers may also reach.
     pub people: &'a BTreeSet<u16>,
     pub other_bridges: BTreeSet<String>,
     pub slots: Vec<u32>,
@@ -78,7 +77,7 @@ pub fn tables(facts: &Facts) -> Vec<Table> {
     vec![bridge_table(facts), inet_table(facts)]
 }
 
-/// The element of [`PORTS`] that lets the container in `slot` speak.
+/// The element of [`PORTS`] that allows traffic from the container in `slot`.
 pub fn owner_of_port(veth_prefix: &str, subnet: Subnet, slot: u32) -> Vec<u8> {
     let address = subnet.address(slot);
     port_key(&format!("{veth_prefix}{slot}"), mac_of(address), address.octets())
@@ -113,7 +112,7 @@ fn bridge_table(facts: &Facts) -> Table {
                 .port_owns(ETHERNET_SOURCE, ARP_SENDER_ADDRESS, PORTS)
                 .port_owns(ARP_SENDER_MAC, ARP_SENDER_ADDRESS, PORTS)
                 .accept(),
-            // IPv6, VLAN tags, and whatever a forger sends.
+            // IPv6, VLAN tags and spoofed frames.
             Rule::new().drop(),
         ],
     };
@@ -179,9 +178,9 @@ fn inet_table(facts: &Facts) -> Table {
     }
 }
 
-/// Our addresses exist on our bridge only: from elsewhere they are forged (as source) or an
-/// attempt to walk in, past the proxy (as destination). Before conntrack undoes NAT, so that
-/// answers to masqueraded requests still carry the node's own address here.
+/// Drops packets from other interfaces that use the container subnet: as source it is spoofed, and as
+/// destination it bypasses the proxy. Runs before conntrack reverses NAT, so responses to masqueraded
+/// requests still carry the node's own address here.
 fn prerouting(facts: &Facts) -> Chain {
     let from_elsewhere =
         || Rule::new().interface_is_not(Side::In, facts.bridge).interface_is_not(Side::In, "lo");
@@ -195,9 +194,9 @@ fn prerouting(facts: &Facts) -> Chain {
     }
 }
 
-/// What is not served at apps' addresses is refused here, before anything is led anywhere, as a
-/// machine would refuse it: an app that asks too early must hear so at once. What was joined stays.
-/// (A reset from behind a lead would carry the wrong address.)
+/// Rejects connections to unserved app addresses and ports, so that an app that connects too early fails
+/// immediately. Established connections are kept. Runs before the redirect, after which a reset would carry
+/// the wrong address.
 fn apps(facts: &Facts) -> Chain {
     let (base, prefix_len) = range();
     let to_apps = || {
@@ -213,14 +212,13 @@ fn apps(facts: &Facts) -> Chain {
             Rule::new().connection_is(ESTABLISHED | RELATED).accept(),
             tcp().place_in_set(IPV4_DESTINATION, SERVED).accept(),
             tcp().reset(),
-            // They have TCP alone.
+            // App addresses support only TCP.
             to_apps().reject(),
         ],
     }
 }
 
-/// What containers see at port 53 of the gateway and at apps' addresses is at other ports of the
-/// gateway, the proxy's.
+/// Redirects traffic for the gateway's port 53 and for app addresses to the proxy's gateway ports.
 fn lead_inside(facts: &Facts) -> Chain {
     let gateway = facts.subnet.gateway().octets();
     let (base, prefix_len) = range();
@@ -245,7 +243,7 @@ fn lead_inside(facts: &Facts) -> Chain {
     }
 }
 
-/// What resolvers ask at.
+/// The DNS port.
 const NAMES: u16 = 53;
 
 /// The elements of [`SERVED`].
@@ -307,8 +305,7 @@ fn forward(facts: &Facts) -> Chain {
     }
 }
 
-/// What hands a cloud's credentials, or its settings, to whoever asks from this machine, where that is not at a
-/// link-local address: Azure, Alibaba, Oracle.
+/// Cloud metadata services (credentials, settings) outside the link-local range: Azure, Alibaba, Oracle.
 pub(crate) const METADATA: [Ipv4Addr; 3] =
     [Ipv4Addr::new(168, 63, 129, 16), Ipv4Addr::new(100, 100, 100, 200), Ipv4Addr::new(192, 0, 0, 192)];
 
@@ -319,10 +316,10 @@ fn to_world(facts: &Facts) -> Vec<Rule> {
         .iter()
         .map(|prefix| Rule::new().interface_starts_with(Side::Out, prefix).reject());
     let mut rules = vec![
-        // It would pass NAT by and show the world the container's own address.
+        // An invalid packet would bypass NAT and leak the container's address.
         Rule::new().connection_is(INVALID).drop(),
         egress::jump(),
-        // 169.254.169.254 is where most clouds do what [`METADATA`] says.
+        // Most clouds have their metadata service at 169.254.169.254; see also [`METADATA`].
         address_in(Rule::new(), IPV4_DESTINATION, link_local).reject(),
         address_in(Rule::new(), IPV4_DESTINATION, multicast).drop(),
     ];
@@ -332,7 +329,7 @@ fn to_world(facts: &Facts) -> Vec<Rule> {
     rules.extend(METADATA.map(|address| at(address).reject()));
     rules.extend(by_prefix);
     rules.push(Rule::new().interface_in_set(Side::Out, OTHER_BRIDGES).reject());
-    // As of their own node, containers see of the others what everybody sees.
+    // Containers may reach only the public ports of other nodes, as on their own node.
     let to_member = || Rule::new().ipv4_only().address_in_set(IPV4_DESTINATION, MEMBERS);
     let to_people = |port: &u16| {
         let tcp = to_member().transport_is(Proto::Tcp.number());

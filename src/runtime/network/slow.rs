@@ -7,8 +7,8 @@
 //!        ◀──────────────── at once ◀──────────────────────────────────
 //! ```
 //!
-//! One thread a cable; it ends when the cable goes, and takes its patch with it. Laying the detour
-//! is `wires`'.
+//! Each cable has one thread, which exits and deletes its patch when the cable is removed. `wires` sets up
+//! the relay.
 
 use super::links;
 use super::netlink::Socket;
@@ -20,21 +20,21 @@ use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// What happens to each packet that a machine sends.
+/// The delay and loss applied to packets that a machine sends.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Lag {
-    /// How much later it arrives.
+    /// The added latency.
     pub delay: Duration,
-    /// How many of a hundred never do.
+    /// The percentage of packets dropped.
     pub loss_percent: u8,
 }
 
-/// Sets the lag of a cable that has its detour.
+/// A handle for changing the lag of a relayed cable.
 #[derive(Clone, Debug)]
 pub struct Detour(Arc<Mutex<Lag>>);
 
 impl Detour {
-    /// For what is sent from now on.
+    /// Sets the lag for subsequent packets.
     pub fn set(&self, lag: Lag) {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = lag;
     }
@@ -44,29 +44,29 @@ impl Detour {
     }
 }
 
-/// As much as a router of a long line would queue; what is more is lost.
+/// The queue limit, similar to a long-haul router's buffer; excess frames are dropped.
 const HELD_BYTES: usize = 32 * 1024 * 1024;
-/// A line that is healed carries at once what it held.
+/// How often the delay is reread, so that queued frames are sent promptly once it is removed.
 const LOOK_EVERY: Duration = Duration::from_millis(20);
-/// Frames of one direction before the other has its turn.
+/// Frames relayed in one direction before switching to the other.
 const AT_A_TIME: usize = 64;
-/// Of each socket: a thread that waits for a core loses nothing meanwhile.
+/// Per-socket buffer size, large enough to lose nothing while the thread waits for a CPU.
 const BUFFER_BYTES: libc::c_int = 8 * 1024 * 1024;
-/// struct virtio_net_hdr, before each frame: it says what the kernel has yet to do (checksums, cutting
-/// what is larger than a packet), and goes through unchanged.
+/// The size of the `struct virtio_net_hdr` before each frame. It describes pending offloads (checksums,
+/// segmentation) and is relayed unchanged.
 const PREFIX: usize = 10;
-/// The largest that a kernel hands over in one piece, with its headers.
+/// The largest frame that the kernel delivers, including headers.
 const FRAME: usize = PREFIX + 14 + 65_536;
 
 // linux/if_packet.h
 const PACKET_VNET_HDR: libc::c_int = 15;
 const PACKET_IGNORE_OUTGOING: libc::c_int = 23;
 
-/// Carries frames between the links `cable` and `patch`, of this thread's namespace, until one of
-/// them goes. `seed` decides which packets are lost: the same in every run.
+/// Relays frames between the links `cable` and `patch` in this thread's namespace until either is removed.
+/// `seed` makes packet loss deterministic.
 ///
 /// # Errors
-/// The kernel refuses a socket.
+/// A socket cannot be opened.
 pub fn start(cable: (u32, &str), patch: (u32, &str), lag: Lag, seed: u64) -> io::Result<Detour> {
     let (machine, switch) = (tap(cable.0)?, tap(patch.0)?);
     let detour = Detour(Arc::new(Mutex::new(lag)));
@@ -74,16 +74,16 @@ pub fn start(cable: (u32, &str), patch: (u32, &str), lag: Lag, seed: u64) -> io:
     std::thread::Builder::new().name(format!("slow {}", cable.1)).spawn(move || {
         let ended = carry(&machine, &switch, &carried, LossGenerator(seed));
         tracing::debug!(patch = name, ?ended, "a slow cable is gone");
-        // It goes by itself when the namespace does.
+        // Errors are ignored: the link also disappears with its namespace.
         let _ = Socket::route().and_then(|mut route| links::delete(&mut route, &name));
     })?;
     Ok(detour)
 }
 
-/// All frames that come out of a link, and a way to put some into it.
+/// Opens a packet socket that receives all of a link's frames and can send on it.
 fn tap(link: u32) -> io::Result<OwnedFd> {
     let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
-    // Of no protocol: nothing arrives before it is bound.
+    // With no protocol, the socket receives nothing until it is bound.
     let fd = socket(AddressFamily::Packet, SockType::Raw, flags, None)?;
     for (level, option, on) in [
         (libc::SOL_PACKET, PACKET_VNET_HDR, 1),
@@ -109,7 +109,7 @@ fn tap(link: u32) -> io::Result<OwnedFd> {
     Ok(fd)
 }
 
-/// Until a link is gone, which is the error.
+/// Relays frames until a link is removed, which is returned as the error.
 fn carry(machine: &OwnedFd, switch: &OwnedFd, detour: &Detour, mut dice: LossGenerator) -> io::Result<()> {
     let mut buffer = vec![0; FRAME];
     let (mut held, mut held_bytes) = (VecDeque::<(Instant, Vec<u8>)>::new(), 0);
@@ -131,7 +131,7 @@ fn carry(machine: &OwnedFd, switch: &OwnedFd, detour: &Detour, mut dice: LossGen
                 held.push_back((Instant::now(), frame.to_vec()));
             }
         }
-        // One that follows a slower one waits behind it: packets of one line don't overtake.
+        // Frames leave in arrival order, so packets are never reordered.
         while held.front().is_some_and(|(arrived, _)| arrived.elapsed() >= lag.delay) {
             let (_, frame) = held.pop_front().expect("it was just seen");
             held_bytes -= frame.len();
@@ -142,7 +142,7 @@ fn carry(machine: &OwnedFd, switch: &OwnedFd, detour: &Detour, mut dice: LossGen
 
 fn wait_for_frames(machine: &OwnedFd, switch: &OwnedFd, wait: Option<Duration>) -> io::Result<()> {
     let mut either = [machine, switch].map(|fd| PollFd::new(fd.as_fd(), PollFlags::POLLIN));
-    // Rounded up: a millisecond too early would be a loop without rest.
+    // Round up: waking less than a millisecond early would busy-loop.
     let wait = wait.map_or(PollTimeout::NONE, |wait| {
         let millis = wait.as_nanos().div_ceil(1_000_000);
         PollTimeout::try_from(millis).unwrap_or(PollTimeout::MAX)
@@ -153,7 +153,7 @@ fn wait_for_frames(machine: &OwnedFd, switch: &OwnedFd, wait: Option<Duration>) 
     }
 }
 
-/// One frame, or `None`: there is none now. One that the kernel can't describe is lost.
+/// Reads one frame; `None` if none is ready. A frame that the kernel cannot describe is dropped.
 fn receive<'a>(fd: &OwnedFd, buffer: &'a mut [u8]) -> io::Result<Option<&'a [u8]>> {
     use nix::errno::Errno::{ENETDOWN, ENODEV, ENXIO};
     match nix::unistd::read(fd, buffer) {
@@ -167,7 +167,7 @@ fn receive<'a>(fd: &OwnedFd, buffer: &'a mut [u8]) -> io::Result<Option<&'a [u8]
     }
 }
 
-/// What the kernel has no room for is lost, as on any line.
+/// Sends a frame, dropping it if the kernel's buffer is full, as a real link would.
 fn send(fd: &OwnedFd, frame: &[u8]) -> io::Result<()> {
     use nix::errno::Errno::{ENETDOWN, ENODEV, ENXIO};
     match nix::unistd::write(fd, frame) {
@@ -176,8 +176,8 @@ fn send(fd: &OwnedFd, frame: &[u8]) -> io::Result<()> {
     }
 }
 
-/// What asks for a neighbour's address is not lost: a long line has no neighbours at its other end,
-/// and a kernel that asked three times in vain gives up at once.
+/// Only IP frames are dropped. ARP does not cross a real long-haul link, and the kernel gives up after three
+/// unanswered requests.
 fn is_ip(frame: &[u8]) -> bool {
     const IPV4: [u8; 2] = [0x08, 0x00];
     const IPV6: [u8; 2] = [0x86, 0xdd];

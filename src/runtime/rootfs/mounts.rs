@@ -1,12 +1,10 @@
 //! Mounts a container's volumes and tmpfs file systems.
 //!
-//! A volume's folder holds `data`, its content with unshifted ids; it is mapped into the
-//! container's user namespace by its mount, never chowned, so any later container finds it right,
-//! whatever range of ids it has. Until `data` is there the volume is new: it is filled as `new`,
-//! synced, and renamed, so what a crash leaves half filled is begun again.
+//! A volume's directory holds its content in `data`, with unshifted ids. An id-mapped mount maps it into the
+//! container's user namespace without chown, so it works for any later container's id range. A volume without
+//! `data` is new: it is filled as `new`, synced and renamed, so a fill interrupted by a crash starts over.
 //!
-//! What a volume begins with is `volume_content`'s; who has a folder, and what becomes of it, is
-//! `volumes`'.
+//! `volume_content` provides a volume's initial content; `volumes` manages ownership and lifecycle.
 
 use crate::runtime::host::sys;
 use crate::runtime::launch::{Mount, MountSource, MountedFile};
@@ -23,18 +21,18 @@ use std::io::{self, Write};
 use std::os::fd::OwnedFd;
 use std::path::Path;
 
-/// In a volume's folder: its content, and what is being made of it.
+/// Names in a volume's directory: the content, and the content while it is being filled.
 pub(crate) const CONTENT: &str = "data";
 const FILLING: &str = "new";
 
-/// A mount of the order, with what it needs from a host whose paths are about to be hidden.
+/// A configured mount with its source, opened before the host's paths are hidden.
 pub(crate) struct Opened<'a> {
     mount: &'a Mount,
-    /// A volume's folder, or a detached mount of a host path.
+    /// A volume's directory, or a detached mount of a host path.
     source: Option<OwnedFd>,
 }
 
-/// Opens what they need. Outer paths first: links of an image may lead one into another.
+/// Opens the mounts' sources, outermost path first: an image's symlinks may nest one mount in another.
 pub(crate) fn open(mounts: &[Mount]) -> Result<Vec<Opened<'_>>, Error> {
     let mut mounts: Vec<&Mount> = mounts.iter().collect();
     mounts.sort_by_key(|mount| (mount.path.matches('/').count(), &mount.path));
@@ -77,7 +75,7 @@ fn look_up(root: &Root, user: &str, is_limited: bool) -> io::Result<Identity> {
     users::resolve(user, &read("etc/passwd")?, &read("etc/group")?, is_limited).map_err(io::Error::other)
 }
 
-/// A file system in memory with these files, that nobody can change.
+/// Creates a read-only tmpfs with these files.
 fn files_of(files: &[MountedFile], root: &Root, owner: u32, user: &Identity) -> io::Result<OwnedFd> {
     let page = rustix::param::page_size();
     let (bytes, id) = (files.iter().map(|file| file.content.len() + page).sum::<usize>(), owner.to_string());
@@ -105,8 +103,8 @@ fn files_of(files: &[MountedFile], root: &Root, owner: u32, user: &Identity) -> 
 }
 
 impl Opened<'_> {
-    /// Gives a new volume its first content: what the image has at its path, with its owners, or
-    /// an empty folder of the user that the container runs as.
+    /// Seeds a new volume with the image's files at its path, preserving owners, or else with an empty
+    /// directory owned by the container's user.
     pub(crate) fn fill(&self, root: &Root, user: &Identity, id_base: Option<u32>) -> Result<(), Error> {
         let (MountSource::Volume { .. }, Some(folder)) = (&self.mount.source, &self.source) else {
             return Ok(());
@@ -131,7 +129,7 @@ impl Opened<'_> {
                     rustix::fs::fchown(&new, Some(uid), Some(gid))?;
                 }
             }
-            // All of it before its name: what has the name counts as filled.
+            // Sync before the rename: the final name marks the volume as filled.
             rustix::fs::syncfs(&new)?;
             rustix::fs::renameat(folder, FILLING, folder, CONTENT)?;
             Ok(rustix::fs::fsync(folder)?)
@@ -139,7 +137,7 @@ impl Opened<'_> {
         fill().map_err(wrap())
     }
 
-    /// Mounts it where the root has, or now gets, a folder.
+    /// Attaches the mount in the root, creating the mount point if needed.
     pub(crate) fn attach(
         self,
         root: &Root,

@@ -1,11 +1,12 @@
 //! Builds a container's root filesystem in a private mount namespace.
 //!
-//! Two ideas. **Nothing leaks**: the maker unshares its mount namespace and lays a tmpfs over
-//! a folder of the host that it needs no more ([`Stage`](crate::runtime::stage::Stage)); the
-//! overlay is mounted there, visible to nobody else and gone with the last process.
-//! **The image is hostile**: everything in it is opened with openat2 relative to its root,
-//! and a root whose mount points are not plain folders is refused before libcontainer, which
-//! would follow them, sees it (the class of CVE-2026-41579).
+//! **No mount leaks**: the maker unshares its mount namespace and mounts a tmpfs over a host directory that
+//! it no longer needs ([`Stage`](crate::runtime::stage::Stage)). The overlay is mounted there, invisible to
+//! other processes, and disappears with the last process.
+//!
+//! **The image is untrusted**: its paths are opened with openat2 relative to its root. A root whose mount
+//! points are not plain directories is rejected before libcontainer can follow them (the class of
+//! CVE-2026-41579).
 
 use crate::runtime::host::sys;
 use crate::runtime::rootfs::staging::BASE_LAYER;
@@ -42,8 +43,7 @@ pub(crate) fn io_error<E: Into<io::Error>>(what: impl Into<String>) -> impl FnOn
     move |source| Error::Io { what, source: source.into() }
 }
 
-/// Makes this process's mounts its own: what it mounts, the host never sees; what the host
-/// unmounts, it lets go of.
+/// Enters a new mount namespace. Its mounts never propagate to the host; the host's unmounts propagate to it.
 pub(crate) fn leave_host_mounts() -> Result<(), Error> {
     // SAFETY: the shim has one thread, so no other thread's view of the file system changes.
     unsafe { rustix::thread::unshare_unsafe(rustix::thread::UnshareFlags::NEWNS) }
@@ -58,12 +58,12 @@ pub(crate) fn user_namespace(base: u32) -> Result<OwnedFd, Error> {
     user_namespace_of(&map, &map, base)
 }
 
-/// A user namespace with these maps, in the kernel's own words (user_namespaces(7)). `owner` makes it: what the kernel
-/// counts for each user, like inotify instances, queues and signals, it counts for the maker of a namespace, too, and
-/// root's are the host's.
+/// Creates a user namespace with these id maps, in the format of user_namespaces(7), as user `owner`. The
+/// kernel also charges per-user resources (inotify instances, queues, signals) to a namespace's creator, and
+/// root's quota is shared with the host.
 pub(crate) fn user_namespace_of(uids: &str, gids: &str, owner: u32) -> Result<OwnedFd, Error> {
     let made = match make_user_namespace(uids, gids, owner) {
-        // Where root itself is confined it may get at its own ones alone.
+        // A confined root may only have access to namespaces that it owns.
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied && owner != 0 => {
             make_user_namespace(uids, gids, 0)
         }
@@ -78,17 +78,17 @@ fn make_user_namespace(uids: &str, gids: &str, owner: u32) -> io::Result<OwnedFd
     // SAFETY: like fork: no stack and no shared memory; the child only makes system calls.
     let pid = unsafe { libc::syscall(libc::SYS_clone, libc::SIGCHLD, 0, 0, 0, 0) };
     if pid == 0 {
-        // Nothing but being there: the parent ends it, or takes it along when it dies.
+        // The child only holds the namespace open, until the parent kills it or dies.
         // SAFETY: plain integers, and an array that lives through its call.
         unsafe {
-            // It keeps its capabilities: hosts may let nobody else make one.
+            // Keep capabilities: the host may forbid unprivileged user namespaces.
             libc::prctl(libc::PR_SET_SECUREBITS, libc::SECBIT_NO_SETUID_FIXUP as libc::c_ulong);
             libc::syscall(libc::SYS_setresuid, -1, owner, -1);
             let made = match libc::unshare(libc::CLONE_NEWUSER) {
                 0 => 0,
                 _ => *libc::__errno_location(),
             };
-            // A change of ids undoes it.
+            // Set after the id change, which would clear it.
             libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL);
             let made = made.to_ne_bytes();
             libc::write(telling.as_raw_fd(), made.as_ptr().cast(), made.len());
@@ -145,7 +145,7 @@ pub(crate) struct Scratch {
     work: OwnedFd,
 }
 
-/// Makes the folders of the writable layer.
+/// Creates the directories of the writable layer.
 pub(crate) fn open_scratch(dir: &Path, layers: &Layers, owner: u32) -> Result<Scratch, Error> {
     let make = |name: &str| {
         let path = dir.join(name);
@@ -161,7 +161,7 @@ pub(crate) fn open_scratch(dir: &Path, layers: &Layers, owner: u32) -> Result<Sc
     })
 }
 
-/// Mounts the overlay in the attached stage; its path.
+/// Mounts the overlay in the attached stage and returns its path.
 pub(crate) fn mount_overlay(stage: &Path, layers: &Layers, scratch: &Scratch) -> Result<PathBuf, Error> {
     let below = stage.join("layers");
     std::env::set_current_dir(&below).map_err(io_error("enter the bundle"))?;
@@ -194,13 +194,13 @@ pub(crate) fn mount_overlay(stage: &Path, layers: &Layers, scratch: &Scratch) ->
     mount(options(",volatile"))
         .or_else(|_| mount(options("")))
         .map_err(io_error("mount the image's layers as an overlay"))?;
-    // The layers stay mounted beside it, out of the container's sight, until this mount
-    // namespace ends: each unmount of its own would cost a wait for all processors.
+    // The layers stay mounted, invisible to the container, until this mount namespace is destroyed: each
+    // separate unmount would wait for all CPUs.
     std::env::set_current_dir("/").map_err(io_error("leave the bundle"))?;
     Ok(rootfs)
 }
 
-/// Whether it is a place that no link may lead a mount to.
+/// Whether `path` is protected: no symlink may redirect a mount to it.
 fn is_kept(path: &Path) -> bool {
     path.starts_with("/proc")
         || path.starts_with("/sys")
@@ -210,12 +210,12 @@ fn is_kept(path: &Path) -> bool {
 /// An open root directory of a container that nothing runs in yet.
 pub(crate) struct Root {
     dir: OwnedFd,
-    /// The host's ids of the container's root, user and group.
+    /// The host uid and gid of the container's root user.
     owner: (u32, u32),
 }
 
 impl Root {
-    /// Whose root has the same number as user and as group.
+    /// Opens a root directory whose root user has `owner` as both host uid and gid.
     pub(crate) fn open(path: &Path, owner: u32) -> Result<Self, Error> {
         Self::of(path, (owner, owner))
     }
@@ -225,29 +225,30 @@ impl Root {
         Ok(Self { dir: dir.into(), owner })
     }
 
-    /// Refuses a root where a file system or device would be mounted through a symbolic
-    /// link; makes the folders that an image leaves out.
+    /// Rejects a root where a file system or device would be mounted through a symlink, and creates the mount
+    /// points that the image lacks.
     pub(crate) fn guard(&self) -> Result<(), Error> {
         for path in ["proc", "sys", "dev"] {
             self.plain_folder(path, true)?;
         }
-        // Laid over by the tmpfs on /dev, and still: an image that has these is not honest.
+        // The tmpfs on /dev will hide these, but an image with symlinks here is suspect anyway.
         for path in ["dev/pts", "dev/shm", "dev/mqueue", "sys/fs", "sys/fs/cgroup"] {
             self.plain_folder(path, false)?;
         }
         Ok(())
     }
 
-    /// Refuses a root where a file system or device would be mounted through a symbolic link, and
-    /// makes nothing: a bundle's root is its owner's. `shows_dev`: what it has in /dev is not hidden by then.
+    /// Rejects a root where a file system or device would be mounted through a symlink. Creates nothing,
+    /// since a bundle's root belongs to the caller. `shows_dev`: the root's own /dev stays visible.
     pub(crate) fn refuse_links(&self, shows_dev: bool) -> Result<(), Error> {
         let paths = ["proc", "sys", "dev", "dev/pts", "dev/shm", "dev/mqueue", "sys/fs", "sys/fs/cgroup"];
         let mut in_sight = paths.iter().filter(|path| shows_dev || !path.starts_with("dev/"));
         in_sight.try_for_each(|path| self.plain_folder(path, false).map(drop))
     }
 
-    /// Refuses a place for a mount that an image's links lead into /proc or /sys, where what is written would go to what
-    /// was mounted, or to /dev, which would have its devices made in it. Whoever names those himself means them.
+    /// Rejects a mount destination that the image's symlinks redirect into /proc or /sys, where later writes
+    /// would go to the mount, or to /dev, where devices would be created in it. Naming these paths explicitly
+    /// is allowed.
     pub(crate) fn refuse_detour(&self, path: &Path, shows_dev: bool) -> Result<(), Error> {
         let path = &Path::new("/").join(path);
         let (leads_to, _) = self.follow(path, |folder| shows_dev || !folder.starts_with("/dev"));
@@ -260,15 +261,16 @@ impl Root {
         }
     }
 
-    /// Where a mount at `path` gets by links of the image, but for those below `hidden`; `path` itself for a detour.
+    /// Resolves a mount destination through the image's symlinks, except those below `hidden`. Returns `path`
+    /// unchanged if the result is uncertain or either path is protected.
     pub(crate) fn destination(&self, path: &Path, hidden: &[PathBuf]) -> PathBuf {
         let (leads_to, is_sure) =
             self.follow(path, |folder| !hidden.iter().any(|above| folder.starts_with(above)));
         if !is_sure || is_kept(&leads_to) || is_kept(path) { path.to_owned() } else { leads_to }
     }
 
-    /// Where `path` leads by links in those folders that the image `shows`, also if that is not there yet; and whether
-    /// that is sure, which it is not after a `..` in another folder.
+    /// Resolves `path`, which need not exist, through symlinks in directories accepted by `shows`. Also
+    /// returns whether the result is certain, which it is not after a `..` in any other directory.
     fn follow(&self, path: &Path, shows: impl Fn(&Path) -> bool) -> (PathBuf, bool) {
         let mut is_sure = true;
         // As many as the kernel follows: path_resolution(7).
@@ -286,7 +288,7 @@ impl Root {
                 }
                 _ => {
                     let here = found.join(part);
-                    // What the image has in these will be hidden, so it does not say where the way goes on.
+                    // Mounts will hide the image's content here, so its symlinks do not apply.
                     if found == Path::new("/proc") || found == Path::new("/sys") {
                         return (left.into_iter().rev().fold(here, |path, part| path.join(part)), is_sure);
                     }
@@ -304,7 +306,7 @@ impl Root {
         (found, is_sure)
     }
 
-    /// A folder that is there and no link.
+    /// Opens an existing directory without following symlinks.
     pub(crate) fn existing_folder(&self, path: &str) -> Result<OwnedFd, Error> {
         self.plain_folder(path, false)?.ok_or_else(|| Error::Hostile(format!("/{path}")))
     }
@@ -337,9 +339,8 @@ impl Root {
         rustix::fs::chownat(parent, name, Some(uid), Some(gid), AtFlags::SYMLINK_NOFOLLOW)
     }
 
-    /// The plain file at `/etc/NAME`, onto which a bind mount can go without following
-    /// anything; made where there is none: many images have a symbolic link there, some to
-    /// outside.
+    /// Opens `/etc/NAME` as a regular file that is safe to bind-mount over, creating or replacing it if
+    /// needed. Many images have a symlink there, sometimes pointing outside the root.
     pub(crate) fn plant_etc(&self, name: &str) -> Result<OwnedFd, Error> {
         let path = format!("/etc/{name}");
         let Some(etc) = self.plain_folder("etc", true)? else {
@@ -391,7 +392,7 @@ impl Root {
         Ok(())
     }
 
-    /// The folder at `path`, if the image has one; links are followed inside the root only.
+    /// Opens the directory at `path`, if the image has one; symlinks are resolved within the root.
     pub(crate) fn folder(&self, path: &str) -> Result<Option<OwnedFd>, Errno> {
         let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
@@ -402,8 +403,8 @@ impl Root {
         }
     }
 
-    /// The folder at `path`, made where the image lacks it, for something to be mounted over it.
-    /// Wherever links of the image lead, it is inside the root, and nothing that has to stay seen.
+    /// Opens the directory at `path` as a mount point, creating it if needed. Even through symlinks, the
+    /// result is inside the root and is not a path that must stay visible.
     pub(crate) fn mount_point(&self, path: &str) -> Result<OwnedFd, Error> {
         self.make_folder(path)?;
         self.existing_mount_point(path)
@@ -432,7 +433,7 @@ impl Root {
         let first = inside.map(|inside| inside.split('/').next().unwrap_or_default());
         let is_free = match first {
             None | Some("" | "proc" | "sys" | "dev") => false,
-            // The node's own files are in it.
+            // /etc holds files that the node provides.
             Some("etc") => inside != Some("etc"),
             Some(_) => true,
         };
@@ -470,7 +471,7 @@ mod tests {
     use super::*;
     use std::os::unix::fs::symlink;
 
-    /// A root made of plain folders on the host's own file system.
+    /// A root made of plain directories on the host's file system.
     fn root() -> (tempfile::TempDir, Root) {
         let dir = tempfile::tempdir().expect("tempdir");
         let owner = rustix::process::getuid().as_raw();

@@ -1,13 +1,13 @@
 //! Manages this node's volume directories and their ownership records.
 //!
 //! ```text
-//!  DATA/volumes/TENANT/APP/NAME.SLOT/record   whose it is, and by which view
+//!  DATA/volumes/TENANT/APP/NAME.SLOT/record   ownership record (`Claim`)
 //!                                    data/    the content, ids unshifted (`runtime/rootfs/mounts.rs`)
-//!              .trash/KIND-MS-NUMBER/         on its way out
+//!              .trash/KIND-MS-NUMBER/         awaiting deletion
 //! ```
 //!
-//! Here: what lies there and how it comes and goes, each step safe to be cut off at. What is to
-//! come and go is decided by `agent::volumes`. All of it is blocking.
+//! Handles the on-disk layout and the creation and removal of volumes; every step is crash-safe.
+//! `agent::volumes` decides which volumes to create or remove. All operations block.
 
 mod staging;
 
@@ -25,25 +25,26 @@ use std::path::{Path, PathBuf};
 
 const RECORD: &str = "record";
 const TRASH: &str = ".trash";
-/// In the trash: the cluster removed it.
+/// Trash prefix: the cluster removed the volume.
 const GONE: &str = "gone";
-/// In the trash: a cluster that was restored does not know it.
+/// Trash prefix: the volume is unknown to a restored cluster.
 const HELD: &str = "held";
 
-/// Whose a folder is. Written once when it is made, and again when a restored cluster has it too.
+/// A volume directory's ownership record. Written at creation, and again when a restored cluster confirms the
+/// volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Claim {
     pub app: AppKey,
     pub name: String,
     pub slot: u32,
     pub process: ProcessName,
-    /// The log index of the volume's record: another volume of the name has another.
+    /// The log index of the volume's record; distinguishes volumes with the same name.
     pub made_at: u64,
     pub created_at_ms: u64,
-    /// Of the cluster that last knew it.
+    /// The incarnation of the last cluster that knew the volume.
     pub incarnation: u64,
-    /// The node on which it lay then: a folder that was brought from elsewhere is told by it. Absent
-    /// in what was written before this was.
+    /// The node that held the volume then; identifies a directory copied from another node. Absent in older
+    /// records.
     #[serde(default)]
     pub node: String,
 }
@@ -62,7 +63,7 @@ impl Claim {
         }
     }
 
-    /// Whether it was made on another node, and is here by somebody's hand.
+    /// Whether the volume was created on another node and moved here manually.
     pub fn is_from_elsewhere(&self, own: NodeId) -> bool {
         !self.node.is_empty() && self.node != own.to_string()
     }
@@ -71,7 +72,7 @@ impl Claim {
         VolumeKey { app: self.app.clone(), name: self.name.clone(), slot: self.slot }
     }
 
-    /// Whether both are of one volume, whatever cluster says so.
+    /// Whether the claim and `record` describe the same volume, regardless of cluster incarnation.
     pub fn is_of(&self, record: &VolumeRecord) -> bool {
         self.key() == record.key
             && self.made_at == record.modified
@@ -79,14 +80,14 @@ impl Claim {
     }
 }
 
-/// What a volume takes of the disk.
+/// A volume's disk usage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
     pub bytes: u64,
     pub files: u64,
 }
 
-/// The volumes of one data folder. Cheap to clone.
+/// The volumes of one data directory. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Volumes {
     root: PathBuf,
@@ -103,11 +104,11 @@ impl Volumes {
         self.root.join(tenant.as_str()).join(app.as_str()).join(format!("{}.{}", key.name, key.slot))
     }
 
-    /// The folder of a volume, made if it is new. Whatever lies there of another volume must be
-    /// gone by then.
+    /// Returns a volume's directory, creating it if needed. Any other volume at that path must have been
+    /// removed first.
     ///
     /// # Errors
-    /// The disk's.
+    /// Disk I/O fails.
     pub fn prepare(&self, record: &VolumeRecord, incarnation: u64) -> io::Result<PathBuf> {
         let folder = self.folder(&record.key);
         let claim = Claim::of(record, incarnation);
@@ -115,7 +116,7 @@ impl Volumes {
             self.install_staged(record)?;
             return Ok(folder);
         }
-        // Only root comes in: inside, files may have any owner and any mode.
+        // Accessible to root only: the files inside may have any owner and mode.
         let parent = folder.parent().expect("it has an app");
         fs::DirBuilder::new().recursive(true).mode(0o700).create(&folder)?;
         write_record(&folder, &claim)?;
@@ -126,10 +127,10 @@ impl Volumes {
         Ok(folder)
     }
 
-    /// Whose the folder of that name is.
+    /// Reads the ownership record of a volume directory.
     ///
     /// # Errors
-    /// The disk's, or a record that can't be read: such a folder is left alone.
+    /// Disk I/O fails, or the record is unreadable; such a directory is left untouched.
     pub fn claim(&self, key: &VolumeKey) -> io::Result<Option<Claim>> {
         match fs::read(self.folder(key).join(RECORD)) {
             Ok(text) => Ok(Some(serde_json::from_slice(&text)?)),
@@ -138,10 +139,10 @@ impl Volumes {
         }
     }
 
-    /// Every volume that lies here.
+    /// Lists all volumes on this node.
     ///
     /// # Errors
-    /// The disk's.
+    /// Disk I/O fails.
     pub fn list(&self) -> io::Result<Vec<Claim>> {
         let mut found = Vec::new();
         for tenant in folders(&self.root)? {
@@ -154,7 +155,7 @@ impl Volumes {
                     let Ok(slot) = slot.parse() else { continue };
                     let key = VolumeKey { app: app_key.clone(), name: name.to_owned(), slot };
                     match self.claim(&key) {
-                        // What a crash left before its record was written holds nothing yet.
+                        // Left by a crash before the record was written, so it holds no data.
                         Ok(None) => {}
                         Ok(Some(claim)) if claim.key() == key => found.push(claim),
                         Ok(Some(_)) => tracing::warn!(volume = %key, "its record names another volume"),
@@ -168,10 +169,10 @@ impl Volumes {
         Ok(found)
     }
 
-    /// A restored cluster has it too.
+    /// Records that a restored cluster also knows the volume.
     ///
     /// # Errors
-    /// The disk's.
+    /// Disk I/O fails.
     pub fn vouch(&self, claim: &Claim, incarnation: u64) -> io::Result<()> {
         write_record(
             &self.folder(&claim.key()),
@@ -179,33 +180,33 @@ impl Volumes {
         )
     }
 
-    /// Takes a volume out of its place, in one step; `is_held`: it is kept for a while. Nothing
-    /// may have it mounted.
+    /// Atomically moves a volume to the trash; with `is_held` it is retained for a while. The volume must not
+    /// be mounted.
     ///
     /// # Errors
-    /// The disk's.
+    /// Disk I/O fails.
     pub fn set_aside(&self, key: &VolumeKey, is_held: bool, now: Timestamp) -> io::Result<()> {
         let trash = self.root.join(TRASH);
         fs::DirBuilder::new().recursive(true).mode(0o700).create(&trash)?;
         let folder = self.folder(key);
         let kind = if is_held { HELD } else { GONE };
-        // The inode's number: no two that lie there have the same.
+        // The inode number makes the name unique within the trash.
         let number = fs::metadata(&folder)?.ino();
         fs::rename(&folder, trash.join(format!("{kind}-{}-{number}", now.unix_ms)))?;
         let app = folder.parent().expect("it has an app");
         File::open(app)?.sync_all()?;
         File::open(&trash)?.sync_all()?;
-        // The last of its app, and of its tenant: empty folders tell nobody anything.
+        // Remove the app and tenant directories if they are now empty.
         if fs::remove_dir(app).is_ok() {
             let _ = app.parent().map(fs::remove_dir);
         }
         Ok(())
     }
 
-    /// Deletes what the cluster removed, and what was held since before `held_until`.
+    /// Deletes volumes that the cluster removed, and those held since before `held_until`.
     ///
     /// # Errors
-    /// The disk's; the rest was tried.
+    /// Disk I/O fails; the remaining entries are still attempted.
     pub fn empty_trash(&self, held_until: Timestamp) -> io::Result<()> {
         let trash = self.root.join(TRASH);
         let mut result = Ok(());
@@ -224,10 +225,10 @@ impl Volumes {
         result
     }
 
-    /// What its content takes of the disk; `None`: nothing was mounted yet.
+    /// The disk usage of a volume's content; `None` if it was never mounted.
     ///
     /// # Errors
-    /// The disk's.
+    /// Disk I/O fails.
     pub fn usage(&self, key: &VolumeKey) -> io::Result<Option<Usage>> {
         let content = self.folder(key).join(CONTENT);
         match fs::symlink_metadata(&content) {
@@ -251,7 +252,7 @@ fn write_record(folder: &Path, claim: &Claim) -> io::Result<()> {
     File::open(folder)?.sync_all()
 }
 
-/// The names of the folders in one; none if it is not there.
+/// The names of the subdirectories of `dir`; empty if it does not exist.
 fn folders(dir: &Path) -> io::Result<Vec<String>> {
     let entries = match fs::read_dir(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -268,8 +269,8 @@ fn folders(dir: &Path) -> io::Result<Vec<String>> {
     Ok(names)
 }
 
-/// Adds up what lies in a folder that a container may be changing: what vanishes is passed over.
-/// What is nested deeper than a path can say is not counted.
+/// Sums the usage of a directory that a container may be changing. Skips entries that vanish, and those
+/// nested beyond the maximum path length.
 fn measure(dir: &Path, usage: &mut Usage) {
     let mut linked = BTreeSet::new();
     let mut left = vec![dir.to_owned()];
