@@ -4,11 +4,11 @@
 //!   CLI ──unix socket──▶ serve_unix ─▶ Apps Instances Images Nodes Cluster Events
 //!                                        │            │  (reflection, health)
 //!                            Store ◀─────┴─────▶ Host
-//!                     (raft::Handle)      (the node room: images, runtime)
+//!                     (raft::Handle)      (the node module: images, runtime)
 //! ```
 //!
-//! A change is parsed and resolved here, then proposed; what may be changed is for
-//! `ClusterState::apply` to say. Watches read views of the state as their clients take them:
+//! A change is parsed and resolved here, then proposed; `ClusterState::apply` decides whether it
+//! is allowed. Watches read views of the state at their clients' pace:
 //! a slow client skips views, it never queues them. Start with `public/workloads/apps.rs`.
 
 mod auth;
@@ -65,45 +65,46 @@ use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 use tonic::transport::Server;
 
-/// What the server stands on.
+/// The server's dependencies.
 #[derive(Clone)]
 pub struct Deps {
     pub store: Arc<dyn Store>,
     pub host: Arc<dyn Host>,
-    /// The same for the instances of this node alone: what other servers ask it for.
+    /// A host limited to this node's instances, which serves requests from other servers.
     pub machine: Arc<dyn Host>,
-    /// Where uploads wait until they are imported; the server makes it, and empties it at start.
+    /// Holds uploads until they are imported. The server creates and empties it at startup.
     pub upload_dir: PathBuf,
-    /// What opens secrets.
+    /// Encrypts and decrypts secrets.
     pub vault: Option<Vault>,
     /// Present on a server that others may join.
     pub gatekeeper: Option<Gatekeeper>,
     pub heartbeats: Heartbeats,
-    /// This node, and the way to the others.
+    /// This node's id; `dialer` connects to the other nodes.
     pub node: Option<NodeId>,
     pub dialer: Option<Dialer>,
 }
 
-/// What the Unix socket's caller is called in events: only the operator can open it (0600).
+/// The name that events record for a Unix socket caller: only the operator can open the socket (0600).
 const OPERATOR: &str = "operator";
 
 tokio::task_local! {
-    /// Who makes the call that is being answered.
+    /// The caller of the request being handled.
     static CALLER: Caller;
 }
 
 /// A message in either direction. Status replies and projections have larger limits.
 const MESSAGE_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// What a worker is told at first: the table of 100,000 instances is some ten megabytes.
+/// Limit for a worker's initial projection: a table of 100,000 instances is about ten megabytes.
 const PROJECTION_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// One client's calls at a time, on one connection: a person with many terminals, not a flood.
+/// Concurrent calls per connection: enough for a user with many terminals, but not for a flood.
 const STREAMS_MAX: u32 = 256;
-/// Of a stream: a stranger must not fill memory, a snapshot must not crawl.
+/// Flow-control window per stream: limits the memory an unauthenticated client can use, yet keeps snapshot
+/// transfers fast.
 const WINDOW_BYTES: u32 = 1 << 20;
-/// From the wish to stop until connections that still talk are cut.
+/// Time from the shutdown request until active connections are closed.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(3);
 
-/// The services, each a clone of this.
+/// Implements the services; each one holds a clone.
 #[derive(Clone)]
 struct Api {
     store: Arc<dyn Store>,
@@ -111,8 +112,8 @@ struct Api {
     uploads: Arc<public::upload::Uploads>,
     tasks: Option<Arc<crate::task::Runner>>,
     node_tasks: NodeTasks,
-    /// Read while an image is on its way to a name or a release, written by the collection of
-    /// what has neither: what is about to be used is not freed.
+    /// Read-locked until a new image has a name or a release, and write-locked by garbage collection, so that
+    /// an image about to be used is not freed.
     naming: Arc<RwLock<()>>,
     pull_locks: public::registry::PullLocks,
     vault: Option<Vault>,
@@ -122,7 +123,7 @@ struct Api {
     node: Option<NodeId>,
     dialer: Option<Dialer>,
     audit: public::audit::Recorder,
-    /// Places for strangers who present tokens.
+    /// Limits concurrent join and login requests from unauthenticated clients.
     strangers: Arc<Semaphore>,
     /// Cancelled when the server stops: watches end then, so that they don't hold it up.
     stopping: CancellationToken,
@@ -134,15 +135,14 @@ impl Api {
         auth::current().map_or_else(|| OPERATOR.to_owned(), |call| call.name.clone())
     }
 
-    /// The state as asked for: of this node, or linearizable.
+    /// Returns this node's local state if stale reads are allowed, otherwise a linearizable view.
     async fn view(&self, stale: bool) -> Result<View, Fault> {
         let stale = stale || middleware::access::allows_stale();
         if stale { Ok(self.store.view()) } else { Ok(self.store.read().await?) }
     }
 
-    /// What a change is about: looked for in this node's own state, which asks nobody, and only
-    /// where it is not there in one that has all that was acknowledged. For changes that `apply`
-    /// checks again: the newest state is what they meet.
+    /// Looks up the target of a change in the local state, and falls back to a linearizable read if that
+    /// fails. Only for changes that `apply` validates again, against the latest state.
     async fn find<T>(&self, look: impl Fn(&View) -> Result<T, Fault>) -> Result<T, Fault> {
         match look(&self.store.view()) {
             Ok(found) => Ok(found),
@@ -151,11 +151,11 @@ impl Api {
     }
 }
 
-/// Every service, with reflection and health, for whatever transport. Calls that watch end
-/// when `stopping` is cancelled.
+/// Builds all services, including reflection and health, for any transport. Watches end when `stopping` is
+/// cancelled.
 ///
 /// # Errors
-/// The upload folder cannot be made or emptied.
+/// The upload directory cannot be created or emptied.
 pub fn routes(deps: Deps, stopping: CancellationToken) -> Result<Routes, ServeError> {
     Ok(routes_and_authorizer(deps, stopping)?.0)
 }
@@ -264,7 +264,7 @@ pub(crate) fn worker_routes(host: Arc<dyn Host>, stopping: &CancellationToken) -
     routes.routes()
 }
 
-/// What reflection tells: the public services, not those that nodes speak among themselves.
+/// Builds reflection for the public services, omitting the node-to-node ones.
 fn reflection() -> tonic_reflection::server::Builder<'static> {
     let mut builder = tonic_reflection::server::Builder::configure()
         .register_encoded_file_descriptor_set(DESCRIPTORS)
@@ -305,19 +305,19 @@ const PUBLIC_SERVICES: &[&str] = &[
     "grpc.reflection.v1.ServerReflection",
 ];
 
-/// Where the API is served, and to whom.
+/// A listener on which the API is served.
 pub enum ApiListener {
-    /// Whoever can open it is the operator.
+    /// Any client that can open the socket is the operator.
     Unix(UnixListener),
-    /// Each connection says who it is.
+    /// Each connection carries its caller's identity.
     Mesh(ReceiverStream<std::io::Result<Accepted>>),
 }
 
-/// Serves `routes` at every place until `shutdown` completes; then watches (of `stopping`) end,
-/// other calls have a few seconds, and connections that are left are cut. Members of tenants are denied.
+/// Serves `routes` on every listener until `shutdown` completes. Then `stopping` ends the watches, other
+/// calls get a few seconds, and remaining connections are closed. Members of tenants are denied.
 ///
 /// # Errors
-/// A transport failed; a socket that fails is retried, not returned.
+/// A transport failed. Socket errors are retried, not returned.
 pub async fn serve(
     routes: Routes,
     places: Vec<ApiListener>,
@@ -355,8 +355,8 @@ async fn serve_at(
     stopping: CancellationToken,
 ) -> Result<(), tonic::transport::Error> {
     let server = || {
-        // No keepalive: the kernel tells at once when a Unix socket's other end is gone, and
-        // pings would cut `logs -f | less` off while its reader pauses. Members ping for themselves.
+        // No keepalive: the kernel reports a closed Unix socket at once, and pings would disconnect `logs -f
+        // | less` while its reader pauses. Cluster members send their own pings.
         Server::builder()
             // Registry clients, git and curl speak HTTP/1.1.
             .accept_http1(true)
@@ -391,7 +391,7 @@ async fn serve_at(
 /// Serves the API on a Unix socket alone; see [`serve`].
 ///
 /// # Errors
-/// The upload folder cannot be used; the socket itself failing is retried, not returned.
+/// The upload directory cannot be used. Socket errors are retried, not returned.
 pub async fn serve_unix(
     deps: Deps,
     listener: UnixListener,

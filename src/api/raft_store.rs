@@ -32,7 +32,7 @@ impl Store for Handle {
                 Bytes(size_bytes),
                 Bytes(limit_bytes)
             )),
-            // Not the caller's fault, and not known to have failed: say so.
+            // Not a client error, and the outcome is unknown; the message says so.
             error @ ProposeError::Unknown => StoreError::NoLeader(error.to_string()),
             ProposeError::ShuttingDown => StoreError::ShuttingDown,
             error @ ProposeError::Storage(_) => StoreError::Failed(error.to_string()),
@@ -83,8 +83,8 @@ impl Watch for Subscription {
     }
 }
 
-/// What is asked of the store, unless most of the servers turn out not to answer: then those. Where there is no
-/// leader it takes a moment longer to know why.
+/// Awaits a store operation, or returns the unreachable voters if the quorum is lost. After a no-leader
+/// error, it takes a moment longer to check whether a lost quorum is the cause.
 async fn unless_lost<T, E>(
     store: &Handle,
     asked: impl Future<Output = Result<T, E>>,
@@ -105,13 +105,13 @@ async fn unless_lost<T, E>(
 
 /// Turns Raft errors into messages that name nodes.
 trait ErrorContext {
-    /// A server that is there, by the name that people know.
+    /// The node name of the server with this Raft id.
     fn named(&self, id: u64) -> String;
-    /// Who leads if not this server; else who would be needed for there to be a leader.
+    /// Names the unreachable leader or, if there is none, the servers needed to elect one.
     fn no_leader(&self, leader: Option<u64>) -> String;
-    /// Who is missing, where that is known.
+    /// Names the unreachable servers, if they are known.
     fn no_quorum(&self, missing: &[u64]) -> String;
-    /// How many are needed, and who they are.
+    /// States the quorum size and names the voters.
     fn needed(&self) -> String;
 }
 

@@ -1,5 +1,4 @@
-//! Errors → `tonic::Status`, in one place. The code is for programs, the message is what a
-//! person reads.
+//! Converts errors to `tonic::Status`, in one place. The code is for programs, the message for users.
 
 use super::host::HostError;
 use super::store::StoreError;
@@ -8,20 +7,20 @@ use crate::model::manifest::ManifestError;
 use crate::proto::EXIT_STATUS_KEY;
 use tonic::{Code, Status};
 
-/// Why a call was not done.
+/// Why a call failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Fault {
     #[error("{0}")]
     NotFound(String),
     #[error("{0}")]
     Invalid(String),
-    /// The manifest's faults, one a line.
+    /// Manifest errors, displayed one per line.
     #[error("{}", lines(.0))]
     Manifest(Vec<ManifestError>),
     /// The cluster is in a state that forbids it.
     #[error("{0}")]
     Conflict(String),
-    /// Who asks may not.
+    /// The caller lacks permission.
     #[error("{0}")]
     Denied(String),
     #[error("{0}")]
@@ -30,7 +29,7 @@ pub enum Fault {
     Unavailable(String),
     #[error("{0}")]
     Internal(String),
-    /// A command that is not there or can't be executed; what `exec` ends with then.
+    /// A command is missing or not executable; `exec` exits with `exit_status`.
     #[error("{text}")]
     Command { text: String, exit_status: u8 },
 }
@@ -98,7 +97,7 @@ impl From<Fault> for Status {
 /// (hyper's default): a longer one would reach them as a broken connection.
 const MESSAGE_BYTES_MAX: usize = 12 * 1024;
 
-/// The message, cut after the last line that fits, with a count of what is left out.
+/// Truncates the message after the last line that fits, and appends the number of omitted lines.
 fn fit(message: &str) -> String {
     if encoded_len(message) <= MESSAGE_BYTES_MAX {
         return message.to_owned();
@@ -118,7 +117,7 @@ fn fit(message: &str) -> String {
     kept
 }
 
-/// As gRPC's percent-encoding makes it, at most: three bytes for each that is no plain letter.
+/// An upper bound on the percent-encoded length: three bytes for each non-alphanumeric byte.
 fn encoded_len(text: &str) -> usize {
     text.bytes().map(|b| if b.is_ascii_alphanumeric() { 1 } else { 3 }).sum()
 }

@@ -6,13 +6,13 @@ use crate::model::ids::RaftId;
 use crate::model::time::Timestamp;
 use crate::raft::View;
 
-/// Who leads, as this node sees it.
+/// The Raft leader, as this node sees it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Leader {
     pub term: u64,
-    /// `None` without one.
+    /// `None` if there is no leader.
     pub raft_id: Option<RaftId>,
-    /// It is this node.
+    /// Whether this node is the leader.
     pub is_this: bool,
 }
 
@@ -21,13 +21,13 @@ pub struct Leader {
 pub trait Store: Send + Sync + 'static {
     /// Returns when the change is durable, applied, and seen by [`Store::view`].
     async fn propose(&self, by: &str, action: Action) -> Result<Reply, StoreError>;
-    /// What this node has applied; may lag behind the leader.
+    /// The state that this node has applied; may lag behind the leader.
     fn view(&self) -> View;
-    /// A view that holds everything that was acknowledged before the call.
+    /// A linearizable read: the view includes every change acknowledged before the call.
     async fn read(&self) -> Result<View, StoreError>;
     fn watch(&self) -> Box<dyn Watch>;
     fn leader(&self) -> Leader;
-    /// Who votes.
+    /// The Raft ids of the voters.
     fn voters(&self) -> Vec<RaftId>;
     /// The unreachable voters, if too few are left for a quorum.
     async fn lost_quorum(&self) -> Option<Vec<RaftId>> {
@@ -38,30 +38,30 @@ pub trait Store: Send + Sync + 'static {
     fn now(&self) -> Timestamp;
 }
 
-/// Views as they come.
+/// A subscription to state changes.
 #[tonic::async_trait]
 pub trait Watch: Send {
-    /// The next view: the latest, whatever lay between. The first call returns at once.
-    /// `None` when the store is closed.
+    /// Waits for a change and returns the latest view, skipping intermediate ones. The first call returns at
+    /// once. Returns `None` when the store is closed.
     ///
     /// # Cancel safety
-    /// A call that is dropped loses nothing: the next returns a view at least as new.
+    /// A dropped call loses nothing: the next returns a view at least as new.
     async fn changed(&mut self) -> Option<View>;
 }
 
-/// Why a proposal or a read was not answered.
+/// Why a proposal or a read failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StoreError {
     #[error(transparent)]
     Rejected(#[from] Rejection),
-    /// Names who is missing, when that is known.
+    /// The message names the unreachable servers, if they are known.
     #[error("{0}")]
     NoLeader(String),
     #[error("{0}")]
     TooLarge(String),
     #[error("this node is shutting down: retry when it is back, or use another node")]
     ShuttingDown,
-    /// The node's own fault: its disk, its log.
+    /// A local failure of the disk or the log.
     #[error("{0}")]
     Failed(String),
 }

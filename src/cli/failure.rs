@@ -7,7 +7,7 @@ use std::io::{self, Write};
 use std::process::ExitCode;
 use tonic::{Code, Status};
 
-/// A failure that is fit to show: what happened, what to try, and the exit status.
+/// A user-facing error: the message, a hint, and the exit status.
 #[derive(Debug)]
 pub struct Failure {
     pub code: u8,
@@ -16,12 +16,12 @@ pub struct Failure {
 }
 
 impl Failure {
-    /// What was asked could not be done: exit status 1.
+    /// The operation failed: exit status 1.
     pub fn new(message: impl Into<String>) -> Self {
         Self { code: 1, message: message.into(), hint: None }
     }
 
-    /// What was asked makes no sense: exit status 2.
+    /// A usage error: exit status 2.
     pub fn usage(message: impl Into<String>) -> Self {
         Self { code: 2, message: message.into(), hint: None }
     }
@@ -31,7 +31,7 @@ impl Failure {
         Self::new(errors.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n"))
     }
 
-    /// Adds what to try.
+    /// Adds a hint about what to try next.
     pub fn hint(mut self, hint: impl Into<String>) -> Self {
         self.hint = Some(hint.into());
         self
@@ -46,7 +46,7 @@ impl fmt::Display for Failure {
 
 impl std::error::Error for Failure {}
 
-/// Tells the user on standard error and returns the exit status.
+/// Prints the error to standard error and returns the exit status.
 pub fn report(error: &anyhow::Error) -> ExitCode {
     // `nodectl logs | head`: the reader has what it wanted.
     if is_broken_pipe(error) {
@@ -57,7 +57,7 @@ pub fn report(error: &anyhow::Error) -> ExitCode {
         None => (1, None),
     };
     let mut stderr = io::stderr().lock();
-    // Several faults of one manifest come as lines: each begins where the first does.
+    // Indent further lines, such as a manifest's other errors, to align with the first.
     let text = format!("error: {}", format!("{error:#}").replace('\n', "\n       "));
     _ = writeln!(stderr, "{}", fold(&text, stderr_width(), 2));
     if let Some(hint) = hint {
@@ -68,7 +68,7 @@ pub fn report(error: &anyhow::Error) -> ExitCode {
     ExitCode::from(code)
 }
 
-/// Whether the reader of what was written has gone away.
+/// Whether the reader of the output has closed the pipe.
 pub fn is_broken_pipe(error: &anyhow::Error) -> bool {
     error
         .chain()
@@ -76,8 +76,8 @@ pub fn is_broken_pipe(error: &anyhow::Error) -> bool {
         .any(|cause| cause.kind() == io::ErrorKind::BrokenPipe)
 }
 
-/// A refusal or fault that the node answered with. The server's messages are written for people
-/// and are shown as they are where the code says that they are about the request.
+/// Converts a gRPC status to a [`Failure`]. Server messages are written for users, and are shown unchanged if
+/// the status code shows that they concern the request.
 pub fn from_status(status: Status) -> anyhow::Error {
     if has_transport_source(&status) || (status.code() == Code::Unavailable && status.message().is_empty()) {
         return Failure::new("the connection to the node was lost")
@@ -100,20 +100,19 @@ pub fn from_status(status: Status) -> anyhow::Error {
         }
         _ => Failure::new(message),
     };
-    // A command that is not there ends as in a shell.
+    // A command that cannot be run gets the same exit status as in a shell.
     let exit_status = status.metadata().get(EXIT_STATUS_KEY).and_then(|value| value.to_str().ok());
     let code = exit_status.and_then(|text| text.parse().ok()).unwrap_or(failure.code);
     Failure { code, ..failure }.into()
 }
 
-/// Whether a stream may be taken up again: the transport broke, or the node says that it stops
-/// or has no leader just now.
+/// Whether a stream may be retried: the transport failed, or the node is shutting down or has no leader.
 pub fn may_pass(status: &Status) -> bool {
     status.code() == Code::Unavailable || has_transport_source(status)
 }
 
-/// A connection that breaks in mid-flight arrives under several codes, but with the transport's
-/// error as its source; what a server says in words has none.
+/// Detects a broken connection. Its status code varies, but it has a transport error as its source, which a
+/// status sent by the server does not.
 fn has_transport_source(status: &Status) -> bool {
     let mut cause = std::error::Error::source(status);
     while let Some(error) = cause {

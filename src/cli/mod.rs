@@ -1,8 +1,8 @@
 //! The command-line client: one file per command, using only gRPC. Commands that run a node, such
 //! as `dev`, are parsed here and returned to `main` for dispatch.
 //!
-//! Start reading at `args.rs` (what can be typed), then `run` below. `output/mod.rs` says how things
-//! look to people, `views/mod.rs` how they look as JSON, `failure.rs` how they go wrong.
+//! Start reading at `args.rs` (the arguments), then `run` below. `output/mod.rs` formats text output,
+//! `views/mod.rs` defines JSON output, and `failure.rs` reports errors.
 
 mod args;
 mod client;
@@ -38,41 +38,41 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-/// What `nodectl dev` was asked for, with its defaults filled in.
+/// The options of `nodectl dev`, with defaults filled in.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DevOptions {
-    /// A folder with an index.html or a nodectl.toml, to be deployed once the node is up.
+    /// A directory with an index.html or a nodectl.toml, to be deployed once the node is up.
     pub site: Option<PathBuf>,
     pub data_dir: PathBuf,
     pub http: SocketAddr,
     pub https: HttpsListen,
-    /// SIGTERM ends the node and not what it runs.
+    /// SIGTERM stops the node but leaves its instances running.
     pub leave_running: bool,
 }
 
-/// What was typed, sorted by who acts on it.
+/// The parsed command line, grouped by the component that executes it.
 pub enum Parsed {
-    /// Start a node: not the client's business.
+    /// Start a standalone node.
     Dev(DevOptions),
-    /// Start several nodes of one cluster: nor this.
+    /// Start a local cluster of several nodes.
     Stage(StageOptions),
-    /// Start a node of a cluster: not the client's business either.
+    /// Start a cluster member.
     Member(Box<MemberOptions>),
-    /// Look at a stopped server's folder, and perhaps go on from it.
+    /// Inspect a stopped server's data directory, and optionally recover the cluster from it.
     Recover(PathBuf, RecoverOptions),
-    /// Look at the addresses of this machine's node, and perhaps change them.
+    /// Show or change the addresses of this machine's node.
     Addresses(AddressOptions),
     /// Check this machine.
     Doctor(DoctorOptions),
-    /// The OCI command line, which is the runtime's.
+    /// The OCI command line, handled by the runtime.
     Oci(Vec<OsString>),
-    /// Ask a node: call [`Request::run`].
+    /// Send a request to a node: call [`Request::run`].
     Client(Box<Request>),
-    /// Help was printed, or usage was wrong and has been explained.
+    /// Help or a usage error has been printed.
     Over(ExitCode),
 }
 
-/// A verb of the client, ready to run.
+/// A client command, ready to run.
 pub struct Request {
     client: client::Client,
     verb: Verb,
@@ -84,8 +84,8 @@ pub fn parse() -> Parsed {
     let (arguments, client) = match matches.and_then(|matches| read_arguments(&matches)) {
         Ok(read) => read,
         Err(error) => {
-            // Help on standard output ends with 0, wrong usage on standard error with 2; a
-            // reader that has gone away changes neither.
+            // Help goes to standard output and exits with 0; a usage error goes to standard error and exits
+            // with 2. A closed pipe changes neither status.
             _ = error.print();
             return Parsed::Over(ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(2)));
         }
@@ -142,7 +142,7 @@ fn read_arguments(matches: &clap::ArgMatches) -> Result<(Arguments, client::Clie
     Ok((arguments, client::Client::selecting(address, context, tenant)))
 }
 
-/// The end of what main did for the command line.
+/// Converts the result of a command that `main` ran to an exit status, and reports any error.
 pub fn ended(result: anyhow::Result<()>) -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
@@ -157,8 +157,8 @@ fn member(options: anyhow::Result<MemberOptions>) -> Parsed {
     }
 }
 
-/// Fills in defaults, and refuses a folder that could not be deployed before a node is started
-/// for it. Paths become absolute: a node may change its working directory.
+/// Fills in defaults, and rejects an undeployable directory before a node is started for it. Paths become
+/// absolute, because a node may change its working directory.
 fn dev_options(args: crate::cli::commands::nodes::devcluster::DevArguments) -> anyhow::Result<DevOptions> {
     check_site(&args)?;
     let data_dir = match args.data_dir {
@@ -192,15 +192,15 @@ fn check_site(args: &crate::cli::commands::nodes::devcluster::DevArguments) -> a
 }
 
 impl Request {
-    /// Does what was asked and returns the exit status: 0 done, 1 failed, 2 wrong usage, and for
-    /// `exec` the command's own.
+    /// Runs the command and returns the exit status: 0 for success, 1 for failure, 2 for a usage error, and
+    /// for `exec` the remote command's status.
     pub fn run(self) -> ExitCode {
         let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
             Ok(runtime) => runtime,
             Err(error) => return failure::report(&anyhow::Error::new(error)),
         };
         let result = runtime.block_on(run(self.verb, self.client));
-        // A thread may sit in a read of standard input that never returns: leave it behind.
+        // A thread may be blocked forever reading standard input, so do not wait for it.
         runtime.shutdown_background();
         match result {
             Ok(code) => code,

@@ -15,15 +15,15 @@ pub struct Signals {
 
 const FORWARDED: [i32; 6] =
     [libc::SIGTERM, libc::SIGHUP, libc::SIGINT, libc::SIGQUIT, libc::SIGUSR1, libc::SIGUSR2];
-/// The window's size; and being stopped and continued, where the terminal must be lent back.
+/// Window resizes, and stop and continue, for which the terminal's settings must be switched.
 const OF_TERMINAL: [i32; 3] = [libc::SIGWINCH, libc::SIGTSTP, libc::SIGCONT];
 
-/// After so many Ctrl-C the user wants out more than the command does.
+/// After this many Ctrl-C presses, disconnect even if the command has not exited.
 const INTERRUPTS: u32 = 3;
 
 impl Signals {
     /// # Errors
-    /// The process has no room for more descriptors.
+    /// The process has run out of file descriptors.
     pub fn listen(on_terminal: bool) -> io::Result<Self> {
         let more: &[i32] = if on_terminal { &OF_TERMINAL } else { &[] };
         let sources =
@@ -31,7 +31,7 @@ impl Signals {
         Ok(Self { sources: sources.collect::<io::Result<_>>()? })
     }
 
-    /// Hands signals on; returns only when it is time to leave, with the exit status.
+    /// Forwards signals. Returns, with the exit status, only when the client should exit.
     pub async fn forward(&mut self, sender: &mpsc::Sender<ExecInput>, raw: Option<&RawMode>) -> i32 {
         let mut interrupts = 0;
         loop {
@@ -40,7 +40,7 @@ impl Signals {
                 (libc::SIGWINCH, _) => resize(sender),
                 (libc::SIGTSTP, Some(raw)) => {
                     raw.suspend();
-                    // What the signal would have done without us.
+                    // Stop the process, as the signal's default action would.
                     _ = nix::sys::signal::raise(nix::sys::signal::Signal::SIGSTOP);
                 }
                 (libc::SIGCONT, Some(raw)) => {
@@ -48,8 +48,8 @@ impl Signals {
                     resize(sender);
                 }
                 (libc::SIGUSR1 | libc::SIGUSR2, _) => _ = hand_on(sender, number),
-                // In raw mode Ctrl-C is a key, so this came from elsewhere: asked to end, or the
-                // terminal is gone. The command is told, and nobody is left to wait.
+                // In raw mode Ctrl-C is a key, so this signal is a termination request or a hangup. Forward
+                // it and exit without waiting for the command.
                 (_, Some(_)) => {
                     hand_on(sender, number);
                     return 128 + number;
@@ -77,13 +77,13 @@ impl Signals {
     }
 }
 
-/// False if the node takes no input any more. Never waits: what is stuck is what one wants to
-/// interrupt.
+/// Forwards a signal; returns false if the node accepts no more input. Never blocks, because a stuck session
+/// is exactly what the user wants to interrupt.
 fn hand_on(sender: &mpsc::Sender<ExecInput>, number: i32) -> bool {
     sender.try_send(ExecInput { input: Some(Input::Signal(number)) }).is_ok()
 }
 
-/// Waits for room beside everything else, and then tells the size of that moment.
+/// Waits in the background for channel capacity, then sends the terminal's size at that time.
 fn resize(sender: &mpsc::Sender<ExecInput>) {
     let sender = sender.clone();
     tokio::spawn(async move {

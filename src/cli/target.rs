@@ -26,7 +26,7 @@ pub struct TargetOnly {
     pub output: OutputArguments,
 }
 
-/// Something that runs, as the user names it.
+/// An app, process or instance, as the user names it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Target {
     pub app: String,
@@ -53,10 +53,10 @@ impl Target {
     }
 }
 
-/// Reads a target.
+/// Parses a target.
 ///
 /// # Errors
-/// The text is none; the message says what it should look like.
+/// The text is not a valid target; the message shows the expected form.
 pub fn parse_target(text: &str) -> Result<Target, String> {
     let Some((app, rest)) = text.split_once('/') else {
         if let Some((process, slot)) = text.split_once('.')
@@ -121,7 +121,7 @@ pub fn parse_process(text: &str) -> Result<String, String> {
     parse_label("process", text)
 }
 
-/// Names become host names: the same rule as in the model, which the server applies.
+/// Names become host names, so they must be DNS labels. The server applies the same rule from the model.
 fn parse_label(kind: &str, name: &str) -> Result<String, String> {
     let fits = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-';
     let problem = if name.is_empty() {
@@ -138,7 +138,7 @@ fn parse_label(kind: &str, name: &str) -> Result<String, String> {
     Err(format!("the {kind} name {name:?} {problem}"))
 }
 
-/// A label made of any name, for a folder or a file that becomes an app; `None` if nothing is left.
+/// Converts a directory or file name to a label for use as an app name; `None` if nothing is left.
 pub fn label_from(name: &str) -> Option<String> {
     let mut label = String::new();
     for c in name.chars().flat_map(char::to_lowercase) {
@@ -153,19 +153,19 @@ pub fn label_from(name: &str) -> Option<String> {
     (!label.is_empty()).then(|| label.to_owned())
 }
 
-/// Where the manifest is looked for when nothing else names the app.
+/// The manifest that supplies the app name when no argument does.
 pub const MANIFEST: &str = "nodectl.toml";
 
-/// A target and, if it was a default that acted, where it came from.
+/// A target, with a note on its origin if it is a default.
 pub struct Chosen {
     pub target: Target,
     pub note: Option<String>,
 }
 
-/// The target that was named, else the app of `-a`, else that of ./nodectl.toml.
+/// Returns the target argument, else the app from `-a`, else the app in ./nodectl.toml.
 ///
 /// # Errors
-/// There is none of them, or the manifest cannot be read.
+/// None of them is present, or the manifest cannot be read.
 pub fn choose(args: &TargetArguments) -> anyhow::Result<Chosen> {
     match choose_optional(args)? {
         Some(chosen) => Ok(chosen),
@@ -191,10 +191,10 @@ pub fn choose_optional(args: &TargetArguments) -> anyhow::Result<Option<Chosen>>
     Ok(Some(Chosen { target: Target::app(app), note: Some(note) }))
 }
 
-/// The app that was named, else that of ./nodectl.toml.
+/// Returns the given app, else the app in ./nodectl.toml.
 ///
 /// # Errors
-/// As [`choose`].
+/// As for [`choose`].
 pub fn choose_app(app: Option<&String>) -> anyhow::Result<Chosen> {
     choose(&TargetArguments { target: None, app: app.cloned() })
 }

@@ -5,7 +5,7 @@ use crate::proto::v1::TerminalSize;
 use rustix::termios::{self, OptionalActions, Termios};
 use std::io::{self, IsTerminal};
 
-/// Raw mode on standard input, until dropped: also by a panic, since panics unwind here.
+/// Keeps standard input in raw mode until dropped, including by a panic, since panics unwind here.
 pub struct RawMode {
     before: Termios,
     raw: Termios,
@@ -13,7 +13,7 @@ pub struct RawMode {
 
 impl RawMode {
     /// # Errors
-    /// Standard input is no terminal.
+    /// Standard input is not a terminal.
     pub fn enter() -> anyhow::Result<Self> {
         let stdin = io::stdin();
         if !stdin.is_terminal() {
@@ -24,12 +24,12 @@ impl RawMode {
         let before = termios::tcgetattr(&stdin).map_err(io::Error::from)?;
         let mut raw = before.clone();
         raw.make_raw();
-        // What was typed ahead is for the command: kept.
+        // Do not flush: type-ahead input is meant for the command.
         termios::tcsetattr(&stdin, OptionalActions::Now, &raw).map_err(io::Error::from)?;
         Ok(Self { before, raw })
     }
 
-    /// Lends the terminal back, while this process is stopped.
+    /// Restores the terminal's settings while this process is stopped.
     pub fn suspend(&self) {
         _ = termios::tcsetattr(io::stdin(), OptionalActions::Now, &self.before);
     }
@@ -41,37 +41,36 @@ impl RawMode {
 
 impl Drop for RawMode {
     fn drop(&mut self) {
-        // Not waiting for output to drain: nobody may be left to read it.
+        // Do not wait for output to drain: there may be no reader left.
         self.suspend();
     }
 }
 
-/// A terminal that shows nothing of what is typed, until dropped. What is left unread by then, such as the
-/// further lines of a pasted key, is thrown away: the shell that reads next would run it.
+/// Disables echo until dropped. Unread input, such as further lines of a pasted key, is then discarded,
+/// because the shell would otherwise execute it.
 pub struct EchoGuard {
-    /// Dropped after the rest was thrown away.
+    /// Dropped after the unread input is discarded.
     _raw: RawMode,
 }
 
 impl EchoGuard {
     /// # Errors
-    /// Standard input is no terminal.
+    /// Standard input is not a terminal.
     pub fn enter() -> anyhow::Result<Self> {
         Ok(Self { _raw: RawMode::enter()? })
     }
 
-    /// What is typed after `prompt`, up to the end of the line. The terminal is read byte by byte,
-    /// without its own meaning of Ctrl-C.
+    /// Prints `prompt` and reads one line, byte by byte. Ctrl-C arrives as a byte, not as a signal.
     ///
     /// # Errors
-    /// Ctrl-C was typed, or nothing.
+    /// The user pressed Ctrl-C or entered nothing.
     pub fn read(&mut self, prompt: &str) -> anyhow::Result<Vec<u8>> {
         use std::io::Write;
         let mut stderr = io::stderr();
         write!(stderr, "{prompt}")?;
         stderr.flush()?;
         let typed = read_line();
-        // A raw terminal goes down with `\n`, and not back to its left.
+        // In raw mode, `\n` does not return the cursor to the first column.
         write!(stderr, "\r\n")?;
         match typed? {
             typed if typed.is_empty() => Err(Failure::new("no value entered: nothing was changed").into()),
@@ -82,7 +81,7 @@ impl EchoGuard {
 
 impl Drop for EchoGuard {
     fn drop(&mut self) {
-        // A long paste comes in pieces, each when there is room for it.
+        // A long paste arrives in chunks, as space in the input buffer frees up.
         for _ in 0..PIECES_MAX {
             std::thread::sleep(PIECE_WITHIN);
             let has_more = rustix::io::ioctl_fionread(io::stdin()).is_ok_and(|bytes| bytes > 0);
@@ -94,15 +93,15 @@ impl Drop for EchoGuard {
     }
 }
 
-/// Far longer than a terminal takes for its next piece, and not felt by a person.
+/// Far longer than a terminal takes to deliver the next chunk, yet too short for a user to notice.
 const PIECE_WITHIN: std::time::Duration = std::time::Duration::from_millis(20);
-/// A second of them: what goes on for longer is no paste of a value.
+/// One second in total: input that lasts longer is not a pasted value.
 const PIECES_MAX: u32 = 50;
 
 fn read_line() -> anyhow::Result<Vec<u8>> {
     let (mut typed, mut byte) = (Vec::new(), [0; 1]);
     loop {
-        // Not by way of the buffer of `stdin()`: what comes after this line is for others.
+        // Bypass the buffer of `stdin()`, so that input after this line stays unread.
         if rustix::io::read(io::stdin(), &mut byte).map_err(io::Error::from)? == 0 {
             return Ok(typed);
         }

@@ -1,7 +1,7 @@
 //! The API's interface to the host's images and instances. `node` implements it, so this module
 //! does not depend on `images` or `runtime`.
 //!
-//! Every text in a [`HostError`] is read by a person.
+//! Every [`HostError`] message is shown to users.
 
 use crate::images;
 use crate::proto::v1::{NodeAccessLogReply, NodeAccessLogRequest};
@@ -25,10 +25,10 @@ pub trait Host: Send + Sync + 'static {
     /// The normal form of an image's name: `shop` is `shop:latest`. Pure.
     ///
     /// # Errors
-    /// What is wrong with the name.
+    /// The name is invalid; the message says why.
     fn image_name(&self, written: &str) -> Result<String, String>;
 
-    /// The port on which this node's proxy answers HTTP; `None` while it does not.
+    /// The HTTP port of this node's proxy; `None` while it is not listening.
     fn http_port(&self) -> Option<u16>;
 
     /// The state of this node's HTTPS and public TCP listeners.
@@ -69,22 +69,22 @@ pub trait Host: Send + Sync + 'static {
         Ok(())
     }
 
-    /// Verifies, stores and unpacks an archive. The file stays the caller's. Dropping the
-    /// future may leave content for [`Host::collect_garbage`], never a half image.
+    /// Verifies, stores and unpacks an archive. The caller keeps ownership of the file. Dropping the future
+    /// may leave content for [`Host::collect_garbage`], but never a partial image.
     async fn load_image(&self, archive: PathBuf, progress: Progress) -> Result<Vec<Loaded>, HostError>;
 
-    /// Has another node hold the image too, if one can. What does not succeed is a note: the
-    /// image is here.
+    /// Replicates the image to another node, if possible. A failure is only a note, because the image is
+    /// stored locally.
     async fn secure(&self, image: &Digest, progress: &Progress) -> Secured {
         let _ = (image, progress);
         Secured::default()
     }
 
-    /// Makes an image that serves the folder whose tar this is.
+    /// Builds an image that serves the directory in this tar archive.
     async fn build_static(&self, archive: PathBuf, progress: Progress) -> Result<Loaded, HostError>;
 
-    /// Frees, on every node, what no image of `keep` needs there and no import is making; with
-    /// `dry_run` only counts it.
+    /// Frees, on every node, content that no image in `keep` and no running import needs there. With
+    /// `dry_run`, only counts it.
     async fn collect_garbage(&self, keep: BTreeSet<Digest>, dry_run: bool) -> Result<Freed, HostError>;
 
     /// [`Host::kept_logs_of`] for an app of the default tenant.
@@ -95,11 +95,11 @@ pub trait Host: Send + Sync + 'static {
         if key.tenant.is_default() { self.kept_logs(&key.app).await } else { Ok(Vec::new()) }
     }
 
-    /// One instance's log, oldest first. Ends at what is written, or with `follow` when the
-    /// instance is gone. An instance that has not written yet has an empty log.
+    /// Streams one instance's log, oldest first. Ends at the current end of the log or, with `follow`, when
+    /// the instance is gone. An instance that has not written yet has an empty log.
     async fn log(&self, instance: InstanceId, query: LogQuery) -> Result<LogStream, HostError>;
 
-    /// What a volume takes of its node's disk; `None`: nothing was ever mounted.
+    /// A volume's disk usage on its node; `None` if it was never mounted.
     async fn volume_usage(&self, volume: &VolumeRecord) -> Result<Option<VolumeUsage>, HostError>;
 
     /// A volume's content as a tar archive; [`HostError::NotFound`] if it was never mounted.
@@ -126,7 +126,7 @@ pub trait Host: Send + Sync + 'static {
         Err(HostError::Unable("this node has no proxy".into()))
     }
 
-    /// What a node counts, in the OpenMetrics text format; `None` is this one.
+    /// A node's metrics in the OpenMetrics text format; `None` is this node.
     async fn metrics(&self, node: Option<NodeId>) -> Result<String, HostError>;
 
     /// Runs all uptests of an instance. Dropping the future ends them.
@@ -148,7 +148,7 @@ pub struct Image {
     pub user: String,
     pub working_dir: String,
     pub env: Vec<String>,
-    /// As the image says them: `8080/tcp`.
+    /// In the image's notation: `8080/tcp`.
     pub exposed_ports: Vec<String>,
     pub labels: BTreeMap<String, String>,
     pub config_json: Vec<u8>,
@@ -185,22 +185,22 @@ pub struct Layer {
     pub media_type: String,
 }
 
-/// What an archive held.
+/// An image loaded from an archive.
 #[derive(Clone, Debug)]
 pub struct Loaded {
-    /// In normal form; none when the archive names none.
+    /// Normalized names; empty if the archive has none.
     pub names: Vec<String>,
     pub digest: Digest,
     pub size_bytes: u64,
     pub platform: String,
 }
 
-/// Who holds an image that was just brought in.
+/// The result of replicating a newly imported image.
 #[derive(Clone, Debug, Default)]
 pub struct Secured {
-    /// To be recorded; none on a node without a cluster.
+    /// The nodes to record as holders; empty on a standalone node.
     pub holders: Vec<NodeId>,
-    /// For people: why there are not more.
+    /// Tells the user why there are no more replicas.
     pub note: Option<String>,
 }
 
@@ -213,11 +213,11 @@ pub struct Freed {
     pub missed: Vec<String>,
 }
 
-/// Where an import says how far it is. Latest wins: an import never waits for its watcher.
+/// Reports an import's progress. Latest wins: an import never waits for its watcher.
 #[derive(Clone, Debug)]
 pub struct Progress(tokio::sync::watch::Sender<Step>);
 
-/// A stage of an import, for people: `verifying`, `unpacking`.
+/// A stage of an import, for display: `verifying`, `unpacking`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Step {
     pub stage: &'static str,
@@ -258,17 +258,17 @@ pub struct LogSource {
 pub struct LogQuery {
     /// Lines from the end; `None`: all that is kept.
     pub tail: Option<u64>,
-    /// Only lines at or after.
+    /// Only lines written at or after this time.
     pub since_unix_nanos: Option<u64>,
     pub follow: bool,
-    /// What earlier attempts of the instance wrote, too; else the last attempt alone.
+    /// Includes the instance's earlier attempts; otherwise only the last attempt.
     pub earlier_attempts: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LogItem {
     Line(LogLine),
-    /// With `follow`, once: what was kept has been sent, what comes is new.
+    /// Sent once with `follow`: all stored lines have been sent, and further lines are live.
     CaughtUp,
 }
 
@@ -277,9 +277,9 @@ pub struct LogLine {
     pub at_unix_nanos: u64,
     /// 1 stdout, 2 stderr.
     pub stream: u32,
-    /// Without the line's end; not always UTF-8.
+    /// Without the line terminator; not always UTF-8.
     pub line: Bytes,
-    /// The line goes on in the next entry of this stream.
+    /// The line continues in the next entry of this stream.
     pub is_partial: bool,
     pub attempt: u32,
 }
@@ -292,9 +292,9 @@ pub struct ExecRequest {
     /// Rows and columns, with a terminal.
     pub size: Option<TerminalSize>,
     pub env: BTreeMap<String, String>,
-    /// Empty: the image's.
+    /// Empty selects the image's user.
     pub user: String,
-    /// Empty: the image's.
+    /// Empty selects the image's working directory.
     pub working_dir: String,
 }
 
@@ -304,8 +304,8 @@ pub struct TerminalSize {
     pub columns: u16,
 }
 
-/// A command that runs. Dropping `input` without `Eof` means that the caller is gone: the
-/// host hangs the command up.
+/// A running command. Dropping `input` without `Eof` means that the caller disconnected, and the host hangs
+/// up the command.
 #[derive(Debug)]
 pub struct ExecSession {
     pub input: mpsc::Sender<ExecInput>,
@@ -327,19 +327,19 @@ pub enum ExecOutput {
     Stderr(Bytes),
     /// Exit status, 128 + n after signal n.
     Exit(i32),
-    /// The session broke: the text says how.
+    /// The session failed, with this message.
     Failed(String),
 }
 
-/// Why the machine could not; each text is a sentence that says what to try.
+/// A failed host operation. Each message says what to try next.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum HostError {
     #[error("{0}")]
     NotFound(String),
-    /// The caller's input: a hostile archive, a bad command.
+    /// Invalid input, such as a malicious archive or a bad command.
     #[error("{0}")]
     Invalid(String),
-    /// Not now or not here: the instance does not run, the kernel lacks something.
+    /// A precondition is not met: the instance is not running, or the kernel lacks a feature.
     #[error("{0}")]
     Unable(String),
     /// Disk full, a limit reached.

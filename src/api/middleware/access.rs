@@ -24,13 +24,14 @@ tokio::task_local! {
     static ALLOWS_STALE: bool;
 }
 
-/// Whether the call that is being answered is a read that accepts this node's own state.
+/// Whether the current call is a read that accepts this node's local, possibly stale state.
 pub(in crate::api) fn allows_stale() -> bool {
     ALLOWS_STALE.try_with(|allows| *allows).unwrap_or(false)
 }
 
-/// In the answer to a stranger, and in no other refusal: who showed a certificate learns by it that it is of the
-/// cluster no more. One that has expired by this server's clock, which may be wrong, does not say that.
+/// Metadata key set only when rejecting an unauthenticated caller. A caller that presented a certificate
+/// learns from it that it is no longer a member. It is not set for an expired certificate, because this
+/// server's clock may be wrong.
 const STRANGER: &str = "nodectl-stranger";
 
 fn stranger() -> Status {
@@ -41,7 +42,7 @@ fn stranger() -> Status {
     status
 }
 
-/// Whether a server took the caller for a stranger.
+/// Whether the server rejected the caller as unauthenticated.
 pub fn is_to_a_stranger(refusal: &Status) -> bool {
     refusal.metadata().contains_key(STRANGER)
 }
@@ -133,7 +134,8 @@ impl Gate {
             if !is_allowed || self.principal.is_some() {
                 return Err(self.refuse_unlisted(service, method));
             }
-            // A stranger can only log in or join. All else here is traffic between nodes.
+            // An unauthenticated caller can only log in or join. Everything else here is node-to-node
+            // traffic.
             let call = (kind == CallerKind::Stranger).then(|| Call::anonymous(self.origin, &name()));
             return Ok(match self.authorizer.zip(call) {
                 Some((authorizer, call)) => audited(&authorizer, self.routes, call, request).await,

@@ -38,8 +38,8 @@ where
     }
 
     fn call(&mut self, request: R) -> Self::Future {
-        // What a handler shares (the store, the host) is behind locks that poison or tasks of
-        // their own: a call that broke off leaves them as a cancelled call does.
+        // Unwind safety: shared state (the store, the host) is behind poisoning locks or in separate tasks,
+        // so a panic leaves it as a cancelled call would.
         let call = AssertUnwindSafe(self.inner.call(request)).catch_unwind();
         Box::pin(async move {
             call.await.unwrap_or_else(|_| {

@@ -20,24 +20,24 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tonic::{Request, Response, Status};
 
-/// When each node was last heard, in memory: only the leader's matters, and it is not in the log.
+/// Each node's last heartbeat. Kept in memory, not in the Raft log; only the leader's copy matters.
 #[derive(Clone, Debug, Default)]
 pub struct Heartbeats {
     beats: Arc<Mutex<BTreeMap<NodeId, Heartbeat>>>,
-    /// What came with them and nobody has taken yet, the last of each node.
+    /// Each node's latest request counts that have not been taken yet.
     counted: Arc<Mutex<BTreeMap<NodeId, Sums>>>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Heartbeat {
     pub at: Instant,
-    /// What its wall clock showed then.
+    /// The sender's wall clock at that time.
     pub wall: Timestamp,
 }
 
 impl Heartbeat {
-    /// What its wall clock shows at `now`, by the steady clock of this machine: its wall clock may
-    /// be set at any moment.
+    /// Estimates the sender's wall clock at `now`. Uses the local monotonic clock, because the local wall
+    /// clock may be set at any moment.
     pub fn clock(&self, now: Instant) -> Timestamp {
         self.wall.saturating_add(now.saturating_duration_since(self.at))
     }
@@ -49,12 +49,12 @@ impl Heartbeats {
         self.beats.lock().expect("no panic while it is locked").insert(node, beat);
     }
 
-    /// What a node's proxy has counted, since it began.
+    /// Records the cumulative request counts of a node's proxy.
     fn counted(&self, node: NodeId, sums: Sums) {
         self.counted.lock().expect("no panic while it is locked").insert(node, sums);
     }
 
-    /// What was heard since the last time.
+    /// Takes the counts received since the last call.
     pub fn take_counted(&self) -> BTreeMap<NodeId, Sums> {
         std::mem::take(&mut *self.counted.lock().expect("no panic while it is locked"))
     }
@@ -67,7 +67,7 @@ impl Heartbeats {
         self.beats.lock().expect("no panic while it is locked").get(&node).copied()
     }
 
-    /// Milliseconds since each node was heard.
+    /// Milliseconds since each node's last heartbeat.
     pub fn ages(&self) -> BTreeMap<NodeId, u64> {
         let age = |beat: &Heartbeat| u64::try_from(beat.at.elapsed().as_millis()).unwrap_or(u64::MAX);
         self.all().iter().map(|(node, beat)| (*node, age(beat))).collect()
@@ -78,7 +78,7 @@ impl Heartbeats {
     }
 }
 
-/// The node that calls. The access table lets only nodes come here.
+/// Returns the calling node. The access table admits only nodes to these methods.
 fn node_of<T>(request: &Request<T>) -> Result<NodeId, Fault> {
     let caller = request.extensions().get::<Caller>().copied();
     caller
@@ -98,14 +98,14 @@ impl v1::agents_server::Agents for Api {
         request: Request<v1::ProjectRequest>,
     ) -> Result<Response<Self::ProjectStream>, Status> {
         let node = node_of(&request)?;
-        // Not from this server's own view: it may be behind, and a node that was told that it is
-        // gone stops what it runs.
+        // Use a linearizable read: the local view may be stale, and a node that is told it was removed stops
+        // its instances.
         let state = self.view(false).await?.state;
         check_session(&state, node, session_of(&request))?;
         if !state.nodes.contains_key(&node) {
             return Err(Fault::Denied("this node is no longer a member of the cluster".into()).into());
         }
-        // Who asks is known by its certificate: what it runs is for this key to open.
+        // The certificate authenticates the caller, so its secrets can be sealed to the key it sent.
         let key = <[u8; 32]>::try_from(&request.get_ref().sealing_key[..]).ok();
         let boxes = self.vault.clone().zip(key).map(|(vault, key)| projection::Boxes { vault, key });
         let parts = projection::stream(node, self.store.watch(), self.projections.clone(), boxes);
@@ -126,7 +126,7 @@ impl v1::agents_server::Agents for Api {
         match sums_from_wire(beat.counts) {
             Ok(sums) if sums.is_empty() => {}
             Ok(sums) => self.heartbeats.counted(node, sums),
-            // It lives, which matters more.
+            // Still accept the heartbeat: liveness matters more than the counts.
             Err(error) => tracing::debug!(%error, %node, "invalid request counts from the node's proxy"),
         }
         let leader = self.store.leader();
@@ -159,7 +159,7 @@ impl v1::agents_server::Agents for Api {
         }
         let facts = message.facts.ok_or_else(|| Fault::Invalid("node facts are missing".into()))?;
         let mut facts = NodeFacts::try_from(facts).map_err(|error| Fault::Invalid(error.to_string()))?;
-        // It speaks for itself alone, and what it is was decided when it joined.
+        // A node may only register itself, and cannot change the attributes fixed when it joined.
         let view = self.view(false).await?;
         check_session(&view.state, node, session)?;
         let known = view.state.nodes.get(&node);
@@ -190,7 +190,7 @@ impl v1::agents_server::Agents for Api {
         request: Request<v1::ConfirmRequest>,
     ) -> Result<Response<v1::ConfirmReply>, Status> {
         let node = node_of(&request)?;
-        // Linearizable: a leader that is cut off, and does not know yet, confirms nothing.
+        // Linearizable, so that a partitioned leader that has not noticed yet confirms nothing.
         let view = self.view(false).await?;
         if !may_lease(&view.state, node, session_of(&request), self.store.now()) {
             return Ok(Response::new(v1::ConfirmReply::default()));
@@ -258,7 +258,7 @@ impl v1::agents_server::Agents for Api {
 const AGES_WITHIN: Duration = Duration::from_secs(1);
 
 impl Api {
-    /// When the leader last heard each node, milliseconds ago; `None` where it can't be asked.
+    /// Milliseconds since the leader received each node's last heartbeat; `None` if it is unreachable.
     pub(in crate::api) async fn ages(&self) -> Option<BTreeMap<NodeId, u64>> {
         let leader = self.store.leader();
         if leader.is_this {

@@ -1,7 +1,7 @@
 //! The Blobs service: serves blobs to other nodes, stores replicas and collects garbage. The client
 //! is in `blobs_remote.rs`.
 //!
-//! A server may fetch anything; a worker what its own instances are made of and nothing else.
+//! A server may fetch anything; a worker may fetch only the blobs of its own instances' images.
 
 use crate::api::Fault;
 use crate::api::host::{Freed, HostError};
@@ -20,35 +20,35 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::{Request, Response, Status};
 use v1::blobs_server::BlobsServer;
 
-/// Of one message: a trip to the disk's thread is nothing beside it, and memory stays small.
+/// Bytes per message: enough to amortize the hop to a blocking thread, with little memory.
 const CHUNK_BYTES: usize = 256 * 1024;
 /// Chunks read ahead of one reader.
 const AHEAD: usize = 2;
-/// Blobs read at a time; each takes a thread and the disk's head.
+/// Concurrent blob reads; each takes a thread and competes for the disk.
 const READERS_MAX: usize = 16;
-/// Who waits longer for a place asks another node.
+/// Timeout for a reader permit; after it, the client tries another node.
 const PLACE_WITHIN: Duration = Duration::from_secs(10);
-/// A reader that takes nothing for so long loses its place.
+/// A client that reads nothing for this long loses its permit.
 const TAKEN_WITHIN: Duration = Duration::from_secs(30);
 /// How long a worker waits here for an image that this server fetches for it.
 const FETCHED_WITHIN: Duration = Duration::from_secs(15);
-/// Between words of how far a `Keep` is; who hears none for several of these gives it up.
+/// Interval between `Keep` progress messages. The client gives up after missing several.
 const TELL_EVERY: Duration = Duration::from_secs(1);
 
-/// How many bytes came so far.
+/// Bytes received so far.
 pub type Keeping = Arc<AtomicU64>;
 
-/// What the service asks of its node.
+/// The node operations that the service depends on.
 #[tonic::async_trait]
 pub trait ImageKeeper: Send + Sync + 'static {
-    /// The images of what the worker is to run, as the state says.
+    /// The images of the worker's assigned instances, according to the cluster state.
     fn assigned(&self, worker: NodeId) -> BTreeSet<Digest>;
 
-    /// Returns when the image is here, durably, and safe from collection until the state has
-    /// recorded it. `from`: nodes that hold it.
+    /// Returns once the image is stored durably and is protected from garbage collection until the state
+    /// records it. `from` lists nodes that hold it.
     async fn keep(&self, image: &Digest, from: &[NodeId], progress: Keeping) -> Result<(), HostError>;
 
-    /// Frees what neither `keep` nor this node's own needs reach; with `dry_run` only counts it.
+    /// Frees content that neither `keep` nor this node needs. With `dry_run`, only counts it.
     async fn collect(&self, keep: BTreeSet<Digest>, dry_run: bool) -> Result<Freed, HostError>;
 }
 
@@ -65,7 +65,7 @@ impl Blobs {
         BlobsServer::new(Blobs { images, keeper, places: Arc::new(Semaphore::new(READERS_MAX)) })
     }
 
-    /// Those of `digests` that the caller may have.
+    /// Returns the `digests` that the caller may fetch.
     async fn permitted(&self, caller: &Caller, digests: Vec<Digest>) -> Result<Vec<Digest>, Status> {
         let worker = match caller.identity() {
             Some(who) if who.role == Role::Server => return Ok(digests),
@@ -85,7 +85,7 @@ impl Blobs {
         .await
     }
 
-    /// A worker knows servers alone: what it is to run and this one lacks is fetched on its way.
+    /// Fetches an image that a worker needs and this server lacks: workers only contact servers.
     async fn bring_for_worker(&self, image: &Digest) -> Result<(), Status> {
         if self.images.contains(image) {
             return Ok(());
@@ -194,7 +194,7 @@ impl v1::blobs_server::Blobs for Blobs {
         request: Request<v1::CollectRequest>,
     ) -> Result<Response<v1::CollectReply>, Status> {
         let v1::CollectRequest { keep, dry_run } = request.into_inner();
-        // One that can't be read must not be taken for one that is not to be kept.
+        // Fail on an invalid digest: skipping it could free an image that must be kept.
         let keep: Result<BTreeSet<Digest>, Fault> = keep.iter().map(|digest| digest_of(digest)).collect();
         let freed = self.keeper.collect(keep?, dry_run).await.map_err(Fault::from)?;
         Ok(Response::new(v1::CollectReply { blobs: freed.blobs, layers: freed.layers, bytes: freed.bytes }))
@@ -203,7 +203,7 @@ impl v1::blobs_server::Blobs for Blobs {
 
 type ChunkResult = Result<Option<bytes::Bytes>, Status>;
 
-/// Reads ahead of the caller, no further than it takes; `None` is a good end.
+/// Sends a blob's chunks with bounded read-ahead. `None` marks a successful end.
 async fn send(mut reader: images::BlobReader, tell: mpsc::Sender<ChunkResult>, place: OwnedSemaphorePermit) {
     let _place = place;
     loop {

@@ -15,21 +15,21 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 use v1::blobs_client::BlobsClient;
 
-/// A node from which nothing comes for so long is left for another. Longer than it lets wait for
-/// a place, and than it fetches for a worker.
+/// Idle timeout, after which another node is tried. Longer than the server's timeouts for a reader permit and
+/// for fetching on a worker's behalf.
 const SILENCE: Duration = Duration::from_secs(20);
-/// Looking into a folder.
+/// Timeout for `Has`, which only checks a directory.
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
-/// Removing gigabytes of small files.
+/// Timeout for `Collect`, which may remove gigabytes of small files.
 const COLLECT_WITHIN: Duration = Duration::from_secs(600);
-/// Chunks ahead of the writer.
+/// Chunks buffered ahead of the writer.
 const AHEAD: usize = 4;
 
 /// The blobs of another node.
 #[derive(Clone)]
 pub struct RemoteBlobs {
     client: BlobsClient<Channel>,
-    /// For people: `node-2 (zone b)`.
+    /// Display name: `node-2 (zone b)`.
     name: String,
     runtime: Handle,
 }
@@ -43,10 +43,10 @@ impl RemoteBlobs {
         Self { client, name, runtime: Handle::current() }
     }
 
-    /// Those of `images` that are there as a whole.
+    /// Returns the `images` that the node holds completely.
     ///
     /// # Errors
-    /// It can't be reached.
+    /// The node is unreachable.
     pub async fn holds(&self, images: Vec<Digest>) -> Result<BTreeSet<Digest>, HostError> {
         let mut client = self.client.clone();
         let digests = images.iter().map(Digest::to_string).collect();
@@ -60,10 +60,10 @@ impl RemoteBlobs {
         }
     }
 
-    /// Returns when the node holds the image, durably. `progress` is told how many bytes came.
+    /// Returns once the node has stored the image durably. `progress` receives the bytes transferred.
     ///
     /// # Errors
-    /// It does not, or can't be reached.
+    /// The node could not store the image, or is unreachable.
     pub async fn keep(
         &self,
         image: &Digest,
@@ -84,10 +84,10 @@ impl RemoteBlobs {
         }
     }
 
-    /// Frees there what is neither in `keep` nor known there to be needed.
+    /// Frees content on the node that neither `keep` nor the node itself needs.
     ///
     /// # Errors
-    /// It can't be reached, or could not.
+    /// The node is unreachable, or the collection failed.
     pub async fn collect(&self, keep: &BTreeSet<Digest>, dry_run: bool) -> Result<Freed, HostError> {
         let mut client = self.client.clone();
         let keep = keep.iter().map(Digest::to_string).collect();
@@ -118,9 +118,9 @@ impl RemoteBlobs {
     }
 }
 
-/// What a node said, or that nothing did.
+/// Returns the node's error message, or a generic one for a transport failure.
 fn said(status: &Status) -> String {
-    // Of a connection that failed, tonic says only "transport error"; the cause is in its sources.
+    // For a failed connection, tonic says only "transport error"; the cause is in its sources.
     let is_transport = std::error::Error::source(status).is_some();
     if is_transport { "it can't be reached".to_owned() } else { status.message().to_owned() }
 }
@@ -140,7 +140,7 @@ impl Peer for RemoteBlobs {
 
 type ChunkResult = Result<Option<Bytes>, String>;
 
-/// Passes chunks on until the end, which is `None`, or until nobody wants them.
+/// Forwards chunks until the end, marked by `None`, or until the receiver is dropped.
 async fn receive(
     mut client: BlobsClient<Channel>,
     request: v1::FetchRequest,
@@ -168,7 +168,7 @@ async fn receive(
     }
 }
 
-/// The chunks as one stream, for a thread that may block.
+/// A blocking reader over the received chunks.
 struct Incoming {
     told: mpsc::Receiver<ChunkResult>,
     chunk: Bytes,

@@ -178,7 +178,7 @@ impl v1::machine_server::Machine for Machine {
         };
         let ExecSession { input, output } = self.host.exec(request).await.map_err(Fault::from)?;
         let pump = AbortOnDropHandle::new(tokio::spawn(async move {
-            // A caller that breaks off lets go of the input: that hangs the command up.
+            // If the caller disconnects, dropping `input` hangs up the command.
             while let Ok(Some(message)) = inputs.message().await {
                 let said = match message.input {
                     Some(Input::Stdin(data)) => ExecInput::Stdin(data),
@@ -232,11 +232,11 @@ fn piece(item: LogItem) -> v1::LogPiece {
 #[derive(Clone)]
 pub struct Remote {
     client: MachineClient<Channel>,
-    /// The node's name, for people.
+    /// The node's display name.
     name: String,
 }
 
-/// A node that does not answer holds nobody up for longer.
+/// Limits how long an unresponsive node can block a caller.
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 
 impl Remote {
@@ -248,7 +248,7 @@ impl Remote {
     }
 
     /// # Errors
-    /// The node's own, or it can't be reached.
+    /// The node returned an error or is unreachable.
     pub async fn kept_logs(&self, app: &AppName) -> Result<Vec<LogSource>, HostError> {
         self.kept_logs_of(&AppKey { tenant: TenantName::default_tenant(), app: app.clone() }).await
     }
@@ -266,7 +266,7 @@ impl Remote {
     }
 
     /// # Errors
-    /// The node's own, or it can't be reached.
+    /// The node returned an error or is unreachable.
     pub async fn volume_usage(&self, volume: &VolumeRecord) -> Result<Option<VolumeUsage>, HostError> {
         let mut client = self.client.clone();
         let asked = client.volume_usage(v1::VolumeUsageRequest { volume: Some(volume.into()) });
@@ -287,7 +287,7 @@ impl Remote {
         Ok(to_chunks(chunks, |chunk| chunk.data))
     }
 
-    /// Takes as long as the volume is large; the connection's pings detect a dead node.
+    /// Has no timeout, since the duration depends on the volume's size; keepalive pings detect a dead node.
     pub(crate) async fn stage_volume(&self, volume: &VolumeRecord, tar: Chunks) -> Result<(), HostError> {
         let first = v1::StageVolumeRequest { volume: Some(volume.into()), ..Default::default() };
         let (data, failure) = pipe::split_error(tar);
@@ -301,7 +301,7 @@ impl Remote {
     }
 
     /// # Errors
-    /// The node's own, or it can't be reached.
+    /// The node returned an error or is unreachable.
     pub async fn access_log(
         &self,
         query: v1::NodeAccessLogRequest,
@@ -310,14 +310,14 @@ impl Remote {
     }
 
     /// # Errors
-    /// The node's own, or it can't be reached.
+    /// The node returned an error or is unreachable.
     pub async fn metrics(&self) -> Result<String, HostError> {
         let mut client = self.client.clone();
         Ok(self.within(client.metrics(v1::MachineMetricsRequest {})).await?.text)
     }
 
     /// # Errors
-    /// The node's own, or it can't be reached.
+    /// The node returned an error or is unreachable.
     pub async fn log(&self, instance: InstanceId, query: LogQuery) -> Result<LogStream, HostError> {
         let mut client = self.client.clone();
         let request = v1::LogRequest {
@@ -339,7 +339,7 @@ impl Remote {
     }
 
     /// # Errors
-    /// The node's own, or it can't be reached.
+    /// The node returned an error or is unreachable.
     pub async fn exec(&self, request: ExecRequest) -> Result<ExecSession, HostError> {
         use v1::machine_exec_input::Input;
         let start = v1::MachineExecStart {
@@ -371,7 +371,7 @@ impl Remote {
                 tokio::select! {
                     input = inputs.recv(), if say.is_some() => {
                         let wire = match input {
-                            // The caller is gone: so is the call.
+                            // The caller disconnected, so end the call.
                             None => return,
                             Some(ExecInput::Stdin(data)) => Input::Stdin(data),
                             Some(ExecInput::Eof) => Input::Eof(v1::Nothing {}),
@@ -416,7 +416,7 @@ impl Remote {
         }
     }
 
-    /// What the node said, as if it had been said here.
+    /// Converts the node's status to the error that a local call would return.
     fn told(&self, status: &Status) -> HostError {
         let text = status.message().to_owned();
         if let Some(exit) = status.metadata().get(EXIT_STATUS_KEY)

@@ -1,10 +1,10 @@
 //! Streams a worker's assignments, routing table and server addresses: a full copy, then deltas.
 //!
 //! ```text
-//!   view ─► Projections::at ─► Arc<Common>            once a view, by the stream that comes first
-//!                                 │ what was told ─ Told::part ─► Projection    for each stream
+//!   view ─► Projections::at ─► Arc<Common>            once per view, by the first stream
+//!                                 │ LastSent::part ─► Projection    for each stream
 //! ```
-//! A stream asks for the newest view each time that it can send: a slow one skips what lay between.
+//! A stream reads the newest view whenever it can send, so a slow stream skips intermediate views.
 
 use crate::api::{Fault, Watch};
 use crate::model::ClusterState;
@@ -19,7 +19,7 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-/// What all streams of this server send their differences from.
+/// The shared projection from which all of this server's streams compute their deltas.
 #[derive(Clone, Default)]
 pub(in crate::api) struct Projections(Arc<Mutex<Arc<Common>>>);
 
@@ -30,8 +30,8 @@ struct Common {
 }
 
 impl Projections {
-    /// As of `state`, or of a newer one that another stream has seen. Nobody comes, nothing is
-    /// worked out.
+    /// Returns the projection of `state`, or of a newer state that another stream has seen. Computed lazily,
+    /// so it costs nothing without streams.
     fn at(&self, state: &ClusterState) -> Arc<Common> {
         let mut newest = self.0.lock().expect("no panic while it is locked");
         if view_version(state) > newest.shared.version() {
@@ -50,10 +50,10 @@ impl Projections {
     }
 }
 
-/// Changes come in bursts; what a worker acts upon may be so old.
+/// Delay that batches bursts of changes; a worker's state may lag by this much.
 const GATHER: Duration = Duration::from_millis(20);
 
-/// All that `node` is to know, until it is not of the cluster any more or the store is closed.
+/// Streams the projection for `node` until it leaves the cluster or the store is closed.
 pub(in crate::api) fn stream(
     node: NodeId,
     watch: Box<dyn Watch>,
@@ -66,7 +66,7 @@ pub(in crate::api) fn stream(
 
 type Following = (LastSent, Box<dyn Watch>, Projections);
 
-/// What of the next view concerns the node; waits until something does.
+/// Waits for a view with changes that affect the node, and returns those changes.
 async fn next(following: Option<Following>) -> Option<(Result<v1::Projection, Fault>, Option<Following>)> {
     let (mut told, mut watch, projections) = following?;
     loop {
@@ -89,10 +89,10 @@ async fn next(following: Option<Following>) -> Option<(Result<v1::Projection, Fa
     }
 }
 
-/// How a worker is given secrets.
+/// The keys for sending secrets to a worker.
 pub(in crate::api) struct Boxes {
     pub vault: Vault,
-    /// What it sent with its question.
+    /// The sealing key from the worker's request.
     pub key: [u8; 32],
 }
 
@@ -100,13 +100,13 @@ pub(in crate::api) struct Boxes {
 struct LastSent {
     node: NodeId,
     boxes: Option<Boxes>,
-    /// Which secrets it was given.
+    /// The secret versions that were sent last.
     boxed: Option<BTreeSet<(SecretId, u64)>>,
     last: Option<(Arc<Common>, ViewVersion)>,
 }
 
 impl LastSent {
-    /// Pure but for what it remembers: what is different from what was said.
+    /// Returns the changes since the last message and records them as sent. Performs no IO.
     fn part(&mut self, now: Arc<Common>) -> Option<v1::Projection> {
         use v1::projection::Routes;
         let version = now.shared.version();
@@ -114,7 +114,7 @@ impl LastSent {
         part.edge = self.edge(now.shared.state());
         let has_moved =
             |(before, _): &(Arc<Common>, _)| before.shared.version().incarnation != version.incarnation;
-        // A delta is against the table that was last sent, not the last that was looked at.
+        // A delta is against the last table sent, not the last one examined.
         let mut table_sent = version;
         match self.last.take_if(|last| !has_moved(last)) {
             None => {
@@ -159,8 +159,8 @@ impl LastSent {
             .ok()
     }
 
-    /// The box for what the node runs now, if that is another than it has: what a secret is in a version
-    /// never changes.
+    /// Seals the secrets that the node's instances need, if that set has changed. Comparing versions is
+    /// enough, because the value of a version never changes.
     fn secrets(&mut self, now: &Common) -> Option<v1::SealedSecrets> {
         let boxes = self.boxes.as_ref()?;
         let wanted = now.shared.assigned(self.node).map(|assigned| assigned.secrets()).unwrap_or_default();
@@ -172,7 +172,7 @@ impl LastSent {
         for (id, version) in &wanted {
             match boxes.vault.open(state, id, *version) {
                 Ok(value) => drop(values.insert((id.clone(), *version), value)),
-                // What needs it is not started, and says so.
+                // Instances that need the secret do not start, and report why.
                 Err(error) => tracing::warn!(%error, "could not send a secret to a worker"),
             }
         }
@@ -190,7 +190,7 @@ fn hints(common: &Common) -> v1::ServerHints {
     v1::ServerHints { servers: Vec::clone(&common.servers) }
 }
 
-/// The version aside, which says when it came to be so.
+/// Compares assignments, ignoring the version, which only records when they changed.
 fn is_same(one: Option<&Assignments>, other: Option<&Assignments>) -> bool {
     match (one, other) {
         (Some(one), Some(other)) => {
@@ -242,7 +242,7 @@ mod tests {
         assert!(matches!(first.routes, Some(Routes::Table(_))));
         assert_eq!(first.assignments.expect("its own").assignments.len(), 1);
         assert_eq!(look(&world), (None, None), "it is known");
-        // Its own state, and nothing that anybody routes by.
+        // This changes the node's assignments, but not the routing table.
         world.report(id, |seen| seen.phase = Phase::Preparing);
         let (own, others) = look(&world);
         assert!(own.is_some_and(|part| part.routes.is_none() && part.assignments.is_some()));
@@ -308,13 +308,13 @@ mod tests {
         assert_eq!(given.len(), 1);
         assert_eq!(given[&(id("db"), 1)].expose(), b"hunter2");
         assert!(open(others.part(first), other).is_empty());
-        // Neither another version nor the node's own reports are a reason to send it again.
+        // Neither a new secret version nor the node's own reports cause a resend.
         set(&mut world, "db", 2, "hunter3");
         let instance = world.state.instances().next().unwrap().id;
         world.make_ready(instance);
         let part = own.part(projections.at(&world.state)).expect("its own report");
         assert!(part.assignments.is_some() && part.secrets.is_none());
-        // What it runs no more is taken away.
+        // Secrets of removed instances are withdrawn.
         world.state.remove_instance(instance);
         world.act(Action::SetNodeMode {
             node: on,

@@ -9,13 +9,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::io::AsyncWriteExt;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// The largest archive: beyond any image that we have seen by a factor of three, and far
-/// enough below a small disk that a mistake does not fill it unseen.
+/// Maximum archive size: three times the largest image we have seen, and low enough that a mistake does not
+/// silently fill a small disk.
 pub(in crate::api) const UPLOAD_BYTES_MAX: u64 = 64 * 1024 * 1024 * 1024;
-/// At a time; the next caller waits. Each is bounded by the disk alone, so few.
+/// Concurrent uploads; further callers wait. Kept low, because each is limited only by the disk.
 const UPLOADS_MAX: usize = 4;
 
-/// The folder of uploads.
+/// The upload directory.
 pub(in crate::api) struct Uploads {
     dir: PathBuf,
     next: AtomicU64,
@@ -23,7 +23,7 @@ pub(in crate::api) struct Uploads {
 }
 
 impl Uploads {
-    /// Makes the folder, and empties it of what a killed node left.
+    /// Creates the directory and removes uploads left by a killed node.
     pub fn open(dir: PathBuf) -> io::Result<Self> {
         std::fs::create_dir_all(&dir)?;
         for entry in std::fs::read_dir(&dir)? {
@@ -36,7 +36,7 @@ impl Uploads {
         Ok(Self { dir, next: AtomicU64::new(1), places: Arc::new(Semaphore::new(UPLOADS_MAX)) })
     }
 
-    /// A new, empty upload; waits while too many are under way.
+    /// Creates an empty upload. Waits while too many are in progress.
     pub async fn create(&self) -> Result<Upload, Fault> {
         let place = self.places.clone().acquire_owned().await.expect("the semaphore is never closed");
         let number = self.next.fetch_add(1, Ordering::Relaxed);
@@ -55,10 +55,10 @@ impl Uploads {
 }
 
 const PREFIX: &str = "upload-";
-/// Chunks come in some tens of kilobytes; each write to a file is a trip to another thread.
+/// Write buffer size. Chunks are tens of kilobytes, and each file write is a hop to a blocking thread.
 const WRITE_BYTES: usize = 1024 * 1024;
 
-/// One upload; its file goes with it.
+/// One upload. Dropping it removes its file.
 pub(in crate::api) struct Upload {
     file: Option<tokio::io::BufWriter<tokio::fs::File>>,
     guard: RemoveOnDrop,
@@ -83,8 +83,8 @@ impl Upload {
         file.write_all(data).await.map_err(|error| disk_fault(&error, self.guard.0.as_path(), self.bytes))
     }
 
-    /// Everything is in the file, which is then closed for writing. Not synced: an upload that
-    /// a power cut takes was not acknowledged.
+    /// Flushes and closes the file. No fsync is needed: an upload lost to a power failure was never
+    /// acknowledged.
     pub async fn finish(&mut self) -> Result<(), Fault> {
         if let Some(mut file) = self.file.take() {
             // The inner flush too: tokio's file reports a failed write at the next call.

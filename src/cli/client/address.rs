@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 /// The port of the mesh.
 pub const PORT: u16 = 7400;
 
-/// Where to ask, and whether that was named or is the default.
+/// The API address, and whether it was given explicitly or is the default.
 pub enum Address {
     Socket {
         socket: PathBuf,
@@ -41,11 +41,11 @@ pub fn choose(address: Option<Given>, context: Option<Given>) -> (Option<String>
     }
 }
 
-/// The address that was given, else that of the context, else that of the current context.
+/// Returns the given address, else that of the given context, else that of the current context.
 ///
 /// # Errors
-/// It is of a kind that does not exist, needs a login that is not there, or there is no home
-/// folder to find the default in.
+/// The address is invalid, it needs a login that does not exist, or there is no home directory for the
+/// default.
 pub fn resolve(given: Option<&str>, context: Option<&str>) -> anyhow::Result<Address> {
     let contexts = Contexts::of_user();
     let name = || context.map_or_else(|| contexts.current(), str::to_owned);
@@ -101,18 +101,17 @@ fn parse(text: &str) -> Result<Parsed, Failure> {
     Ok(Parsed::Socket(PathBuf::from(path)))
 }
 
-/// Where a node keeps everything unless told otherwise: /var/lib/nodectl for root, else a folder
-/// of the user's own.
+/// The default data directory: /var/lib/nodectl for root, otherwise a per-user directory.
 ///
 /// # Errors
-/// An ordinary user without a home folder.
+/// The user is not root and has no home directory.
 pub fn default_data_dir() -> anyhow::Result<PathBuf> {
     if rustix::process::geteuid().is_root() {
         return Ok(PathBuf::from("/var/lib/nodectl"));
     }
     let absolute =
         |name: &str| std::env::var_os(name).map(PathBuf::from).filter(|path| Path::is_absolute(path));
-    // The XDG base directory specification: a relative path there counts as none.
+    // The XDG base directory specification says to ignore a relative path.
     if let Some(data) = absolute("XDG_DATA_HOME") {
         return Ok(data.join("nodectl"));
     }

@@ -11,24 +11,24 @@ const FIRST: Duration = Duration::from_millis(100);
 /// A node restarts within two seconds; the user should not wait much longer than it does.
 const LONGEST: Duration = Duration::from_secs(2);
 
-/// Waits between attempts, and tells the user once each time the connection is lost.
+/// Waits between attempts, and notifies the user once per lost connection.
 #[derive(Default)]
 pub struct Backoff {
     delay: Option<Duration>,
-    /// Something came at least once: the request as such was good.
+    /// A response has arrived at least once, so the request itself is valid.
     has_worked: bool,
     is_lost: bool,
-    /// Somebody else draws on the terminal, and tells.
+    /// The caller draws on the terminal and reports the lost connection itself.
     is_quiet: bool,
 }
 
 impl Backoff {
-    /// One that says nothing by itself.
+    /// Creates a backoff that prints nothing.
     pub fn quiet() -> Self {
         Self { is_quiet: true, ..Self::default() }
     }
 
-    /// Something came.
+    /// Records a response and resets the delay.
     pub fn succeeded(&mut self) {
         self.delay = None;
         self.has_worked = true;
@@ -40,13 +40,13 @@ impl Backoff {
     /// Waits before the next attempt; `error` ended the last one.
     ///
     /// # Errors
-    /// It never worked, or the error is of a kind that stays: trying again is no use.
+    /// The request has never succeeded, or the error is permanent.
     pub async fn wait(&mut self, error: anyhow::Error) -> anyhow::Result<()> {
         if !self.has_worked || !may_pass(&error) {
             return Err(in_words(error));
         }
         let delay = self.delay.map_or(FIRST, |delay| (delay * 2).min(LONGEST));
-        // The first quick retry is not worth a word.
+        // Do not report the first, quick retry.
         if self.delay.is_some() && !std::mem::replace(&mut self.is_lost, true) && !self.is_quiet {
             say(Tone::Dim, &format!("{LOST} (Ctrl-C to stop)"));
         }
@@ -61,11 +61,11 @@ fn may_pass(error: &anyhow::Error) -> bool {
     if let Some(status) = error.downcast_ref::<Status>() {
         return failure::may_pass(status);
     }
-    // From `Client`, when it connects: usage errors have been ruled out by the first success.
+    // A connection error from `Client`: the first success ruled out usage errors.
     error.is::<Failure>()
 }
 
-/// An error of a call, as a person reads it.
+/// Converts a gRPC status to a user-facing error.
 pub fn in_words(error: anyhow::Error) -> anyhow::Error {
     match error.downcast::<Status>() {
         Ok(status) => failure::from_status(status),

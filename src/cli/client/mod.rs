@@ -31,13 +31,13 @@ use std::time::Duration;
 use tokio::net::UnixStream;
 use tonic::transport::{self, Endpoint};
 
-/// A request that only reads or changes the state. Long enough for an election in between.
+/// Timeout for requests that only read or change the state. Long enough to cover an election.
 const ANSWER_WITHIN: Duration = Duration::from_secs(30);
 
-/// Every secret sealed anew: a command of half a megabyte at a time, each a round of the voters.
+/// Timeout for re-encrypting all secrets, which takes one Raft round per half megabyte.
 pub const RESEAL_WITHIN: Duration = Duration::from_secs(15 * 60);
 
-/// Where to connect; cheap, connects when asked to.
+/// The connection settings. Cheap to create; connects on demand.
 #[derive(Clone)]
 pub struct Client {
     given: Option<String>,
@@ -97,10 +97,10 @@ impl Client {
         })
     }
 
-    /// Whether it is the cluster that answers, and not the node of this machine.
+    /// Whether the client connects to a cluster over the mesh, and not to a local socket.
     ///
     /// # Errors
-    /// The address is none.
+    /// The address is invalid.
     pub fn is_far(&self) -> anyhow::Result<bool> {
         Ok(matches!(self.address()?, Address::Mesh { .. }))
     }
@@ -145,7 +145,7 @@ impl Client {
         Ok(EventsClient::new(self.channel().await?))
     }
 
-    /// The address in words, for messages.
+    /// Resolves the address to connect to.
     pub fn address(&self) -> anyhow::Result<Address> {
         address::resolve(self.given.as_deref(), self.context.as_deref())
     }
@@ -164,7 +164,7 @@ impl Client {
 }
 
 async fn by_socket(socket: PathBuf, named: bool) -> anyhow::Result<transport::Channel> {
-    // Connect once by hand: its error is exact, tonic's is "transport error".
+    // Connect directly first to get a precise error; tonic reports only "transport error".
     let first = connect(&socket).await.map_err(|error| unreachable(&socket, named, &error))?;
     let mut first = Some(first);
     let connector = tower::service_fn(move |_| {
@@ -178,7 +178,7 @@ async fn by_socket(socket: PathBuf, named: bool) -> anyhow::Result<transport::Ch
             Ok::<_, io::Error>(TokioIo::new(stream))
         }
     });
-    // The name is never looked up; HTTP/2 wants one.
+    // The host name is never resolved, but HTTP/2 requires one.
     let endpoint = Endpoint::from_static("http://nodectl.internal")
         .http2_keep_alive_interval(Duration::from_secs(20))
         .keep_alive_timeout(Duration::from_secs(20));
@@ -187,7 +187,7 @@ async fn by_socket(socket: PathBuf, named: bool) -> anyhow::Result<transport::Ch
     })
 }
 
-/// The first of the servers that answers; the login is renewed on the way, well before its end.
+/// Connects to the first server that responds, and renews the login well before it expires.
 async fn by_mesh(addresses: Vec<String>, login: &Login) -> anyhow::Result<transport::Channel> {
     let channel =
         crate::mesh::channel_to_any(addresses.clone(), &login.credentials).await.map_err(|error| {
@@ -198,9 +198,9 @@ async fn by_mesh(addresses: Vec<String>, login: &Login) -> anyhow::Result<transp
         })?;
     let now = super::output::units::now_ms();
     let (from, until) = (login.credentials.not_before().unix_ms, login.credentials.not_after().unix_ms);
-    // Halfway through its life.
+    // Renew after half of the certificate's lifetime.
     if now > from + until.saturating_sub(from) / 2 {
-        // One that cannot be renewed now may be the next time.
+        // If the renewal fails, the next connection retries it.
         let _ = renew(&channel, login).await;
     }
     Ok(channel)
@@ -218,20 +218,20 @@ async fn renew(channel: &transport::Channel, login: &Login) -> anyhow::Result<()
     login.renewed(&fresh.into_credentials(reply.certificate.to_vec().into(), root)?)
 }
 
-/// A request with the deadline of everything that is answered at once.
+/// Creates a request with the default timeout.
 pub fn request<T>(message: T) -> tonic::Request<T> {
     request_within(message, ANSWER_WITHIN)
 }
 
-/// A request that may take longer.
+/// Creates a request with a custom timeout.
 pub fn request_within<T>(message: T, deadline: Duration) -> tonic::Request<T> {
     let mut request = tonic::Request::new(message);
     request.set_timeout(deadline);
     request
 }
 
-/// Connects to a socket, also where its path is longer than the 108 bytes of a socket address:
-/// then by way of its folder, opened, and the short path that the kernel gives every open file.
+/// Connects to a Unix socket. A path too long for the 108 bytes of a socket address is reached by opening its
+/// directory and connecting through `/proc/self/fd`.
 async fn connect(socket: &Path) -> io::Result<UnixStream> {
     const LONGEST: usize = 107;
     if socket.as_os_str().len() <= LONGEST {

@@ -48,7 +48,7 @@ pub enum Tone {
     Bold,
 }
 
-/// Writes escapes or leaves them out.
+/// Applies ANSI colour escapes, if they are enabled.
 #[derive(Debug, Clone, Copy)]
 pub struct Paint {
     on: bool,
@@ -84,13 +84,13 @@ impl Paint {
     }
 }
 
-/// Standard output for the answer, standard error for what is said beside it.
+/// Writes results to standard output and notes to standard error.
 pub struct Out {
     format: Format,
     pub paint: Paint,
     pub is_terminal: bool,
     width: Option<usize>,
-    /// Go on when the reader has gone away: the exit status is still wanted.
+    /// Continue after a broken pipe, because the exit status still matters.
     survives_reader: bool,
 }
 
@@ -107,7 +107,7 @@ impl Out {
         }
     }
 
-    /// A reader that goes away is no reason to stop.
+    /// Ignores broken pipes on standard output.
     pub fn surviving_reader(mut self) -> Self {
         self.survives_reader = true;
         self
@@ -147,19 +147,19 @@ impl Out {
         }
     }
 
-    /// Sentences, folded at words where a terminal would break them anywhere.
+    /// Prints text, wrapped at word boundaries to the terminal's width.
     pub fn prose(&self, text: impl AsRef<str>, indent: usize) -> anyhow::Result<()> {
         self.line(fold(text.as_ref(), self.width, indent))
     }
 
-    /// That an answer may be old, where it was asked for so.
+    /// Notes that the result may be stale, if a stale read was requested.
     pub fn note_age(&self, is_stale: bool) {
         if is_stale {
             self.note("showing this node's local state, which may be stale");
         }
     }
 
-    /// Something to know beside the answer, such as a default that acted.
+    /// Prints a note, such as a default that was applied, to standard error. Omitted for JSON output.
     pub fn note(&self, text: impl AsRef<str>) {
         if !self.is_json() {
             let text = text.as_ref();
@@ -167,7 +167,7 @@ impl Out {
         }
     }
 
-    /// The command that is likely wanted next.
+    /// Suggests the next command.
     pub fn next(&self, command: impl AsRef<str>) {
         self.note(format!("next: {}", command.as_ref()));
     }
@@ -180,7 +180,7 @@ pub fn say(tone: Tone, text: &str) {
     _ = writeln!(stderr, "{}", paint.paint(tone, text));
 }
 
-/// Whether progress may be drawn: on standard error, for a person.
+/// Whether progress may be drawn: standard error is a capable terminal and the output is not JSON.
 pub fn shows_progress(out: &Out) -> bool {
     !out.is_json() && io::stderr().is_terminal() && std::env::var_os("TERM").is_none_or(|term| term != "dumb")
 }
@@ -190,7 +190,7 @@ fn terminal_width() -> Option<usize> {
     (size.ws_col > 0).then_some(usize::from(size.ws_col))
 }
 
-/// Text from elsewhere without what would steer the terminal, in one line.
+/// Sanitizes untrusted text: replaces terminal control characters and joins the lines into one.
 pub fn plain(text: &str) -> String {
     let keep = |c: char| if c.is_control() && c != '\t' { '\u{fffd}' } else { c };
     text.trim_end()
@@ -293,7 +293,7 @@ fn wrap(text: &str, width: Option<usize>) -> Vec<String> {
     lines
 }
 
-/// Each line folded at `width`; what follows of it is indented.
+/// Wraps each line at `width` and indents its continuation lines.
 pub fn fold(text: &str, width: Option<usize>, indent: usize) -> String {
     let fold_line = |line: &str| {
         let mut rest = line.to_owned();
@@ -316,7 +316,7 @@ pub fn fold(text: &str, width: Option<usize>, indent: usize) -> String {
     text.lines().map(fold_line).collect::<Vec<_>>().join("\n")
 }
 
-/// The width of what errors are read on; `None` if that is no terminal.
+/// The terminal width of standard error; `None` if it is not a terminal.
 pub fn stderr_width() -> Option<usize> {
     let size = rustix::termios::tcgetwinsize(io::stderr()).ok()?;
     (size.ws_col > 0).then_some(usize::from(size.ws_col))

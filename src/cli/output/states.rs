@@ -68,7 +68,7 @@ pub fn app_name(key: Option<&v1::AppKey>) -> &str {
     key.map_or("", |key| key.app.as_str())
 }
 
-/// What an instance is doing, for people.
+/// An instance's state, for display.
 pub fn instance_state(instance: &v1::Instance) -> (&'static str, Tone) {
     let Some(observed) = &instance.observed else { return ("pending", Tone::Warn) };
     let leaving = instance.desired == v1::Desired::Stop as i32;
@@ -76,7 +76,7 @@ pub fn instance_state(instance: &v1::Instance) -> (&'static str, Tone) {
         Ok(v1::Phase::Stopped) => ("stopped", Tone::Dim),
         Ok(v1::Phase::Stopping) => ("stopping", Tone::Dim),
         _ if leaving => ("stopping", Tone::Dim),
-        // Whoever serves and has something to say is not as well as it should be.
+        // A ready instance that reports a message has a problem.
         Ok(v1::Phase::Running) if observed.ready && !observed.message.is_empty() => ("degraded", Tone::Warn),
         Ok(v1::Phase::Running) if observed.ready => ("ready", Tone::Good),
         Ok(v1::Phase::Running) => ("not ready", Tone::Warn),
@@ -85,7 +85,7 @@ pub fn instance_state(instance: &v1::Instance) -> (&'static str, Tone) {
     }
 }
 
-/// What there is to say about an instance beyond its state.
+/// Details beyond an instance's state: its message, last exit and next retry.
 pub fn instance_note(instance: &v1::Instance) -> String {
     let Some(observed) = &instance.observed else { return String::new() };
     let mut parts = Vec::new();
@@ -108,7 +108,7 @@ pub fn instance_note(instance: &v1::Instance) -> String {
     parts.join("; ")
 }
 
-/// How a process ended, plainly.
+/// Describes how a process exited.
 pub fn exit_text(exit: &Exit) -> String {
     match exit {
         Exit::Code(code) => format!("exited with status {code}"),
@@ -130,7 +130,7 @@ pub fn has_only_jobs(status: &v1::AppStatus) -> bool {
     status.processes.is_empty() && spec.is_some_and(|spec| !spec.jobs.is_empty())
 }
 
-/// What an app is doing, for people.
+/// An app's state, for display.
 pub fn app_state(status: &v1::AppStatus) -> (String, Tone) {
     let Some(app) = &status.app else { return ("unknown".to_owned(), Tone::Warn) };
     let wanted: u32 = status.processes.iter().map(|process| process.wanted).sum();
@@ -144,7 +144,7 @@ pub fn app_state(status: &v1::AppStatus) -> (String, Tone) {
     } else if let Some(deployment) = deploys {
         (format!("deploying v{}", deployment.release), Tone::Warn)
     } else if status.release.is_none() {
-        // Its first release has not come up: there is none to run.
+        // The first release has not become ready, so there is none to run.
         let failed = deployment.is_some_and(|d| d.status == v1::DeploymentStatus::Failed as i32);
         let (text, tone) = if failed { ("failed", Tone::Bad) } else { ("no release", Tone::Dim) };
         (text.to_owned(), tone)
@@ -163,7 +163,7 @@ pub fn app_state(status: &v1::AppStatus) -> (String, Tone) {
     }
 }
 
-/// What may be placed on a node, for people.
+/// A node's status and schedulability, for display.
 pub fn node_state(node: &v1::Node) -> (String, Tone) {
     let down = node.status == v1::NodeStatus::Down as i32;
     let mut text = node_status(node.status).to_owned();

@@ -12,7 +12,7 @@ pub struct AppList {
 
 #[derive(Serialize)]
 pub struct Status {
-    /// Log index that this is the state of.
+    /// The log index of this state.
     pub index: u64,
     pub apps: Vec<App>,
 }
@@ -38,7 +38,7 @@ pub struct App {
     pub warnings: Vec<String>,
 }
 
-/// Where containers reach an app.
+/// The addresses at which containers reach an app.
 #[derive(Serialize)]
 pub struct Internal {
     pub name: String,
@@ -73,7 +73,7 @@ pub struct Deployment {
     pub started_at: String,
     pub finished_at: Option<String>,
     pub deadline_at: String,
-    /// Of a canary, once there is a verdict.
+    /// The canary verdict, once there is one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub judgement: Option<Judgement>,
 }
@@ -82,7 +82,7 @@ pub struct Deployment {
 pub struct Judgement {
     pub passed: bool,
     pub reason: String,
-    /// Of the same time: the release before, and the one on trial.
+    /// Counts for the previous release (`old`) and the canary (`new`) over the same period.
     pub old: Answers,
     pub new: Answers,
 }
@@ -240,7 +240,7 @@ impl Instance {
 #[derive(Serialize)]
 #[serde(tag = "type", rename_all = "snake_case")]
 pub enum DeployLine {
-    /// What it will change.
+    /// The changes that the deployment will make.
     Plan(Plan),
     Started {
         app: String,
@@ -259,7 +259,7 @@ pub enum DeployLine {
         stage: &'static str,
         paused: bool,
         waiting_for: String,
-        /// Of the new release.
+        /// Instance counts of the new release.
         zones: BTreeMap<String, ZoneProgress>,
         instances: Vec<Instance>,
     },
@@ -268,7 +268,7 @@ pub enum DeployLine {
         release: u64,
         deployment: u64,
         status: &'static str,
-        /// What serves now.
+        /// The release that is serving now.
         serving: Option<u64>,
         message: String,
         duration_ms: Option<u64>,
@@ -285,11 +285,11 @@ pub struct ZoneProgress {
     pub instances: u32,
 }
 
-/// The answer to what changes one thing.
+/// The result of a command that changes one object.
 #[derive(Serialize)]
 pub struct Change {
     pub target: String,
-    /// False: it was so already.
+    /// False if it was already in the requested state.
     pub changed: bool,
     pub index: u64,
 }

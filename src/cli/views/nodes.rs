@@ -146,7 +146,7 @@ impl Token {
 pub struct NodeMode {
     pub node: String,
     pub changed: bool,
-    /// Of a drain: what has nowhere else to go.
+    /// For a drain: the instances that cannot move to another node.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub staying: Option<Vec<String>>,
 }
@@ -163,10 +163,10 @@ pub struct Cluster {
     pub instances_ready: u32,
     /// The node that answered.
     pub answered_by: String,
-    /// Absent where there are too many nodes to try each.
+    /// Null if there are too many nodes to simulate the loss of each.
     pub any_node: Option<Survival>,
     pub any_zone: Option<Survival>,
-    /// Why this may be old; absent where a leader has confirmed it.
+    /// Why this status may be stale; omitted if a leader has confirmed it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub unconfirmed: Option<String>,
     pub conditions: Vec<Condition>,
@@ -245,7 +245,7 @@ pub struct Simulation {
     pub short: Resources,
     pub within_ms: u64,
     pub settles: bool,
-    /// Too few servers would be left to decide anything: nothing would move until some are back.
+    /// The quorum would be lost, so nothing would move until enough servers return.
     pub without_quorum: bool,
     pub interruptions: Vec<Interruption>,
 }
@@ -304,9 +304,9 @@ pub struct Recovery {
     pub apps: usize,
     pub instances: usize,
     pub voters: Vec<Voter>,
-    /// Whose data is on a node that is out, or would be.
+    /// Volumes whose data is on a node that recovery removes.
     pub volumes_out: Vec<VolumeOut>,
-    /// Whether it was done, or only looked at.
+    /// False for a dry run.
     pub recovered: bool,
 }
 

@@ -18,16 +18,16 @@ pub struct Volume {
     pub name: String,
     pub slot: u32,
     pub process: String,
-    /// Where the app mounts it; null: it does not any more.
+    /// The mount path; null if the app no longer mounts the volume.
     pub path: Option<String>,
     pub node: String,
     pub node_id: String,
     pub zone: String,
     pub node_is_up: bool,
-    /// The instance that has it in use.
+    /// The instance that is using the volume.
     pub used_by: Option<String>,
     pub reserved_bytes: Option<u64>,
-    /// Of `inspect` alone; null where its node could not be asked.
+    /// Set only by `inspect`; null if the volume's node could not be queried.
     pub used_bytes: Option<u64>,
     pub files: Option<u64>,
     pub usage_unknown: Option<String>,
@@ -72,7 +72,7 @@ pub struct LoadedImage {
     pub digest: String,
     pub size_bytes: u64,
     pub platform: String,
-    /// Nodes.
+    /// The nodes that hold the image.
     pub holders: Vec<String>,
 }
 
@@ -95,17 +95,17 @@ pub struct ImageList {
 
 #[derive(Serialize)]
 pub struct Image {
-    /// `null`: it is another's by now, and apps run this one.
+    /// `null` if the name now refers to another image, while apps still run this one.
     pub name: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub former_name: Option<String>,
     pub digest: String,
-    /// This and what follows is `null` where there is no name.
+    /// Size, platform and load time are `null` for an image without a name.
     pub size_bytes: Option<u64>,
     pub platform: Option<String>,
     pub loaded_at: Option<String>,
     pub used_by: Vec<String>,
-    /// Nodes.
+    /// The nodes that hold the image.
     pub holders: Vec<String>,
 }
 
@@ -133,7 +133,7 @@ pub struct ImageDetails {
     pub size_bytes: u64,
     pub platform: String,
     pub loaded_at: String,
-    /// Nodes.
+    /// The nodes that hold the image.
     pub holders: Vec<String>,
     pub entrypoint: Vec<String>,
     pub command: Vec<String>,

@@ -12,7 +12,7 @@ use prost::Message;
 use std::sync::Arc;
 use tonic::{Request, Response, Status};
 
-/// One message: enough that a long catch-up is quick, far below the limit of a message.
+/// Events per message: enough for a fast catch-up, and far below the message size limit.
 const BATCH_EVENTS_MAX: usize = 500;
 const BATCH_BYTES_MAX: usize = 1024 * 1024;
 
@@ -45,8 +45,8 @@ impl v1::events_server::Events for Api {
     }
 }
 
-/// Batches as they come. A view is read only when the last batch of the one before is taken:
-/// a slow client costs one view, and is told with `gap` what the ring forgot meanwhile.
+/// Streams event batches. A new view is read only after the previous view's last batch is consumed, so a slow
+/// client holds just one view. `gap` tells it if the ring evicted events in the meantime.
 fn follow(
     reader: Reader,
     watch: Box<dyn Watch>,
@@ -57,7 +57,7 @@ fn follow(
             if let Some(batch) = view.as_ref().and_then(|view| reader.next(view, false)) {
                 return Some((Ok(batch), Some((reader, watch, view))));
             }
-            // Let go of the old view before waiting: a quiet watch must not hold the past in memory.
+            // Drop the old view before waiting, so that an idle watch does not keep old state in memory.
             drop(view.take());
             view = watch.changed().await;
             if view.is_none() {
@@ -80,7 +80,7 @@ impl EventCursor {
     }
 }
 
-/// What one client has seen, and what it wants to see.
+/// One client's filter and position in the event stream.
 struct Reader {
     tenant: TenantName,
     only: Option<Target>,
@@ -89,8 +89,8 @@ struct Reader {
 }
 
 impl Reader {
-    /// The next batch of a view; `None` when there is nothing (more) in it. With `always`,
-    /// the first is given even if empty, since it carries the place to resume from.
+    /// Returns the next batch of a view, or `None` if it has no more events. With `always`, the first batch
+    /// is returned even if empty, since it carries the position to resume from.
     fn next(&mut self, view: &View, always: bool) -> Option<v1::EventBatch> {
         let gap = has_gap(&view.events, self.place);
         let mut batch = v1::EventBatch { gap, ..v1::EventBatch::default() };
@@ -110,7 +110,7 @@ impl Reader {
                 batch.events.push(message);
             }
         }
-        // Everything up to the view's index has been seen, also when it was no event.
+        // Advance to the view's index, even if the latest log entries produced no events.
         if !is_full && self.place.index < view.state.index {
             self.place = EventCursor { index: view.state.index, sub: u32::MAX };
         }
@@ -144,8 +144,8 @@ impl Reader {
     }
 }
 
-/// Whether the ring has forgotten events after `place`. From the beginning (index 0) means
-/// "all that is kept", which is never a gap.
+/// Whether the ring has evicted events after `place`. Index 0 requests all retained events, which is never a
+/// gap.
 fn has_gap(events: &EventRing, place: EventCursor) -> bool {
     place.index > 0 && events.forgot_after(place.index, place.sub)
 }

@@ -14,17 +14,17 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status};
 
-/// What a server needs to let others in.
+/// The keys and settings that a server needs for joins and logins.
 #[derive(Clone)]
 pub struct Gatekeeper {
     pub authority: Arc<Authority>,
     pub cluster_key: ClusterKey,
-    /// Of the certificates of nodes and their proxies.
+    /// Lifetime of node and proxy certificates.
     pub node_life: Duration,
     pub operator_life: Duration,
 }
 
-/// Strangers who present tokens, at a time: a guess costs a look at the state, no more.
+/// Concurrent unauthenticated token checks. A guessed token costs only a read of the state.
 const STRANGERS_MAX: usize = 64;
 
 pub(in crate::api) fn strangers() -> Arc<Semaphore> {
@@ -42,7 +42,7 @@ impl Api {
         })
     }
 
-    /// Whether some token could be this one, before anything is written for a stranger.
+    /// Checks that the token exists, before anything is written for an unauthenticated client.
     async fn check_token(&self, id: &str, secret_hash: &[u8; 32]) -> Result<(), Fault> {
         let known = |state: &ClusterState| {
             state.tokens.get(id).is_some_and(|token| token.secret_hash == *secret_hash)
@@ -60,8 +60,8 @@ impl Api {
         let gate = self.gatekeeper()?;
         let secret_hash = hash_of_secret(&message.secret);
         self.check_token(&message.token_id, &secret_hash).await?;
-        // Of the request, which is as random as its key: who did not hear the answer asks again with the same, and is
-        // the same node.
+        // Derive the id from the certificate request, which is as random as its key. A node that missed the
+        // response retries with the same request and gets the same id.
         let hash = hash_of_secret(&message.certificate_request);
         let id = NodeId(u128::from_be_bytes(*hash.first_chunk().expect("it has 32 bytes")));
         let mut facts = message.facts.ok_or_else(|| Fault::Invalid("node facts are missing".into()))?;
@@ -71,7 +71,7 @@ impl Api {
         let wish = v1::Wish::try_from(message.wish)
             .map_err(|_| Fault::Invalid("unknown role in field `wish`".into()))?
             .into();
-        // Before a use of the token is taken: a request that can't be answered costs none.
+        // Validate the certificate request first, so that an invalid one does not use up the token.
         let identity = Identity { cluster: self.cluster_id(), role: Role::Worker, id: id.0 };
         gate.authority
             .issue(&message.certificate_request, identity, self.store.now(), gate.node_life)
@@ -179,7 +179,7 @@ impl Api {
     }
 }
 
-/// Whether the state still knows that identity.
+/// Whether the identity is still a member of the cluster.
 pub fn is_member(state: &ClusterState, who: &Identity) -> bool {
     if who.cluster != state.cluster_id {
         return false;
@@ -191,7 +191,7 @@ pub fn is_member(state: &ClusterState, who: &Identity) -> bool {
     }
 }
 
-/// Where the servers are, those that are up first.
+/// Returns the servers' addresses, with servers that are up first.
 pub(in crate::api) fn servers(state: &ClusterState) -> Vec<v1::ServerHint> {
     use crate::model::cluster::node::NodeStatus;
     let mut servers: Vec<_> = state.servers().collect();

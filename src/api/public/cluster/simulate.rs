@@ -13,7 +13,7 @@ use crate::scheduler::simulate::{Survival, Survives, What, simulate, survives};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Above so many nodes the loss of each is not tried for every look at the status.
+/// Above this many nodes, status requests do not simulate the loss of each one.
 const TRIED_MAX: usize = 200;
 
 impl Api {
@@ -84,7 +84,7 @@ impl Api {
         })
     }
 
-    /// What losses would be made up for; `None` where there are too many nodes to try each.
+    /// Computes which node and zone losses the cluster survives; `None` if there are too many nodes.
     pub(in crate::api) async fn survives(&self, state: &ClusterState) -> Option<Survives> {
         if state.nodes.len() > TRIED_MAX {
             return None;
@@ -93,7 +93,7 @@ impl Api {
         tokio::task::spawn_blocking(move || survives(&state)).await.ok()
     }
 
-    /// In the API's words, with whose loss would leave too few servers.
+    /// Converts `survival` to its API message, adding the nodes or zones whose loss would break the quorum.
     pub(in crate::api) fn survival(
         &self,
         state: &ClusterState,
@@ -121,7 +121,7 @@ fn detection_time(timing: Timing) -> Duration {
     Duration::from_secs(if timing == Timing::Wan { 20 } else { 5 })
 }
 
-/// The longest first.
+/// Converts interruptions to API messages, longest first.
 fn interruptions(
     all: impl Iterator<Item = (String, String, Duration)>,
     detection: Duration,
@@ -153,7 +153,7 @@ fn quorum_needs(state: &ClusterState, voters: &[RaftId], part: impl Fn(&Node) ->
     by_part.into_iter().filter(|(_, lost)| alive - lost < needed).map(|(part, _)| part).collect()
 }
 
-/// `zone-b` and `b` both mean the zone b, where no zone is called `zone-b`.
+/// Finds a zone by name. `zone-b` also selects zone `b`, unless a zone is named `zone-b`.
 fn zone_of(state: &ClusterState, text: &str) -> Result<Zone, Fault> {
     let known = |name: &str| state.nodes.values().map(|node| &node.zone).find(|zone| zone.as_str() == name);
     known(text).or_else(|| text.strip_prefix("zone-").and_then(known)).cloned().ok_or_else(|| {
@@ -169,7 +169,7 @@ fn added(state: &ClusterState, add: v1::AddNodes) -> Result<What, Fault> {
         return Err(Fault::Invalid("between 1 and 1000 nodes can be added at a time".into()));
     }
     let asked = add.each.unwrap_or_default();
-    // What is not said is as the largest node has it.
+    // Unspecified resources default to the largest capacity of any node.
     let largest = |amount: fn(&Resources) -> u64, asked: u64| {
         let most = state.nodes.values().map(|node| amount(&node.capacity)).max().unwrap_or(0);
         if asked == 0 { most } else { asked }

@@ -21,7 +21,7 @@ use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
-/// A piece of an upload, of either kind.
+/// A chunk of an upload of either kind.
 pub(super) struct Chunk {
     pub tenant: String,
     pub name: String,
@@ -34,13 +34,13 @@ type Chunks = std::pin::Pin<Box<dyn Stream<Item = Result<Chunk, Status>> + Send>
 pub(super) enum Kind {
     /// docker-save or OCI layout: it may name its images.
     Archive,
-    /// A tar of a folder: the caller names the image.
+    /// A tar of a directory; the caller names the image.
     StaticFolder,
 }
 
 impl Api {
-    /// Receives, imports and names; a stream of how far it is. When the caller goes away, the
-    /// stream is dropped, and with it the task and its file.
+    /// Receives, imports and names the images, and returns a progress stream. If the caller disconnects, the
+    /// stream is dropped, which cancels the task and removes its file.
     pub(super) fn import(&self, kind: Kind, chunks: Chunks) -> Reply<v1::LoadProgress> {
         let (progress, steps) = Progress::new();
         let task = tokio::spawn(auth::inherit(self.clone().import_task(kind, chunks, progress)));
@@ -86,7 +86,7 @@ impl Api {
         drop(upload);
         give_names(&mut loaded, name, kind)?;
         loaded.iter().flat_map(|image| &image.names).try_for_each(|name| scope.check_owns(name))?;
-        // Before anything means it: what is acknowledged survives the loss of this node.
+        // Replicate before naming, so that an acknowledged image survives the loss of this node.
         let secured = self.secure(&loaded, &progress).await;
         // Deploying an unchanged site again leaves no event.
         if kind == Kind::Archive || !has_names(&self.view(false).await?.state, &scope.tenant, &loaded) {
@@ -120,7 +120,7 @@ impl Api {
     }
 
     async fn receive(&self, first: Chunk, mut chunks: Chunks, progress: &Progress) -> Result<Upload, Fault> {
-        // Overwritten at once unless others are before it.
+        // Overwritten at once, unless the upload has to queue.
         progress.set("waiting", 0);
         let mut upload = self.uploads.create().await?;
         let mut chunk = Some(first);
@@ -183,8 +183,8 @@ fn has_names(state: &ClusterState, tenant: &TenantName, loaded: &[Loaded]) -> bo
     loaded.iter().all(|image| image.names.iter().all(|name| digest_of(name) == Some(&image.digest)))
 }
 
-/// `docker save | nodectl image load -` may think for a while before it writes; a client that
-/// says nothing for so long is stopped or stuck, and keeps others from their turn.
+/// Idle timeout. `docker save | nodectl image load -` may pause before it writes, but a client that is silent
+/// for this long is stopped or stuck, and blocks other uploads.
 const CHUNK_WITHIN: Duration = Duration::from_secs(300);
 
 async fn next(chunks: &mut Chunks) -> Result<Option<Chunk>, Fault> {
@@ -196,8 +196,8 @@ async fn next(chunks: &mut Chunks) -> Result<Option<Chunk>, Fault> {
     }
 }
 
-/// An archive's own names win; `name` is for one image that has none. A built image has the
-/// name that was asked for and no other.
+/// Names the images. An archive's own names take precedence, and `name` applies to a single unnamed image. A
+/// built image gets only the requested name.
 fn give_names(loaded: &mut [Loaded], name: Option<String>, kind: Kind) -> Result<(), Fault> {
     if kind == Kind::StaticFolder {
         for image in loaded {
@@ -223,13 +223,13 @@ fn give_names(loaded: &mut [Loaded], name: Option<String>, kind: Kind) -> Result
     Ok(())
 }
 
-/// An import under way, as its caller sees it.
+/// The caller's handle to an import in progress.
 struct Import {
     task: AbortOnDropHandle<Result<ImportResult, Fault>>,
     steps: watch::Receiver<Step>,
 }
 
-/// A progress bar needs no more than ten a second.
+/// A progress bar needs at most ten updates a second.
 pub(in crate::api) const PROGRESS_EVERY: Duration = Duration::from_millis(100);
 
 impl Import {
@@ -251,7 +251,7 @@ impl Import {
                     let message = v1::LoadProgress { stage: step.stage.into(), bytes: step.bytes, ..v1::LoadProgress::default() };
                     return Some((Ok(message), Some(this)));
                 }
-                // An import lets its progress go before it ends: then only its end is left to wait for.
+                // The progress sender is dropped before the task ends; after that, wait only for the task.
                 Ok(()) = this.steps.changed(), if due.is_none() => due = Some(Instant::now() + PROGRESS_EVERY),
             }
         }

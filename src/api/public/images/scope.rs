@@ -20,7 +20,7 @@ pub(in crate::api) struct ImageScope {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Reach {
-    /// An administrator in the default tenant, who also looks after the nodes' stores and caches.
+    /// An administrator in the default tenant, who also manages the nodes' stores and caches.
     Cluster,
     Tenant,
     App(AppName),

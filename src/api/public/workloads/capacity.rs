@@ -10,7 +10,7 @@ use crate::model::ids::{AppKey, ProcessName};
 use crate::model::resources::{Bytes, Cpu, Resources};
 use crate::scheduler::simulate::all_back;
 
-/// Checks the counts of a release; `app`: whose live `scale` goes on winning.
+/// Checks a release's instance counts. If `app` is given, its `scale` counts override the spec.
 pub(in crate::api) fn check(
     state: &ClusterState,
     key: &AppKey,
@@ -36,12 +36,12 @@ pub(in crate::api) fn check_count(
 ) -> Result<(), Fault> {
     let place = &process.placement;
     let takes = |node: &&_| place.pool.has(node) && place.constraints.iter().all(|one| one.holds(node));
-    // Also those that are down or drained: they come back.
+    // Include nodes that are down or drained, since they may return.
     let nodes: Vec<_> = state.nodes.values().map(|node| &**node).filter(|node| !node.witness).collect();
     let taking: Vec<_> = nodes.into_iter().filter(takes).collect();
     let need = process.need();
     let room = taking.iter().map(|node| fits(node.capacity, need)).fold(0, u64::saturating_add);
-    // Without any node that takes it, room is not what is missing.
+    // If no node is eligible, the problem is not capacity.
     if taking.is_empty() || u64::from(count) <= room {
         return Ok(());
     }
@@ -56,8 +56,8 @@ pub(in crate::api) fn check_count(
     )))
 }
 
-/// Whether what a change to an app adds has a place as things are; nodes that are down come back. `hint`: what to
-/// do if not. Whether the change is allowed at all is told when it is made.
+/// Checks that the instances that a change adds can be placed under the current load, assuming that down
+/// nodes return. `hint` is appended to the error. Other rejections surface when the change is proposed.
 pub(in crate::api) async fn check_room(
     state: &ClusterState,
     app: &AppKey,
@@ -77,7 +77,7 @@ pub(in crate::api) async fn check_room(
     }
 }
 
-/// How many of that size an empty node holds.
+/// The number of instances of size `need` that fit on an empty node.
 fn fits(capacity: Resources, need: Resources) -> u64 {
     let of = |has: u64, needs: u64| has.checked_div(needs).unwrap_or(u64::MAX);
     of(capacity.cpu_milli, need.cpu_milli)

@@ -143,7 +143,7 @@ impl Api {
     }
 }
 
-/// What is to be set and unset. Unsetting what is not there is a slip of the pen.
+/// Merges the variables to set and unset. Unsetting a missing variable is an error: it is probably a typo.
 fn wanted(
     state: &ClusterState,
     key: &ConfigKey,
@@ -168,14 +168,15 @@ fn wanted(
             return Err(Fault::Invalid(format!("{name} cannot be both set and unset")));
         }
     }
-    // A set without variables can be made: a manifest may name it before it has any.
+    // An empty set can be created, because a manifest may reference it before it has variables.
     if values.is_empty() && matches!(key.owner, Owner::App(_)) {
         return Err(Fault::Invalid("specify a change, such as LOG_LEVEL=debug".into()));
     }
     Ok(values)
 }
 
-/// An app may have a config before its first deploy; a name close to another's is told.
+/// Warns if the app does not exist but one with a similar name does. This is not an error, because an app may
+/// have a config before its first deploy.
 fn mistyped(state: &ClusterState, key: &ConfigKey) -> Option<String> {
     let wanted = key.app().filter(|app| state.app(app).is_none())?;
     let names = target::visible_apps(state, &key.tenant).map(|known| known.key.app.as_str());
@@ -183,7 +184,7 @@ fn mistyped(state: &ClusterState, key: &ConfigKey) -> Option<String> {
     Some(format!("there is no app {wanted}: did you mean {near}?"))
 }
 
-/// The apps whose releases have something of the config.
+/// The apps whose releases use the config.
 fn touched(state: &ClusterState, key: &ConfigKey) -> Vec<AppKey> {
     match &key.owner {
         Owner::Set(set) => state.apps_with_set(&key.tenant, set),
@@ -222,7 +223,7 @@ fn set_name(name: &str) -> Result<ConfigSetName, Fault> {
     ConfigSetName::new(name).map_err(|error| Fault::Invalid(error.to_string()))
 }
 
-/// An app may have a config before its first deploy; of what there is neither, nothing is told.
+/// Fails if neither the config nor its app exists. An app may have a config before its first deploy.
 fn check_there(state: &ClusterState, key: &ConfigKey) -> Result<(), Fault> {
     if state.config(key).is_some() {
         return Ok(());
@@ -261,7 +262,7 @@ fn show_set(
     })
 }
 
-/// What the app's next release would have: its manifest as it was last deployed, the configs as they are.
+/// Shows the variables of the app's next release: its last deployed manifest with the current configs.
 fn show_app(state: &ClusterState, key: &ConfigKey) -> Result<v1::ShowConfigReply, Fault> {
     check_there(state, key)?;
     let Owner::App(app) = &key.owner else { unreachable!("called for apps") };

@@ -1,5 +1,4 @@
-//! Deploy: a manifest's text or an image's name → a complete spec, its content hash, and the
-//! command that is proposed.
+//! Converts a manifest or an image name to a complete spec, its content hash, and the deploy command.
 
 use super::{capacity, show, target};
 use crate::api::public::registry::PullPolicy;
@@ -17,14 +16,14 @@ use prost::Message;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// A deploy is merged again when a config is changed meanwhile: nobody changes one that often.
+/// Maximum attempts to merge a deploy with concurrently changing configs, which rarely change this often.
 pub(in crate::api) const MERGE_TRIES: u32 = 5;
 
-/// BLAKE3 over the image's digest and the spec's message, hex. Equal input, equal hash, on
-/// every machine: the message's maps are ordered, and protobuf writes fields by number.
+/// Hex BLAKE3 hash of the image digest and the encoded spec. The same on every machine, because the message's
+/// maps are ordered and protobuf writes fields by number.
 pub fn content_hash(image: &Digest, spec: &AppSpec) -> String {
     let mut hasher = blake3::Hasher::new();
-    // A digest has one length, so nothing of the spec can be taken for a part of it.
+    // A digest has a fixed length, so no separator is needed before the spec.
     hasher.update(image.as_str().as_bytes());
     hasher.update(&v1::AppSpec::from(spec).encode_to_vec());
     hasher.finalize().to_hex().to_string()
@@ -35,7 +34,7 @@ impl Api {
         &self,
         request: v1::DeployRequest,
     ) -> Result<v1::DeployReply, Fault> {
-        // Until it is in a release, nothing else keeps a nameless image from being collected.
+        // Until a release references an unnamed image, only this lock protects it from garbage collection.
         let _naming = self.naming.read().await;
         let request = v1::DeployRequest { deployed_first: Vec::new(), ..request };
         let (prepared, reply) = self.propose_deploy(request).await?;
@@ -62,7 +61,7 @@ impl Api {
         }
     }
 
-    /// Merges again what somebody changes meanwhile.
+    /// Prepares and proposes a deploy, and retries if a config or secret changes concurrently.
     async fn propose_deploy(&self, request: v1::DeployRequest) -> Result<(Prepared, Reply), Fault> {
         let mut tries = 1;
         loop {
@@ -78,7 +77,7 @@ impl Api {
         }
     }
 
-    /// Whether a deploy was refused since what it had read was changed.
+    /// Whether a deploy was rejected because a config or secret that it read has changed.
     pub(in crate::api) fn has_moved(&self, action: &Action, error: &StoreError) -> bool {
         let Action::Deploy { app, spec, reads, .. } = action else { return false };
         let state = self.store.view().state;
@@ -86,7 +85,7 @@ impl Api {
             && (state.has_config_moved(reads) || state.missing_secret(&app.tenant, spec).is_some())
     }
 
-    /// Everything that comes before the change: the image found, the manifest read and resolved.
+    /// Prepares a deploy without proposing it: finds the image, and parses and resolves the manifest.
     pub(in crate::api) async fn prepare_deploy(&self, request: v1::DeployRequest) -> Result<Prepared, Fault> {
         let tenant = tenant(&request.tenant)?;
         let source = request
@@ -163,11 +162,11 @@ pub(in crate::api) struct Prepared {
     pub image: Digest,
     pub notes: Vec<String>,
     pub urls: Vec<String>,
-    /// What it was prepared on.
+    /// The state that the deploy was prepared against.
     pub state: ClusterState,
 }
 
-/// A name is free once what had it is gone.
+/// Rejects a deploy while an app of the same name is still being removed.
 fn check_not_leaving(state: &ClusterState, key: &AppKey) -> Result<(), Fault> {
     if state.app(key).is_none_or(|app| !app.removing) {
         return Ok(());
@@ -313,7 +312,7 @@ impl DeploySource {
     }
 }
 
-/// What a process says itself wins over what was merged, which nobody should have to find out.
+/// Notes each variable that a process's own `env` overrides, which would otherwise surprise the user.
 fn own_env(spec: &AppSpec) -> Vec<String> {
     if spec.config.is_none() {
         return Vec::new();
@@ -338,7 +337,7 @@ pub(in crate::api) fn app_of_image(image: &str) -> Result<AppName, Fault> {
     })
 }
 
-/// A node that can run the image must exist; which one is the scheduler's to choose.
+/// Checks that some node supports the image's platform. The scheduler chooses the node.
 fn check_platform(state: &ClusterState, name: &str, platform: &str) -> Result<(), Fault> {
     let nodes: BTreeSet<&str> = state
         .nodes
@@ -358,7 +357,7 @@ fn check_platform(state: &ClusterState, name: &str, platform: &str) -> Result<()
     )))
 }
 
-/// A live `scale` goes on winning over the manifest, which nobody should have to find out.
+/// Notes that counts set by `scale` still override the manifest, which would otherwise surprise the user.
 fn kept_scale(state: &ClusterState, app: &AppKey, reset: bool) -> Option<String> {
     let scale = &state.app(app)?.scale;
     if scale.is_empty() || reset {

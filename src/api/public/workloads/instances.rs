@@ -52,12 +52,12 @@ impl v1::instances_server::Instances for Api {
     }
 }
 
-/// A client sends its first message with the call; one that does not is broken.
+/// Timeout for the first message, which a working client sends with the call.
 const START_WITHIN: Duration = Duration::from_secs(10);
 
 impl Api {
-    /// The newest view there is: linearizable while there is a leader, else this node's own,
-    /// since its instances run on without one.
+    /// Returns a linearizable view if there is a leader, otherwise the local one, since instances keep
+    /// running without a leader.
     pub(in crate::api) async fn view_of_here(&self) -> Result<View, Fault> {
         match self.view(false).await {
             Err(Fault::Unavailable(_)) if !self.stopping.is_cancelled() => Ok(self.store.view()),
@@ -65,7 +65,7 @@ impl Api {
         }
     }
 
-    /// The session, and where it is if another instance could have been meant.
+    /// Starts the session. Also returns the chosen instance if there was more than one candidate.
     async fn start(&self, start: v1::ExecStart) -> Result<(ExecSession, Option<Arc<Instance>>), Fault> {
         let tenant = tenant(&start.tenant)?;
         let target = target::parse(&start.target)?;
@@ -94,16 +94,15 @@ impl Api {
     }
 }
 
-/// The instance that runs a command: the one that is named, else the first that is ready,
-/// else the first that runs at all (one that never gets ready is one to look into); and whether
-/// there was nothing to choose from.
+/// Chooses the instance for a command: the named one, else the first ready one, else the first running one
+/// (an instance that never gets ready needs debugging). Also returns whether it was the only candidate.
 fn choose(
     state: &ClusterState,
     tenant: &TenantName,
     target: &Target,
 ) -> Result<(Arc<Instance>, bool), Fault> {
     let mut instances = target::instances(state, tenant, target)?;
-    // `web` first: what people mean by an app's name.
+    // Prefer `web`, which is what users usually mean by an app's name.
     instances.sort_by_key(|i| (!i.is_ready(), i.process.as_str() != "web", i.process.clone(), i.slot));
     let runs = |i: &&Arc<Instance>| matches!(i.observed.phase, Phase::Starting | Phase::Running);
     let mut running = instances.iter().filter(runs);
@@ -130,20 +129,20 @@ fn phase(instance: &Instance) -> &'static str {
     }
 }
 
-/// What a terminal can have; a size beyond is some client's slip, not worth a session.
+/// Clamps the size to a terminal's range: an oversized value is not worth failing the session.
 fn terminal_size(size: v1::TerminalSize) -> TerminalSize {
     let bounded = |n: u32| u16::try_from(n).unwrap_or(u16::MAX);
     TerminalSize { rows: bounded(size.rows), columns: bounded(size.columns) }
 }
 
-/// Client → command. Ends when either does. Letting go of `to` without `Eof` is what hangs the
-/// command up: so it is when the client breaks off, and when it breaks the protocol.
+/// Forwards client input to the command until either ends. Dropping `to` without `Eof` hangs up the command,
+/// which happens when the client disconnects or violates the protocol.
 async fn pump(mut inputs: Streaming<v1::ExecInput>, to: mpsc::Sender<host::ExecInput>) {
     let mut is_open = true;
     loop {
         let message = match inputs.next().await {
             Some(Ok(message)) => message,
-            // The client will say no more; it may go on listening.
+            // The client closed its input, but may still be reading output.
             None => {
                 if is_open {
                     let _ended = to.send(host::ExecInput::Eof).await;
@@ -160,7 +159,7 @@ async fn pump(mut inputs: Streaming<v1::ExecInput>, to: mpsc::Sender<host::ExecI
             }
             Some(Input::Resize(size)) => host::ExecInput::Resize(terminal_size(size)),
             Some(Input::Signal(number)) if (1..=64).contains(&number) => host::ExecInput::Signal(number),
-            // A second start, input after its end, no signal of ours, or a newer client's message.
+            // Ignore a second start, input after EOF, an invalid signal, or a newer client's message.
             _ => continue,
         };
         if to.send(input).await.is_err() {
@@ -171,7 +170,7 @@ async fn pump(mut inputs: Streaming<v1::ExecInput>, to: mpsc::Sender<host::ExecI
 
 type Session = (mpsc::Receiver<host::ExecOutput>, AbortOnDropHandle<()>);
 
-/// Command → client, until its exit status.
+/// Forwards the command's output to the client, ending with the exit status.
 async fn forward(session: Option<Session>) -> Option<(Result<v1::ExecOutput, Fault>, Option<Session>)> {
     let (mut output, pump) = session?;
     let (message, next) = match output.recv().await {

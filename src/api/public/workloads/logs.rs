@@ -3,9 +3,9 @@
 //! ```text
 //!   instance ─┐                      ┌─▶ kept: merged by time
 //!   instance ─┼─ host.log (pulled) ──┤
-//!   (new one)─┘                      └─▶ live: whoever speaks first
+//!   (new one)─┘                      └─▶ live: in order of arrival
 //! ```
-//! The client's pace is everyone's: nothing is read ahead but one line of each instance.
+//! The client's read rate applies backpressure: at most one line per instance is read ahead.
 
 use super::target;
 use crate::api::host::{HostError, LogItem, LogLine, LogQuery, LogSource, LogStream};
@@ -32,7 +32,7 @@ impl Api {
         let app = AppKey { tenant, app: target.app.clone() };
         // Logs outlive their app, so looking the app up does not check access.
         auth::check_app(&app)?;
-        // Before the view: an instance that is placed in between is found by the watch.
+        // Start the watch before reading the view, so that it catches an instance placed in between.
         let watch = request.follow.then(|| self.store.watch());
         let View { state, .. } = self.view_of_here().await?;
         // Older lines belong to a removed tenant of the same name.
@@ -48,7 +48,7 @@ impl Api {
         for source in &chosen {
             match Source::open(self, &app, source, query.clone()).await {
                 Ok(open) => kept.push(open),
-                // One node that is away withholds nothing of the others.
+                // One unreachable node must not block the logs of the others.
                 Err(fault) if chosen.len() > 1 => {
                     let label = Label::new(&app, source);
                     missing.push_back((
@@ -80,8 +80,8 @@ impl Api {
         Ok(self.until_stopped(futures_util::stream::unfold(Some(merge), Merge::step)))
     }
 
-    /// The instances whose logs were asked for: the newest of each slot, those that are gone
-    /// where none is left, and with `previous` all that are kept.
+    /// Selects the instances to read: the current ones or, if there are none, the newest removed one of each
+    /// slot. With `previous`, selects all that have stored logs.
     async fn choose_logs(
         &self,
         state: &ClusterState,
@@ -107,7 +107,7 @@ impl Api {
         kept.sort_by_key(|source| source.instance);
         kept.dedup_by_key(|source| source.instance);
         if kept.is_empty() {
-            // Nothing is left of it: what the target means today is the better answer.
+            // No logs are stored, so return the result of resolving the target, which explains more.
             return current;
         }
         if !previous {
@@ -145,12 +145,12 @@ impl Label {
     }
 }
 
-/// One instance's log, with the line that it has ready.
+/// One instance's log stream, with its next line buffered.
 struct Source {
     label: Label,
     stream: LogStream,
     head: Option<LogLine>,
-    /// What was kept has been read.
+    /// All stored lines have been read.
     is_caught_up: bool,
     is_over: bool,
 }
@@ -159,14 +159,14 @@ impl Source {
     async fn open(api: &Api, app: &AppKey, source: &LogSource, query: LogQuery) -> Result<Self, Fault> {
         let stream = match api.host.log(source.instance, query).await {
             Ok(stream) => stream,
-            // Its log was let go in between: no reason to withhold the others'.
+            // The log was deleted in the meantime; continue with the other instances.
             Err(HostError::NotFound(_)) => Box::pin(futures_util::stream::empty()),
             Err(error) => return Err(error.into()),
         };
         Ok(Source { label: Label::new(app, source), stream, head: None, is_caught_up: false, is_over: false })
     }
 
-    /// Reads the next kept line, if there is one.
+    /// Buffers the next stored line, if there is one.
     async fn fill(&mut self) -> Result<(), Fault> {
         if self.head.is_some() || self.is_caught_up || self.is_over {
             return Ok(());
@@ -180,7 +180,7 @@ impl Source {
         Ok(())
     }
 
-    /// What comes from now on.
+    /// Converts the source to a stream of live entries.
     fn live(self) -> Live {
         let label = self.label;
         Box::pin(self.stream.filter_map(move |item| {
@@ -197,9 +197,9 @@ impl Source {
 type Live = Pin<Box<dyn futures_util::Stream<Item = Result<v1::LogEntry, Fault>> + Send>>;
 
 struct Merge {
-    /// What is said of instances that give none, first.
+    /// Entries that report unreadable logs. They are sent first.
     missing: VecDeque<v1::LogEntry>,
-    /// Emptied when all that was kept has been sent.
+    /// Emptied once all stored lines have been sent.
     kept: Vec<Source>,
     live: SelectAll<Live>,
     follow: Option<Follow>,
@@ -239,7 +239,7 @@ impl Merge {
         }
     }
 
-    /// The earliest line of all that are kept.
+    /// Returns the earliest stored line across all sources.
     async fn next_kept(&mut self) -> Result<Option<v1::LogEntry>, Fault> {
         for source in &mut self.kept {
             source.fill().await?;
@@ -259,22 +259,22 @@ impl Merge {
     }
 }
 
-/// Waits for instances that come later.
+/// Watches for new instances.
 struct Follow {
     api: Api,
     app: AppKey,
     target: Target,
     watch: Box<dyn Watch>,
-    /// Ids only rise: what is above this is new.
+    /// The highest instance id seen. Ids only increase, so any higher id is new.
     newest: InstanceId,
-    /// Placed, and their logs not yet opened.
+    /// New instances whose logs have not been opened yet.
     pending: VecDeque<LogSource>,
-    /// The app is gone: nothing new will come.
+    /// The app was removed, so no more instances will appear.
     is_over: bool,
 }
 
 impl Follow {
-    /// The log of an instance that was placed since.
+    /// Opens the log of the next newly placed instance.
     ///
     /// # Cancel safety
     /// An instance is taken off `pending` only when its log is open.

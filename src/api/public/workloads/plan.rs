@@ -10,7 +10,7 @@ use crate::model::ids::{AppKey, Digest};
 use crate::proto::v1;
 use crate::scheduler::simulate::{self, Foreseen};
 
-/// Of a new app: what is not as it is unless somebody says otherwise.
+/// Lists the settings of a new app that differ from the defaults.
 fn unusual(spec: &AppSpec) -> Vec<Difference> {
     let processes = spec.processes.keys().map(|name| (name.clone(), ProcessSpec::default()));
     let usual = AppSpec { processes: processes.collect(), ..AppSpec::default() };
@@ -18,14 +18,15 @@ fn unusual(spec: &AppSpec) -> Vec<Difference> {
     said.map(|difference| Difference { before: None, ..difference }).collect()
 }
 
-/// `None`: it is the same.
+/// Returns `None` if the image is unchanged.
 pub(in crate::api) fn image_difference(before: Option<&Digest>, after: &Digest) -> Option<Difference> {
     let line = |image: &Digest| Line::from(image.to_string());
     let (before, after) = (before.map(line), Some(line(after)));
     (before != after).then(|| Difference { key: "image".into(), before, after })
 }
 
-/// What is in the environment is told by name, unless its `values` are asked for: plans end up in logs.
+/// Converts differences to API messages. Environment values are hidden unless `values` is set, because plans
+/// end up in logs.
 pub(in crate::api) fn told(changed: Vec<Difference>, values: bool) -> Vec<v1::PlanDifference> {
     let is_hidden = |line: &Line| line.is_private && !values;
     let shown = |line: &Line| if is_hidden(line) { "…".to_owned() } else { line.value.clone() };
@@ -40,7 +41,7 @@ pub(in crate::api) fn told(changed: Vec<Difference>, values: bool) -> Vec<v1::Pl
     changed.into_iter().map(told).collect()
 }
 
-/// What would come of a change to an app. It takes a while where there are many, and holds up no other call.
+/// Simulates a change to an app. Runs on a blocking thread, because it is slow in a large cluster.
 pub(in crate::api) async fn foresee(
     state: &ClusterState,
     key: &AppKey,

@@ -12,7 +12,7 @@ use crate::proto::v1;
 use crate::proto::v1::rolled_app::What;
 use std::sync::Arc;
 
-/// Which of the apps that a change concerns get a release of it.
+/// Selects which of the apps affected by a change get a new release.
 pub(in crate::api) struct Roll {
     deploy: bool,
     only: Vec<String>,
@@ -21,7 +21,7 @@ pub(in crate::api) struct Roll {
 }
 
 impl Roll {
-    /// `touched`: the apps that the change concerns.
+    /// `touched` lists the apps that the change affects.
     pub fn new(request: Option<v1::RollRequest>, what: &str, touched: &[AppKey]) -> Result<Self, Fault> {
         let v1::RollRequest { deploy, only, dry_run, force } = request.unwrap_or_default();
         for name in &only {
@@ -37,7 +37,7 @@ impl Roll {
         Ok(Self { deploy, only, dry_run, force })
     }
 
-    /// Whether the app's next release has a place; one that it can't have for another reason is told of later.
+    /// Checks that the app's next release can be placed. Other obstacles to it are reported later.
     pub async fn check_room(&self, after: &ClusterState, key: &AppKey) -> Result<(), Fault> {
         let Ok(next) = next(after, key, self.force) else { return Ok(()) };
         let hint = "--no-deploy saves it for the next deploy";
@@ -49,13 +49,13 @@ impl Roll {
     }
 }
 
-/// A release that an app would get.
+/// An app's prospective next release.
 struct Next {
     current: Arc<Release>,
     action: Action,
 }
 
-/// What the app's next release would be, or why there is none to make.
+/// Returns the app's next release, or the reason for not creating one.
 fn next(state: &ClusterState, key: &AppKey, force: bool) -> Result<Next, What> {
     let skipped = |why: &str| What::Skipped(why.to_owned());
     let app = state
@@ -95,8 +95,8 @@ fn next(state: &ClusterState, key: &AppKey, force: bool) -> Result<Next, What> {
 }
 
 impl Api {
-    /// Rolls those of the apps that are chosen, and says what becomes of each. `after`: the state with
-    /// the change in it, for what is only looked at.
+    /// Rolls out the selected apps and returns the outcome for each. `after` is the state with the change
+    /// applied, used to preview apps that are not deployed.
     pub(in crate::api) async fn roll(
         &self,
         roll: &Roll,
@@ -111,7 +111,7 @@ impl Api {
                     Ok(_) => What::Pending(true),
                     Err(what) => what,
                 },
-                // Of this app alone: what has become of the others is told all the same.
+                // A failure affects only this app; the other outcomes are still reported.
                 () => match self.roll_one(key, roll.force).await {
                     Ok(what) => what,
                     Err(fault) => What::Refused(format!("was not rolled out: {fault}")),

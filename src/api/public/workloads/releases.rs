@@ -43,7 +43,7 @@ impl Api {
         };
         let release = release(&state, app, number)?;
         privileges::check_confinement(&state, &app.key, &release.spec)?;
-        // What serves beside a failed release that is held is a way back: the app works towards the other.
+        // Check the target too: while a failed release is held, rolling back to the serving one is valid.
         let is_settled = app.serving == Some(number) && app.target == Some(number);
         if is_settled && app.deployment.is_none() && !app.stopped {
             return Err(Fault::Conflict(format!(
@@ -52,7 +52,7 @@ impl Api {
                 app.key
             )));
         }
-        // Before anything is stopped: whether somebody still has what it needs.
+        // Check that the image is still available before anything is stopped.
         self.host.image(&release.image).await.map_err(|error| {
             Fault::Conflict(format!(
                 "the image of v{number} ({}, {}) is unavailable: {error}; load it again, or deploy another",
@@ -136,7 +136,7 @@ fn nothing_before(state: &ClusterState, app: &App) -> Fault {
     Fault::Conflict(format!("app {key} has no previous release: {hint}"))
 }
 
-/// Of the requests, beside what serves.
+/// Whether the release receives a share of the traffic split.
 fn has_part(app: &App, release: &Release) -> bool {
     app.split.as_ref().is_some_and(|split| split.live.contains_key(&release.number))
 }

@@ -14,9 +14,9 @@ use crate::proto::v1;
 use crate::vault::{Error, Vault};
 use tonic::{Request, Response, Status};
 
-/// How often a change that others were faster with is made anew.
+/// Maximum attempts for a change that conflicts with concurrent ones.
 const TRIES: u32 = 8;
-/// Of values that are sealed anew in one command.
+/// Bytes of re-encrypted values per command.
 const RESEAL_BYTES: usize = 512 * 1024;
 
 #[tonic::async_trait]
@@ -97,10 +97,10 @@ impl Api {
             check_is_made(&state)?;
             let users: Vec<AppKey> = state.apps_with_secret(&id).into_keys().collect();
             let roll = Roll::new(roll.clone(), &format!("the secret {id}"), &users)?;
-            // The same again is no change: whoever sets it from a script need not look first.
+            // Setting the same value is a no-op, so scripts need not check first.
             let newest = state.secret(&id).map(|secret| secret.newest());
             let vault = self.vault()?;
-            // One that does not open is another: setting it anew is the way to mend it.
+            // A value that cannot be decrypted counts as different, so setting it again repairs it.
             let known = newest.and_then(|version| vault.open(&state, &id, version).ok());
             if known.is_some_and(|known| known == value) {
                 let apps = self.roll(&roll, &state, &users).await?;
@@ -136,8 +136,8 @@ impl Api {
         Ok(())
     }
 
-    /// The first secret of a cluster brings the key that it is sealed under; so does one that is set
-    /// while that key does not open.
+    /// Returns the actions that set a secret. They add a data key if the cluster has none yet, or if the
+    /// current one cannot be unwrapped.
     fn actions_to_set(
         &self,
         state: &ClusterState,
@@ -159,8 +159,8 @@ impl Api {
         Ok(actions)
     }
 
-    /// A new data key, and everything under it. What breaks off in between is whole all along, and goes
-    /// on when it is asked for again: with the key that there is by then, until all is under it.
+    /// Creates a data key and re-encrypts all values with it. An interrupted rotation leaves a consistent
+    /// state, and the next call resumes it with the current key.
     async fn rotate_data_key(&self) -> Result<v1::RotateKeyReply, Fault> {
         let vault = self.vault()?;
         let state = self.view(false).await?.state;
@@ -206,7 +206,7 @@ impl Api {
         }
     }
 
-    /// What would only be found out when a container starts.
+    /// Checks that secrets are valid variable values, which would otherwise fail only at container start.
     pub(in crate::api) fn check_secret_variables(
         &self,
         state: &ClusterState,
@@ -233,7 +233,7 @@ impl Api {
     }
 }
 
-/// What is sealed is bound to its cluster, which has no name until its first command is applied.
+/// Encrypted values are bound to the cluster id, which is unset until the first command is applied.
 fn check_is_made(state: &ClusterState) -> Result<(), Fault> {
     match state.cluster_id {
         0 => Err(Fault::Unavailable("the cluster is still initializing: try again in a moment".into())),

@@ -71,10 +71,10 @@ pub(in crate::api) fn listing(statuses: impl Iterator<Item = v1::AppStatus>) -> 
 /// The size that any gRPC client accepts, less a margin for framing.
 const DEFAULT_REPLY_BYTES: usize = crate::api::MESSAGE_BYTES_MAX - 64 * 1024;
 
-/// Makes a reply fit a message: the logs' last lines go first, which `logs` has too.
+/// Fits a reply into one message by dropping the log tails, which `logs` also provides.
 ///
 /// # Errors
-/// Without them it is too large as well.
+/// The reply is too large even without them.
 pub(in crate::api) fn fit<M: prost::Message>(
     mut reply: M,
     instances: impl FnOnce(&mut M) -> Vec<&mut v1::Instance>,
@@ -97,13 +97,13 @@ fn deployment_of<'a>(state: &'a ClusterState, app: &'a App) -> Option<&'a Arc<De
     running.or_else(|| state.deployments_of(&app.key).last())
 }
 
-/// Where containers reach the app's TCP services.
+/// The addresses at which containers reach the app's TCP services.
 pub(in crate::api) fn tcp_names(app: &App, spec: &AppSpec) -> Vec<String> {
     let name = |port| format!("{}.{}:{port}", app.key.app, internal::DOMAIN);
     tcp_services(app, spec).into_keys().map(name).collect()
 }
 
-/// Where containers reach the app. `None` when none of its processes serves.
+/// The app's internal name and address; `None` if none of its processes serves.
 fn internal(app: &App, spec: &AppSpec) -> Option<v1::InternalStatus> {
     let main = main_process(spec)?;
     let services: Vec<v1::InternalService> = tcp_services(app, spec)
@@ -113,7 +113,7 @@ fn internal(app: &App, spec: &AppSpec) -> Option<v1::InternalStatus> {
     Some(v1::InternalStatus {
         name: format!("{}.{}", app.key.app, internal::DOMAIN),
         address: internal::address_of(app.number).to_string(),
-        // A process with a TCP service of its own is hardly one of HTTP's as well.
+        // A process with its own TCP service is unlikely to serve HTTP too.
         http: services.iter().all(|service| service.process != main.as_str()),
         services,
     })
@@ -134,7 +134,7 @@ fn processes(state: &ClusterState, app: &App, release: &Release) -> Vec<v1::Proc
             count_from: count_from.into(),
         }
     };
-    // What runs once has no count to be told.
+    // One-off processes have no count to report.
     release.spec.processes.iter().filter(|(_, spec)| !spec.once).map(status).collect()
 }
 
@@ -178,12 +178,12 @@ fn problems(
     problems
 }
 
-/// What is wrong with one instance, if anything is.
+/// Describes an instance's problem, if it has one.
 fn instance_problem(state: &ClusterState, instance: &Instance) -> Option<String> {
     let seen = &instance.observed;
     let name = instance.name();
     if let Some(node) = state.nodes.get(&instance.node).filter(|n| n.status == NodeStatus::Down) {
-        // One that was replaced matters to who waits for the app to be gone.
+        // A replaced instance matters only if it delays the app's removal.
         let matters =
             instance.desired == Desired::Run || state.app(&instance.app).is_some_and(|app| app.removing);
         return matters.then(|| format!("{name} is on {}, which is down", node.name));
@@ -191,7 +191,7 @@ fn instance_problem(state: &ClusterState, instance: &Instance) -> Option<String>
     if instance.desired == Desired::Stop {
         return None;
     }
-    // It ran to its end, as it should: only what runs once is left so.
+    // A successful exit: only one-off processes stay in this state.
     if seen.phase == Phase::Stopped && seen.last_exit == Some(Exit::Code(0)) {
         return None;
     }

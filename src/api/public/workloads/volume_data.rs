@@ -116,7 +116,7 @@ impl Api {
         let state = self.store.view().state;
         state.check_volume_unused(old)?;
         let app_modified = state.app(&old.key.app).map_or(0, |app| app.modified);
-        // The creation time tells the new content from the old.
+        // The creation time distinguishes the new content from the old.
         let created_at = self.store.now().max(old.created_at.saturating_add(Duration::from_millis(1)));
         let record = VolumeRecord { node: node.id, created_at, ..old.clone() };
         self.host.stage_volume(&record, tar.await?).await?;

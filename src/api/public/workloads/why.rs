@@ -34,7 +34,7 @@ impl Api {
     }
 }
 
-/// An app before a node, where both have the name: apps are asked about more.
+/// Resolves the subject. If an app and a node share the name, the app wins, as the more common query.
 fn subject(state: &ClusterState, tenant: &TenantName, text: &str) -> Result<Subject, Fault> {
     // A node's explanation lists the instances of every tenant.
     let sees_nodes = auth::current().is_none() || auth::is_administrator();
@@ -49,7 +49,7 @@ fn subject(state: &ClusterState, tenant: &TenantName, text: &str) -> Result<Subj
     let Some(app) = state.app(&key) else {
         let node = if process.is_none() { node() } else { None };
         return node.ok_or_else(|| match target::no_app(state, tenant, &key.app) {
-            // What was asked about could have been either.
+            // The name could have meant an app or a node.
             Fault::NotFound(text)
                 if sees_nodes && process.is_none() && text.ends_with("see `nodectl app ls`") =>
             {
@@ -70,7 +70,7 @@ fn subject(state: &ClusterState, tenant: &TenantName, text: &str) -> Result<Subj
     })
 }
 
-/// What a running deployment waits for, in a sentence.
+/// Describes in one sentence what a running deployment is waiting for.
 pub(in crate::api) fn waiting_for(state: &ClusterState, deployment: &Deployment) -> String {
     let explanation = why(state, &Subject::App(deployment.app.clone()), state.now);
     let waits = explanation.findings.into_iter().find_map(|finding| match finding {

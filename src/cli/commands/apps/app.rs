@@ -55,8 +55,7 @@ pub async fn list(args: ReadArguments, client: Client) -> anyhow::Result<()> {
     super::status::show_all(&out, &reply.apps)
 }
 
-/// Removes an app and, unless told otherwise, returns only when it is gone: what is said next
-/// finds its name free.
+/// Removes an app. Without `--detach`, waits until it is gone, so that the next command can reuse its name.
 pub async fn remove(args: AppRmArguments, client: Client) -> anyhow::Result<ExitCode> {
     let out = Out::new(args.output);
     let app = &args.app.or(args.app_flag).expect("clap requires one of them");
@@ -114,9 +113,9 @@ fn progress(out: &Out) -> ProgressBar {
     bar
 }
 
-/// Returns when the app is not there any more, or one that was made anew has its name.
+/// Waits until the app is gone, or a new app has taken its name.
 async fn until_gone(app: &str, client: &Client, bar: &ProgressBar) -> anyhow::Result<()> {
-    // The removal itself was answered: from here on, a lost connection is waited out.
+    // The removal request succeeded, so reconnect if the connection is lost from now on.
     let mut backoff = if bar.is_hidden() { Backoff::default() } else { Backoff::quiet() };
     backoff.succeeded();
     loop {
@@ -138,7 +137,7 @@ async fn watch_once(
 ) -> anyhow::Result<()> {
     let message = StatusRequest { tenant: String::new(), target: app.to_owned(), follow: true, stale: false };
     let mut stream = client.apps().await?.status(message).await?.into_inner();
-    // What keeps it, which may be a node that does not come back.
+    // The last reported obstacles to the removal, such as a node that stays down.
     let mut told = Vec::new();
     while let Some(reply) = stream.message().await? {
         backoff.succeeded();

@@ -52,15 +52,14 @@ pub struct ExecArguments {
     pub command: Vec<String>,
 }
 
-/// Pieces of input on their way: enough to keep a pipe busy, few enough that a slow reader holds
-/// its writer back.
+/// Input chunks in flight: enough to keep a pipe busy, few enough that a slow reader applies backpressure.
 pub(in crate::cli) const AHEAD: usize = 8;
 
 pub async fn run(args: ExecArguments, client: Client) -> anyhow::Result<ExitCode> {
     let (target, command) = target_and_command(&args)?;
     let env = environment(&args.env)?;
     let mut instances = client.instances().await?;
-    // Before raw mode, so that their errors are read on a terminal that works.
+    // Do this before entering raw mode, so that errors print on a normal terminal.
     let mut signals = Signals::listen(args.tty && args.interactive)?;
     let raw = if args.tty && args.interactive { Some(RawMode::enter()?) } else { None };
 
@@ -85,7 +84,7 @@ pub async fn run(args: ExecArguments, client: Client) -> anyhow::Result<ExitCode
     let status = async {
         let answer = call.await.map_err(from_status)?;
         if let Some(instance) = answer.metadata().get(INSTANCE_KEY).and_then(|name| name.to_str().ok()) {
-            // A raw terminal goes to the start of a line only if told to.
+            // In raw mode, a newline needs an explicit carriage return.
             let end = if raw.is_some() { "\r" } else { "" };
             say(Tone::Dim, &format!("in {}{end}", plain(instance)));
         }
@@ -95,10 +94,10 @@ pub async fn run(args: ExecArguments, client: Client) -> anyhow::Result<ExitCode
         status = status => status,
         code = signals.forward(&sender, raw.as_ref()) => Ok(code),
     };
-    // The terminal is itself again before anything else is said on it.
+    // Restore the terminal before printing anything else.
     drop(raw);
-    // `nodectl exec shop -- yes | head`: as if the command had written to that pipe itself, since
-    // how it ended is not known.
+    // `nodectl exec shop -- yes | head`: the real exit status is unknown, so exit as if the command itself
+    // had received SIGPIPE.
     if status.as_ref().is_err_and(is_broken_pipe) {
         return Ok(ExitCode::from(128 + libc::SIGPIPE as u8));
     }
@@ -107,7 +106,7 @@ pub async fn run(args: ExecArguments, client: Client) -> anyhow::Result<ExitCode
 }
 
 pub(in crate::cli) async fn send(sender: &mpsc::Sender<ExecInput>, input: Input) {
-    // A closed channel means that the call has ended: its own result says how.
+    // A closed channel means that the call has ended; the call's result reports why.
     _ = sender.send(ExecInput { input: Some(input) }).await;
 }
 
@@ -122,7 +121,7 @@ pub(in crate::cli) fn spawn_stdin(sender: mpsc::Sender<ExecInput>) {
                 Ok(0) => Input::Eof(ExecEof {}),
                 Ok(count) => Input::Stdin(bytes::Bytes::copy_from_slice(&buffer[..count])),
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
-                // As for a terminal that was closed: there is no more to come.
+                // Treat a read error, such as from a closed terminal, as EOF.
                 Err(_) => Input::Eof(ExecEof {}),
             };
             let is_last = matches!(input, Input::Eof(_));
@@ -133,7 +132,7 @@ pub(in crate::cli) fn spawn_stdin(sender: mpsc::Sender<ExecInput>) {
     });
 }
 
-/// Writes what the command writes and returns its exit status.
+/// Copies the command's output to stdout and stderr, and returns its exit status.
 async fn copy_output(mut stream: Streaming<ExecOutput>) -> anyhow::Result<i32> {
     while let Some(message) = stream.message().await.map_err(from_status)? {
         match message.output {
@@ -151,7 +150,7 @@ pub(in crate::cli) fn write(to: &mut dyn Write, data: &[u8]) -> io::Result<()> {
     to.flush()
 }
 
-/// `K=V`, and `K` for the value that it has here.
+/// Parses `K=V` pairs. A bare `K` takes its value from the local environment.
 pub(in crate::cli) fn environment(pairs: &[String]) -> Result<BTreeMap<String, String>, Failure> {
     let mut env = BTreeMap::new();
     for pair in pairs {

@@ -63,7 +63,7 @@ pub async fn run(args: LogsArguments, client: Client) -> anyhow::Result<()> {
     let mut backoff = Backoff::default();
     loop {
         match stream(&client, &request, &mut seen, &mut printer, &mut backoff).await {
-            // The node says by an error that it stops: a clean end is the end of the log.
+            // A node that shuts down sends an error, so a clean end of the stream is the end of the log.
             Ok(()) => return printer.flush(),
             Err(error) if !args.follow => {
                 printer.flush()?;
@@ -75,8 +75,8 @@ pub async fn run(args: LogsArguments, client: Client) -> anyhow::Result<()> {
     }
 }
 
-/// Names of the instances that a target stands for now; none for an app that is gone, whose logs
-/// may still be kept. What else is wrong, the request for the logs will say.
+/// Returns the labels of the target's current instances. Empty for a removed app, whose logs may still be
+/// stored. Other errors are left for the log request to report.
 async fn instances_of(client: &Client, target: &str) -> anyhow::Result<BTreeSet<String>> {
     let message = StatusRequest { target: target.to_owned(), ..StatusRequest::default() };
     let reply = match client.apps().await?.status(request(message)).await {
@@ -95,7 +95,7 @@ async fn stream(
     backoff: &mut Backoff,
 ) -> anyhow::Result<()> {
     let mut stream = client.instances().await?.logs(request.clone()).await?.into_inner();
-    // The stream stands: what breaks from here on is worth taking up again.
+    // The stream is established, so retry failures from now on.
     backoff.succeeded();
     while let Some(entry) = stream.message().await? {
         if !entry.missing.is_empty() {
@@ -107,16 +107,15 @@ async fn stream(
     Ok(())
 }
 
-/// The request that goes on where the last one broke off. Nodes' clocks differ and lines of
-/// several instances are not in one order, so it asks for a little more; [`LogCursor`] drops what
-/// came before.
+/// Builds the request that resumes an interrupted stream. It overlaps the previous one, because node clocks
+/// differ and lines are not ordered across instances; [`LogCursor`] drops the duplicates.
 fn resume(first: &LogsRequest, seen: &mut LogCursor, began_ms: u64) -> LogsRequest {
     const OVERLAP_MS: u64 = 10_000;
     seen.begin_again();
     let floor = first.since_ms.unwrap_or(0);
     let since_ms = match seen.latest_ms() {
         Some(latest) => Some(latest.saturating_sub(OVERLAP_MS).max(floor)),
-        // Nothing came: with `--tail` that was all that was wanted of the past.
+        // No lines arrived. With `--tail`, no older lines are wanted either.
         None if first.tail.is_some() => Some(began_ms.max(floor)),
         None => first.since_ms,
     };
@@ -124,12 +123,12 @@ fn resume(first: &LogsRequest, seen: &mut LogCursor, began_ms: u64) -> LogsReque
     LogsRequest { since_ms, tail, ..first.clone() }
 }
 
-/// How far each instance's log has been shown. Lines of one instance come in the order of their
-/// times; several may share one.
+/// The position up to which each instance's log has been shown. An instance's lines arrive in timestamp
+/// order, and several may share a timestamp.
 #[derive(Default)]
 struct LogCursor {
     instances: BTreeMap<u64, Mark>,
-    /// In this connection: entries at the mark's time that came again.
+    /// Entries with the mark's timestamp that were received again on this connection.
     again: BTreeMap<u64, u32>,
     resumed: bool,
 }
@@ -148,7 +147,8 @@ impl LogCursor {
             return true;
         };
         if at < mark.at_unix_nanos {
-            // In one stream, a clock that was set back: shown. After a break, shown before.
+            // An older timestamp is a duplicate while catching up after a reconnect. Otherwise the clock was
+            // set back, and the line is new.
             return !self.resumed || !self.again.contains_key(&entry.instance);
         }
         if at > mark.at_unix_nanos {
@@ -179,14 +179,14 @@ impl LogCursor {
 /// A line longer than this is shown in pieces rather than kept in memory.
 const LONGEST_LINE: usize = 1 << 20;
 
-/// Puts pieces together to lines and writes them.
+/// Joins partial entries into lines and prints them.
 struct Printer<'a> {
     out: &'a Out,
     timestamps: bool,
-    /// Instances by label, in the order of their appearance: a colour each.
+    /// Instance labels in order of appearance; the position selects the colour.
     labels: Vec<String>,
     width: usize,
-    /// First pieces of lines that go on.
+    /// Partial lines that are waiting for their remainder.
     open: BTreeMap<(u64, u32, u32), LogEntry>,
 }
 
@@ -195,7 +195,7 @@ impl<'a> Printer<'a> {
         Self { out, timestamps, labels: Vec::new(), width: 0, open: BTreeMap::new() }
     }
 
-    /// Instances that will probably speak: they share a width from the first line on.
+    /// Registers the expected instances, so that prefixes have the same width from the first line.
     fn expect(&mut self, labels: BTreeSet<String>) {
         for label in labels {
             self.place(&label);
@@ -228,7 +228,7 @@ impl<'a> Printer<'a> {
         self.line(&whole)
     }
 
-    /// Writes the lines whose end never came.
+    /// Prints the remaining partial lines.
     fn flush(&mut self) -> anyhow::Result<()> {
         for (_, entry) in std::mem::take(&mut self.open) {
             self.line(&entry)?;

@@ -75,14 +75,14 @@ pub struct DeployArguments {
 }
 
 impl DeployArguments {
-    /// A folder, in place of whatever rollout there is.
+    /// Arguments that deploy a directory without confirmation, superseding any rollout in progress.
     pub fn of_folder(folder: PathBuf) -> Self {
         let what = SourceArguments { dir: Some(folder), ..SourceArguments::default() };
         Self { what, force: true, yes: true, ..Self::default() }
     }
 }
 
-/// What is to be deployed, as it was found.
+/// The resolved source of a deployment.
 #[derive(Debug)]
 enum Source {
     Manifest { file_name: String, text: String, folder: PathBuf },
@@ -91,8 +91,8 @@ enum Source {
     Image { image: String },
 }
 
-/// `leaves_on_interrupt`: Ctrl-C ends the following and leaves the rollout; else it is for
-/// somebody else to handle.
+/// With `leaves_on_interrupt`, Ctrl-C stops following the rollout and leaves it running; otherwise the caller
+/// handles the signal.
 pub async fn run(
     args: DeployArguments,
     client: Client,
@@ -102,7 +102,7 @@ pub async fn run(
     let mut notes = Vec::new();
     let message = request_of(&args.what, &client, &out, &mut notes).await?;
     let message = DeployRequest { force: args.force, ..message };
-    // What is refused is refused here, before anything changes.
+    // Planning rejects an invalid request before anything changes.
     let plan = client.apps().await?.plan(request(message.clone())).await.map_err(from_status)?.into_inner();
     let has_overrides = !message.env.is_empty() || !message.volumes.is_empty();
     if has_overrides && !plan.supports_overrides {
@@ -122,12 +122,12 @@ pub async fn run(
         .await
         .map_err(from_status)?
         .into_inner();
-    // Told with the plan; what is new is what somebody has changed since.
+    // The plan's notes were already shown. New notes come from concurrent changes.
     let news: Vec<String> = reply.notes.iter().filter(|note| !notes.contains(note)).cloned().collect();
     follow_started(&out, &client, reply, &news, "deploying", args.detach, leaves_on_interrupt).await
 }
 
-/// What there is to say of a rollout from its start on; to its end, unless it is detached.
+/// Reports that a rollout has started and, unless `detach` is set, follows it to the end.
 pub(in crate::cli) async fn follow_started(
     out: &Out,
     client: &Client,
@@ -151,7 +151,7 @@ pub(in crate::cli) async fn follow_started(
     deploy_watch::follow(out, client, &rollout, leaves_on_interrupt).await
 }
 
-/// What was asked for, as a request; folders are built first.
+/// Converts the arguments to a request, building directories first.
 pub(in crate::cli) async fn request_of(
     args: &SourceArguments,
     client: &Client,
@@ -257,10 +257,11 @@ pub enum DirectoryKind {
     Code,
 }
 
-/// What a folder can be deployed by; a manifest goes first. `instead`: what to try otherwise.
+/// Determines how a directory is deployed; a manifest takes precedence. `instead` is the hint shown if there
+/// is nothing to deploy.
 ///
 /// # Errors
-/// There is no such folder, or neither is in it.
+/// The directory does not exist or contains nothing deployable.
 pub fn check_folder(folder: &Path, instead: &str) -> anyhow::Result<DirectoryKind> {
     let shown =
         if folder == Path::new(".") { "this directory".to_owned() } else { folder.display().to_string() };
@@ -300,7 +301,7 @@ fn manifest(file: &Path) -> anyhow::Result<Source> {
     Ok(Source::Manifest { file_name: file.display().to_string(), text, folder })
 }
 
-/// Builds what has to be built and makes the request.
+/// Builds the source if necessary and creates the request.
 async fn prepare(
     args: &SourceArguments,
     source: Source,
@@ -351,8 +352,8 @@ async fn prepare(
     Ok(message)
 }
 
-/// The app's name and the folder, if the manifest asks for a static site. What is wrong with a
-/// manifest is the server's to say, so that every client gets the same errors: then `None`.
+/// Returns the app name and directory if the manifest specifies a static site. Returns `None` for an invalid
+/// manifest: the server reports those errors, so that they are the same for every client.
 fn static_build(text: &str) -> Option<(String, PathBuf)> {
     let table: toml::Table = toml::from_str(text).ok()?;
     let folder = table.get("build")?.get("static")?.as_str()?;
@@ -368,7 +369,7 @@ pub fn site_folder(file_name: &str, folder: PathBuf) -> Result<PathBuf, Failure>
     Err(Failure::new(format!("{file_name}: [build] static: {} has no index.html", folder.display())))
 }
 
-/// The folder's own name as an app.
+/// Derives an app name from the directory name.
 fn app_of(folder: &Path, notes: &mut Vec<String>) -> anyhow::Result<String> {
     let real = std::fs::canonicalize(folder)
         .map_err(|error| Failure::new(format!("could not read {}: {error}", folder.display())))?;
@@ -382,8 +383,8 @@ fn app_of(folder: &Path, notes: &mut Vec<String>) -> anyhow::Result<String> {
     Ok(name)
 }
 
-/// Sends a folder and returns the image that serves it: by digest, so that a build that somebody
-/// else finishes under the same name meanwhile is not taken for this one.
+/// Uploads a directory and returns the digest of the image that serves it. A name could instead resolve to a
+/// concurrent build with the same name.
 pub async fn build_site(
     client: &Client,
     out: &Out,
@@ -418,7 +419,7 @@ pub async fn build_site(
     }
 }
 
-/// The first few of a list that may be long.
+/// Formats the first few names and the number of remaining ones.
 fn some_of(names: &[String]) -> String {
     const SHOWN: usize = 5;
     let mut text = names.iter().take(SHOWN).cloned().collect::<Vec<_>>().join(", ");

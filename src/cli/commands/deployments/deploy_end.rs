@@ -22,13 +22,13 @@ impl PreviousInstances {
         progress.instances.iter().filter(runs).map(|instance| instance.id).collect()
     }
 
-    /// None of them had to go.
+    /// Whether none of the previous instances was stopped.
     fn are_untouched(&self, last: &DeploymentProgress) -> bool {
         let now = PreviousInstances::running(last);
         !now.is_empty() && self.0.as_ref().is_none_or(|first| first.is_subset(&now))
     }
 
-    /// Some answer requests now: those of a recreate are only on their way back.
+    /// Whether any previous instance is ready. After a recreate, they may still be restarting.
     fn serve(last: &DeploymentProgress) -> bool {
         let now = PreviousInstances::running(last);
         let is_ready = |i: &Instance| i.observed.as_ref().is_some_and(|observed| observed.ready);
@@ -71,7 +71,7 @@ pub fn finish(
     Ok(ExitCode::SUCCESS)
 }
 
-/// The instance of the new release that says most about why it failed.
+/// Returns the instance of the new release that best shows why it failed.
 fn failed_instance<'a>(rollout: &Rollout, instances: &'a [Instance]) -> Option<&'a Instance> {
     let own = instances.iter().filter(|instance| instance.release == rollout.release);
     let evidence = |instance: &&Instance| {
@@ -89,19 +89,19 @@ fn failure(
     log_tail: &[String],
     before: &str,
 ) -> Failure {
-    /// What a node writes between the reason and the instance's last lines.
+    /// The separator that a node writes between the reason and the instance's last log lines.
     const LAST_LINES: &str = "; its last lines:\n";
-    /// What still fits beside the reason on a small screen.
+    /// Log lines that fit on a small screen together with the reason.
     const SHOWN: usize = 12;
     let status = DeploymentStatus::try_from(deployment.status);
-    // What served before is the newer rollout's business then.
+    // The newer rollout now determines which release serves.
     if status == Ok(DeploymentStatus::Cancelled) && deployment.message.starts_with("superseded") {
         return Failure::new(format!("v{} was {}", deployment.release, plain(&deployment.message)))
             .hint(format!("that rollout continues: nodectl status {} --watch", rollout.app));
     }
     let outcome = if status == Ok(DeploymentStatus::Cancelled) { "cancelled" } else { "failed" };
     let serves = match deployment.previous {
-        // Without a way back the new release stays, such as it is.
+        // Without a revert, the new release stays in place, so the previous one is not mentioned.
         Some(previous) if before == "untouched" || status != Ok(DeploymentStatus::Failed) => {
             format!(", v{previous} {before}")
         }
@@ -110,7 +110,7 @@ fn failure(
     let reason = if deployment.message.is_empty() {
         String::new()
     } else {
-        // Its lines follow in the hint, one below the other.
+        // Strip the log lines from the message; the hint lists them.
         let (said, _) = deployment.message.split_once(LAST_LINES).unwrap_or((&deployment.message, ""));
         let said = if log_tail.is_empty() { &deployment.message } else { said };
         format!(": {}", plain(said))
@@ -128,7 +128,7 @@ fn failure(
     Failure::new(format!("{outcome}{serves}{reason}")).hint(hint)
 }
 
-/// How long a rollout took, if it is over.
+/// A rollout's duration, if it has finished.
 fn took_ms(deployment: &crate::proto::v1::Deployment) -> Option<u64> {
     deployment.finished_at_ms.map(|end| end.saturating_sub(deployment.started_at_ms))
 }

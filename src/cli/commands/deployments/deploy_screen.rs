@@ -8,13 +8,13 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// What `release_command` runs as.
+/// The process name of `release_command`.
 const RELEASE: &str = "release";
 
 pub enum Screen {
     Drawn(TerminalProgress),
     Told(RefCell<PrintedProgress>),
-    /// The progress is for a program.
+    /// The output is JSON, so no progress is displayed.
     Silent,
 }
 
@@ -27,7 +27,7 @@ impl Screen {
         }
     }
 
-    /// Whether it says by itself when the node is lost.
+    /// Whether progress is redrawn in place, which also shows a lost connection to the node.
     pub fn is_drawn(&self) -> bool {
         matches!(self, Screen::Drawn(_))
     }
@@ -53,7 +53,7 @@ impl Screen {
         }
     }
 
-    /// What there is to know beside the rollout itself.
+    /// Shows a status message that is not about the rollout itself.
     pub fn notice(&self, text: &'static str) {
         if let Screen::Drawn(drawn) = self {
             drawn.head.set_message(text);
@@ -149,7 +149,7 @@ pub struct PrintedProgress {
 }
 
 impl PrintedProgress {
-    /// What is new.
+    /// Returns the lines that have not been printed yet.
     fn tell(&mut self, progress: &DeploymentProgress) -> Vec<String> {
         let deployment = progress.deployment.clone().unwrap_or_default();
         let mut lines = Vec::new();
@@ -158,7 +158,7 @@ impl PrintedProgress {
             lines.extend(stage.clone());
             self.stage = stage;
         }
-        // What a person is to do for it to go on; what it waits for by itself is told when it has come.
+        // Print waits that need a user action. Other waits are reported only when they end.
         if progress.waiting_for.contains("`nodectl ") && progress.waiting_for != self.asked {
             lines.push(format!("  {}", plain(&progress.waiting_for)));
             self.asked.clone_from(&progress.waiting_for);
@@ -174,7 +174,7 @@ impl PrintedProgress {
     }
 }
 
-/// What is worth a line in a log: how it came out, not how it went.
+/// Returns a log line for an instance's outcome; `None` for intermediate states.
 fn news_of(instance: &Instance, place: &str) -> Option<String> {
     let seen = instance.observed.as_ref()?;
     let name = match instance.process.as_str() {
@@ -187,7 +187,7 @@ fn news_of(instance: &Instance, place: &str) -> Option<String> {
         Phase::Stopped if instance.process == RELEASE && exit == Some(&Exit::Code(0)) => {
             Some(format!("  {name} is done"))
         }
-        // Its attempt, so that the same end is told again when it comes again.
+        // Include the attempt, so that a repeated exit is printed again.
         Phase::Backoff | Phase::Stopped => {
             let exit = states::exit_text(exit?);
             Some(format!("  {name} on {place} {exit} (attempt {})", seen.attempt))
@@ -206,12 +206,12 @@ fn place(progress: &DeploymentProgress, instance: &Instance) -> String {
     }
 }
 
-/// Of the new release: how many are ready, and how many there are, by zone.
+/// Counts the new release's ready and total instances per zone.
 pub fn zones(progress: &DeploymentProgress) -> BTreeMap<String, (u32, u32)> {
     let release = progress.deployment.as_ref().map(|deployment| deployment.release);
     let zone_of: BTreeMap<&str, &str> =
         progress.nodes.iter().map(|node| (node.id.as_str(), node.zone.as_str())).collect();
-    // All zones, so that one which got nothing yet is seen.
+    // Include zones that have no instances yet.
     let mut zones: BTreeMap<String, (u32, u32)> =
         zone_of.values().map(|zone| ((*zone).to_owned(), (0, 0))).collect();
     for instance in progress.instances.iter().filter(|i| Some(i.release) == release && i.process != RELEASE) {
@@ -223,7 +223,7 @@ pub fn zones(progress: &DeploymentProgress) -> BTreeMap<String, (u32, u32)> {
     zones
 }
 
-/// Where a deployment is that does more than to take one's place by the other.
+/// Describes the deployment's stage; `None` during a plain rolling update.
 fn stage_text(deployment: &Deployment) -> Option<String> {
     let release = deployment.release;
     let judged = deployment.judgement.as_ref().map(|judgement| judgement.reason.as_str());
@@ -232,7 +232,7 @@ fn stage_text(deployment: &Deployment) -> Option<String> {
         (Ok(Stage::Preparing), _) => deployment.command.map(|_| "running the release command".to_owned()),
         (Ok(Stage::Trial), Some(previous)) => Some(format!("evaluating v{release} alongside v{previous}")),
         (Ok(Stage::Trial), None) => Some(format!("evaluating v{release}")),
-        // Only what was tried was judged.
+        // Only a canary has a verdict.
         (Ok(Stage::Rollout), _) => judged.map(|judged| format!("v{release} has passed{judged}")),
         (Err(_), _) => None,
     }

@@ -18,17 +18,17 @@ pub struct Rollout {
     pub release: u64,
     pub deployment: u64,
     pub urls: Vec<String>,
-    /// Its TCP services, as containers know them.
+    /// The addresses at which containers reach the app's TCP services.
     pub inside: Vec<String>,
 }
 
-/// What a shell reports for a program that Ctrl-C ended.
+/// The exit status that a shell reports after Ctrl-C.
 pub const INTERRUPTED: u8 = 130;
 
-/// A rollout without news for this long prints its reason; shorter waits are normal.
+/// After this long without progress, the reason for the wait is printed; shorter waits are normal.
 const STALLED_AFTER: Duration = Duration::from_secs(10);
 
-/// Follows the rollout until it is over or, if `leaves_on_interrupt`, Ctrl-C.
+/// Follows the rollout until it ends or, with `leaves_on_interrupt`, until Ctrl-C.
 pub async fn follow(
     out: &Out,
     client: &Client,
@@ -72,19 +72,20 @@ impl<'a> Watch<'a> {
     fn new(out: &'a Out, client: &'a Client, rollout: &'a Rollout) -> Self {
         let screen = Screen::new(out);
         let mut backoff = if screen.is_drawn() { Backoff::quiet() } else { Backoff::default() };
-        // The deploy itself was answered: from here on, a lost connection is waited out.
+        // The deploy request succeeded, so reconnect if the connection is lost from now on.
         backoff.succeeded();
-        // Past its deadline and a minute, a rollout is over: then the silence is something else.
+        // An initial limit. Each update resets it to a minute past the rollout's deadline, by which time the
+        // rollout must have ended.
         let give_up_at_ms = units::now_ms() + 15 * 60_000;
         Self { out, client, rollout, screen, old: PreviousInstances::default(), backoff, give_up_at_ms }
     }
 
-    /// The last state of the rollout.
+    /// Waits for the rollout to end and returns its final state.
     async fn until_over(&mut self) -> anyhow::Result<DeploymentProgress> {
         loop {
             let lost = match self.once().await {
                 Ok(Some(last)) => return Ok(last),
-                // Without a last word: as if the node had gone away.
+                // The stream ended without a final state: treat it as a lost connection.
                 Ok(None) => Status::unavailable("the watch ended early").into(),
                 Err(error) => error,
             };
@@ -149,7 +150,7 @@ fn progress_line(progress: &DeploymentProgress) -> DeployLine {
 }
 
 impl Rollout {
-    /// Where it answers.
+    /// Prints the app's URLs and internal addresses.
     pub fn show_places(&self, out: &Out) -> anyhow::Result<()> {
         for url in &self.urls {
             out.line(format!("  {url}"))?;

@@ -29,14 +29,14 @@ pub struct PlanArguments {
 }
 
 impl PlanArguments {
-    /// What was typed as DIR, where it names a release. A folder of such a name is `./v3`.
+    /// Parses DIR as a release, if it names one. Write `./v3` for a directory with such a name.
     fn first_release(&self) -> Option<u64> {
         let text = self.what.dir.as_ref()?.to_str().filter(|text| text.starts_with('v'))?;
         parse_release(text).ok()
     }
 }
 
-/// What `-o json` prints of two releases.
+/// The `-o json` output of a comparison of two releases.
 #[derive(Serialize)]
 struct Comparison {
     app: String,

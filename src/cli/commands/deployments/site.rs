@@ -6,7 +6,7 @@ use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 
-/// What will be packed, in order.
+/// The entries to pack, in order.
 #[derive(Debug)]
 pub struct Folder {
     entries: Vec<Entry>,
@@ -17,7 +17,7 @@ pub struct Folder {
 
 #[derive(Debug)]
 struct Entry {
-    /// Inside the archive.
+    /// Path inside the archive.
     name: PathBuf,
     source: PathBuf,
     kind: Kind,
@@ -29,23 +29,22 @@ enum Kind {
     File { bytes: u64, executable: bool },
 }
 
-/// Which files of a folder count.
+/// Selects the files to pack.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Choice {
-    /// What a web site publishes.
+    /// Excludes hidden files and the manifest.
     Site,
-    /// All of it.
     Everything,
 }
 
-/// More files than any site or image layout has; a loop of links ends here too.
+/// More files than any site or image layout has. Also stops symlink loops.
 const MOST_ENTRIES: usize = 1_000_000;
 
 impl Folder {
-    /// Looks through a folder.
+    /// Scans a directory recursively.
     ///
     /// # Errors
-    /// Something in it cannot be read, or leads out of it.
+    /// An entry cannot be read, or is a symlink that points outside the directory.
     pub fn scan(root: &Path, choice: Choice) -> anyhow::Result<Self> {
         let real = fs::canonicalize(root).map_err(|error| cannot_read(root, &error))?;
         let mut folder = Self { entries: Vec::new(), total_bytes: 0, left_out: Vec::new() };
@@ -54,10 +53,10 @@ impl Folder {
         Ok(folder)
     }
 
-    /// Writes the archive: names sorted, nothing of this machine's owners and times.
+    /// Writes the archive with sorted names and without local owners or timestamps.
     ///
     /// # Errors
-    /// A file cannot be read, or has changed meanwhile; or the writer's own.
+    /// A file cannot be read or has changed since the scan, or the writer fails.
     pub fn write_tar(&self, writer: &mut dyn Write) -> anyhow::Result<()> {
         let mut tar = tar::Builder::new(writer);
         for entry in &self.entries {
@@ -94,7 +93,7 @@ struct Scan<'a> {
 }
 
 impl Scan<'_> {
-    /// `above`: the real folders that lead here, so that a link back up is noticed.
+    /// `above` holds the canonical ancestor directories, to detect symlink loops.
     fn folder(
         &self,
         into: &mut Folder,
@@ -160,7 +159,7 @@ impl Scan<'_> {
                 kind: Kind::File { bytes, executable: is_executable(&metadata) },
             });
         } else {
-            // Sockets, pipes, devices: nothing that could be sent.
+            // Sockets, pipes and devices cannot be sent.
             into.left_out.push(name.display().to_string());
         }
         Ok(())
@@ -185,7 +184,7 @@ fn cannot_read(path: &Path, error: &io::Error) -> Failure {
     Failure::new(format!("could not read {}: {error}", path.display()))
 }
 
-/// Exactly as many bytes as the header promised, else an error.
+/// Reads exactly the length given in the tar header, or fails.
 struct ExactLengthReader<'a> {
     file: File,
     left: u64,

@@ -30,10 +30,10 @@ pub struct Weight {
     weight: u32,
 }
 
-/// Reads `vN=WEIGHT`.
+/// Parses `vN=WEIGHT`.
 ///
 /// # Errors
-/// It is none.
+/// The text does not have that form.
 pub fn parse_weight(text: &str) -> Result<Weight, String> {
     let Some((release, weight)) = text.split_once('=') else {
         return Err("expected RELEASE=WEIGHT, such as v12=90; use -a APP for the app".to_owned());
@@ -46,11 +46,11 @@ pub fn parse_weight(text: &str) -> Result<Weight, String> {
     Ok(Weight { release, weight })
 }
 
-/// What `-o json` prints.
+/// The output of `-o json`.
 #[derive(Serialize)]
 struct Traffic {
     app: String,
-    /// Whether what was asked for is what is.
+    /// Whether the current split matches the requested one.
     settled: bool,
     releases: Vec<Release>,
 }
@@ -58,9 +58,9 @@ struct Traffic {
 #[derive(Serialize)]
 struct Release {
     release: u64,
-    /// Of all requests, in percent.
+    /// The current share of requests, in percent.
     share: f64,
-    /// What it is to be once all instances for it are ready.
+    /// The target share, which applies once the release's instances are ready.
     wanted: f64,
     ready: usize,
     instances: usize,
@@ -139,7 +139,7 @@ impl Traffic {
         let split = app.split.clone().unwrap_or_else(|| {
             let goal = app.target.or(app.serving);
             let wanted: BTreeMap<u64, u32> = goal.into_iter().map(|release| (release, 1)).collect();
-            // Nobody has divided them: every instance that is ready gets as many.
+            // Without an explicit split, every ready instance gets an equal share.
             let mut live = BTreeMap::new();
             for instance in &status.instances {
                 let observed = instance.observed.as_ref();

@@ -98,14 +98,14 @@ pub async fn load(args: ImageLoadArguments, client: Client) -> anyhow::Result<()
     show_loaded(&out, &images, notes)
 }
 
-/// What came of an upload.
+/// The result of an upload.
 pub struct Loaded {
     pub images: Vec<LoadedImage>,
-    /// What the operator should know.
+    /// Notes for the user.
     pub notes: Vec<String>,
 }
 
-/// Follows what the node does with what it gets, to the images that came of it.
+/// Follows the node's import progress and returns the resulting images.
 pub async fn watch_load(
     mut stream: Streaming<v1::LoadProgress>,
     bar: &TransferBar,
@@ -122,7 +122,7 @@ pub async fn watch_load(
     })
 }
 
-/// A thread that sends the file, and its size where that is known.
+/// Starts a thread that uploads the file. Also returns its size, if known.
 fn open(path: &Path) -> anyhow::Result<(Upload, Option<u64>)> {
     let cannot_read = |error: io::Error| Failure::new(format!("could not read {}: {error}", path.display()));
     if path == Path::new("-") {
@@ -181,7 +181,7 @@ pub fn show_loaded(out: &Out, images: &[LoadedImage], notes: Vec<String>) -> any
     for image in images {
         let name = if image.names.is_empty() { "(no name)".to_owned() } else { image.names.join(", ") };
         let size = units::bytes(image.size_bytes);
-        // A terminal has no room for all of it; `image inspect` shows it.
+        // The full digest is too wide for a terminal; `image inspect` shows it.
         let digest = if out.is_terminal { short_digest(&image.digest) } else { image.digest.clone() };
         out.line(format!("{}  {digest}  {size}  {}", out.paint.paint(Tone::Bold, &name), image.platform))?;
     }
@@ -206,7 +206,7 @@ pub async fn list(args: OutputOnly, client: Client) -> anyhow::Result<()> {
         out.next("nodectl image load FILE");
         return Ok(());
     }
-    // On a node without a cluster there is nothing to say of that.
+    // A standalone node records no holders, so omit that column.
     let shows_holders = reply.images.iter().any(|image| !image.holders.is_empty());
     let mut columns = vec!["IMAGE", "DIGEST", "SIZE", "PLATFORM", "AGE"];
     columns.extend(shows_holders.then_some("ON"));
@@ -254,7 +254,7 @@ pub async fn remove(args: ImageArguments, client: Client) -> anyhow::Result<()> 
 
 pub async fn gc(args: ImageGcArguments, client: Client) -> anyhow::Result<()> {
     let out = Out::new(args.output);
-    // Deleting much takes a while: no deadline.
+    // No deadline: deleting a lot of data takes a while.
     let message = GcRequest { dry_run: args.dry_run };
     let reply = client.images().await?.gc(message).await.map_err(from_status)?.into_inner();
     let v1::GcReply { blobs, layers, bytes: freed_bytes, missed } = reply;
@@ -319,7 +319,7 @@ pub async fn inspect(args: ImageArguments, client: Client) -> anyhow::Result<()>
     out.table(&table)
 }
 
-/// As it would be typed, where that is clear; else as a list.
+/// Formats a command as it would be typed, or as a list if that would be ambiguous.
 fn command_text(words: &[String]) -> String {
     let is_plain = |word: &String| {
         !word.is_empty() && !word.contains(|c: char| c.is_whitespace() || "\"'\\$".contains(c))

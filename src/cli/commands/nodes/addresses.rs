@@ -36,12 +36,12 @@ pub struct AddressArguments {
     pub output: OutputArguments,
 }
 
-/// What is to be different.
+/// The requested address changes.
 #[derive(Debug)]
 pub struct AddressOptions {
     pub data_dir: PathBuf,
     pub listen: Option<SocketAddr>,
-    /// Port 0: the one on which it listens.
+    /// Port 0 selects the listen port.
     pub advertise: Option<SocketAddr>,
     pub http: Option<SocketAddr>,
     pub https: Option<HttpsListen>,
@@ -68,7 +68,7 @@ pub fn options(args: AddressArguments) -> anyhow::Result<AddressOptions> {
     })
 }
 
-/// As they are now.
+/// The node's current addresses.
 #[derive(Debug, Serialize)]
 pub struct AddressesHeld {
     pub node: String,
@@ -81,7 +81,7 @@ pub struct AddressesHeld {
 }
 
 /// # Errors
-/// Standard output's.
+/// Standard output cannot be written.
 pub fn held(options: &AddressOptions, held: &AddressesHeld) -> anyhow::Result<()> {
     let out = Out::new(options.output);
     if out.is_json() {

@@ -71,8 +71,8 @@ pub async fn run(args: BackupArguments, client: Client) -> anyhow::Result<()> {
 }
 
 async fn new_key(out: &Out, client: Client) -> anyhow::Result<()> {
-    // Made here: the secret half never travels. Shown when the cluster has the other half; whoever
-    // hears no answer runs it again.
+    // Generated locally, so the private key is never sent. It is shown only after the cluster has stored the
+    // public key; if the response is lost, the user runs the command again.
     let key = RecoveryKey::generate();
     let message = v1::SetRecoveryKeyRequest { key: key.recipient().0.to_vec().into() };
     let reply = client.cluster().await?.set_recovery_key(request(message)).await.map_err(from_status)?;
@@ -133,7 +133,7 @@ async fn backup(
             to.write_all(&piece.data).with_context(doing)?;
         }
         to.sync_all().with_context(doing)?;
-        // What was written is what can be read again, as far as this can be told without the key.
+        // Verify that the file is readable, as far as that is possible without the key.
         let header = Sealed::read(File::open(&temporary).with_context(doing)?)?.header;
         let has_contents =
             (header.with_images, header.with_volumes) == (contents.with_images, contents.with_volumes);
@@ -186,7 +186,7 @@ fn counted(count: u32, what: &str) -> String {
 }
 
 pub fn restore(args: RestoreArguments) -> anyhow::Result<MemberOptions> {
-    // Never an argument: everybody on the machine may read those, for as long as the node runs.
+    // The key is never an argument: any local user can read those for as long as the node runs.
     let text = match args.recovery_key_file.to_str() {
         Some("-") => io::read_to_string(io::stdin())?,
         _ => fs::read_to_string(&args.recovery_key_file)
@@ -197,14 +197,14 @@ pub fn restore(args: RestoreArguments) -> anyhow::Result<MemberOptions> {
     member(args.member, How::Restore { file, key: Arc::new(key) })
 }
 
-/// What `recover` was asked for.
+/// The options of `recover`.
 #[derive(Debug, Clone, Copy)]
 pub struct RecoverOptions {
     pub yes: bool,
     output: OutputArguments,
 }
 
-/// Where, and how.
+/// Returns the data directory and the options for `recover`.
 pub fn recover(args: RecoverArguments) -> anyhow::Result<(PathBuf, RecoverOptions)> {
     let data_dir = match args.data_dir {
         Some(data_dir) => data_dir,
@@ -225,14 +225,14 @@ pub struct RecoveryReport {
     pub instances: usize,
     /// Name, address, and whether it is this one.
     pub voters: Vec<(String, String, bool)>,
-    /// Volumes whose data is on a node that is out, or would be; and that node.
+    /// Volumes whose data is on a node that recovery removes, each with that node.
     pub volumes_out: Vec<(String, String)>,
 }
 
-/// Says what the server has, what may be lost, and what was done or is to be done.
+/// Prints the server's contents, the data that may be lost, and the outcome or next step.
 ///
 /// # Errors
-/// Nobody reads it.
+/// The output cannot be written.
 pub fn held(options: RecoverOptions, data_dir: &Path, held: &RecoveryReport) -> anyhow::Result<()> {
     let out = Out::new(options.output);
     if out.is_json() {

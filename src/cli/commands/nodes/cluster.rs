@@ -138,19 +138,19 @@ fn survives(out: &Out, what: &str, survival: &Survival) -> String {
     format!("{what} {} ({})", out.paint.paint(Tone::Bad, "✘"), why.join(", "))
 }
 
-/// The page as it is: it is for programs already.
+/// Prints the metrics unchanged, since they are already machine-readable.
 pub async fn metrics(args: MetricsArguments, client: Client) -> anyhow::Result<()> {
     let message = MetricsRequest { node: args.node.unwrap_or_default() };
     let reply = client.cluster().await?.metrics(request(message)).await.map_err(from_status)?.into_inner();
     Out::new(OutputArguments::default()).write(reply.text.as_bytes())
 }
 
-/// What would move, and what would have no place.
+/// Prints the instances that would move and those that could not be placed.
 pub async fn simulate(args: SimulateArguments, client: Client) -> anyhow::Result<()> {
     let out = Out::new(args.output);
     let mut message = SimulateRequest::default();
     for lost in &args.lose {
-        // Which of the two it is, the names of the nodes tell.
+        // The server resolves a name without a prefix as a node, or else as a zone.
         match lost.strip_prefix("zone:") {
             Some(zone) => message.lose_zones.push(zone.to_owned()),
             None if lost.starts_with("zone-") => message.lose_zones.push(lost.clone()),

@@ -47,7 +47,7 @@ pub struct DevArguments {
     pub subnet: Option<std::net::Ipv4Addr>,
 }
 
-/// What `dev --nodes` was asked for.
+/// The options of `dev --nodes`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StageOptions {
     pub site: Option<PathBuf>,
@@ -61,7 +61,7 @@ pub struct StageOptions {
     pub certificate_life: Option<Duration>,
 }
 
-/// Nodes of a stage that are up.
+/// The running nodes of a local cluster.
 pub struct StageUp {
     pub http: SocketAddr,
     pub socket: PathBuf,
@@ -69,7 +69,7 @@ pub struct StageUp {
     pub nodes: Vec<(String, String, Ipv4Addr, PathBuf)>,
 }
 
-/// The machines' own network: nobody else sees it.
+/// The default subnet of the local cluster's isolated network.
 const SUBNET: Ipv4Addr = Ipv4Addr::new(10, 213, 0, 0);
 
 pub fn options(args: DevArguments, nodes: u8) -> anyhow::Result<StageOptions> {
@@ -96,17 +96,17 @@ pub fn options(args: DevArguments, nodes: u8) -> anyhow::Result<StageOptions> {
     })
 }
 
-/// Beside the folder of a node that runs alone, which they are not.
+/// A sibling of the standalone node's data directory, so that the two stay separate.
 pub(super) fn default_data_dir() -> anyhow::Result<PathBuf> {
     let mut name = address::default_data_dir()?.into_os_string();
     name.push("-nodes");
     Ok(name.into())
 }
 
-/// Deploys `site`, if one was named, and says where everything is.
+/// Deploys `site`, if given, and prints the nodes' addresses and logs.
 ///
 /// # Errors
-/// The folder could not be deployed.
+/// The directory could not be deployed.
 pub async fn is_up(up: StageUp, site: Option<PathBuf>) -> anyhow::Result<()> {
     let address = format!("unix://{}", up.socket.display());
     if let Some(dir) = site {

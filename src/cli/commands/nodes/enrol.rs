@@ -125,7 +125,7 @@ pub struct RunArguments {
     pub leave_running: bool,
 }
 
-/// What was asked of a node of a cluster.
+/// The options for starting a cluster member.
 #[derive(Debug, Clone)]
 pub struct MemberOptions {
     pub data_dir: PathBuf,
@@ -175,11 +175,11 @@ pub enum How {
         address: SocketAddr,
         token: Box<Token>,
     },
-    /// It was enrolled before.
+    /// The node is already enrolled.
     Run,
 }
 
-/// Renewed after two thirds: what is left must do for a renewal that is tried again.
+/// Certificates are renewed after two thirds of their lifetime; the rest must leave time for a retry.
 const SHORTEST_LIFE: Duration = Duration::from_secs(10);
 const LIFE: Duration = Duration::from_secs(24 * 3600);
 
@@ -264,7 +264,7 @@ pub(in crate::cli) fn member(args: MemberArguments, how: How) -> anyhow::Result<
     })
 }
 
-/// `-` reads standard input: then it is not in the arguments, which others can see.
+/// Parses a token. `-` reads standard input, which keeps it out of the arguments that other users can see.
 pub fn read_token(text: String) -> anyhow::Result<Token> {
     let text = if text == "-" { std::io::read_to_string(std::io::stdin())? } else { text };
     Ok(text.parse::<Token>().map_err(|error| Failure::usage(error.to_string()))?)
@@ -291,7 +291,7 @@ pub(in crate::cli) fn address_with(text: &str, port: u16) -> anyhow::Result<Sock
     }
 }
 
-/// A node of a cluster that is up.
+/// A cluster member that has started.
 pub struct MemberUp {
     pub socket: PathBuf,
     pub http: SocketAddr,
@@ -299,17 +299,17 @@ pub struct MemberUp {
     pub zone: String,
     pub advertise: SocketAddr,
     pub role: String,
-    /// The first of its cluster, for the first time.
+    /// This is the first start of the cluster's first node.
     pub is_new_cluster: bool,
-    /// It goes on from a backup.
+    /// The cluster was restored from a backup.
     pub is_restored: bool,
     pub warnings: Vec<String>,
 }
 
-/// Says what the node became; the first of a cluster also says how others join.
+/// Prints the node's role. The first node of a cluster also prints the join commands.
 ///
 /// # Errors
-/// The node does not answer.
+/// The node does not respond.
 pub async fn is_up(up: MemberUp) -> anyhow::Result<()> {
     for warning in up.warnings {
         eprintln!("warning: {warning}");

@@ -161,7 +161,7 @@ async fn set_with(
     let out = Out::new(args.output);
     let (cordoned, draining) = match mode {
         Mode::Cordon => (Some(true), None),
-        // What was drained takes instances again, too.
+        // Uncordoning also ends a drain.
         Mode::Uncordon => (Some(false), Some(false)),
         Mode::Drain => (Some(true), Some(true)),
     };
@@ -242,7 +242,7 @@ pub async fn remove(args: NodeArguments, client: Client) -> anyhow::Result<()> {
     out.line(format!("{} was removed from the cluster and its certificate is no longer accepted", args.node))
 }
 
-/// Drains the node, waits until nothing is on it, and takes it out.
+/// Drains the node, waits until it has no instances, and removes it.
 pub async fn leave(args: LeaveArguments, client: Client) -> anyhow::Result<ExitCode> {
     let out = Out::new(args.output);
     let status =
@@ -250,7 +250,7 @@ pub async fn leave(args: LeaveArguments, client: Client) -> anyhow::Result<ExitC
     let status = status.into_inner();
     let node = match args.node {
         Some(node) => node,
-        // Who answers a login may be any server, and a worker passes it on.
+        // With a login, any server may respond, so the responder need not be the local node.
         None if client.is_far()? => {
             return Err(Failure::usage("--node is required when logged in remotely")
                 .hint("nodectl leave --node NAME (see `nodectl node ls`)")

@@ -136,7 +136,7 @@ fn parse_pair(text: &str) -> Result<(String, String), String> {
 }
 
 impl ConfigOwner {
-    /// Whose it is, and how it is named in a command.
+    /// Returns the config's key and the command-line option that selects it.
     fn choose(&self, out: &Out) -> anyhow::Result<(ConfigKey, String)> {
         if let Some(set) = &self.set {
             let key = ConfigKey { tenant: String::new(), owner: Some(Owner::Set(set.clone())) };
@@ -194,7 +194,8 @@ async fn change(
     let out = Out::new(args.output).surviving_reader();
     let (key, whose) = args.whose.choose(&out)?;
     let mut asked = args.roll;
-    // As Heroku has it; a set's change may concern many apps, and asks first.
+    // As on Heroku, an app's change deploys at once. A set's change may affect many apps, so it needs
+    // `--deploy`.
     asked.deploy |= args.whose.set.is_none() && !args.no_deploy;
     asked.check()?;
     let message = ChangeConfigRequest { key: Some(key), set, unset, roll: Some(asked.request()) };

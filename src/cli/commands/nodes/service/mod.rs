@@ -91,19 +91,19 @@ fn show(out: &Out, unit: String) -> anyhow::Result<()> {
     out.write(unit.as_bytes())
 }
 
-/// Which node the service runs.
+/// The kind of node that the service runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Part {
-    /// One of a cluster: its settings are in its data folder.
+    /// A cluster member, whose settings are in its data directory.
     Member,
-    /// One alone, whose proxy listens here.
+    /// A standalone node, with its HTTP listen address.
     Alone(SocketAddr),
 }
 
-/// Where the proxy of a node alone listens, unless it is told.
+/// The default HTTP listen address of a standalone node.
 const HTTP: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 8080);
 
-/// One of a cluster, where that was enrolled in the data folder.
+/// Returns `Member` if the data directory holds an enrolled node, otherwise `Alone`.
 fn part(data_dir: &Path, http: Option<SocketAddr>) -> Result<Part, Failure> {
     let settings = data_dir.join("node.toml");
     if !settings.exists() {
@@ -121,7 +121,7 @@ fn part(data_dir: &Path, http: Option<SocketAddr>) -> Result<Part, Failure> {
 /// The unit's text.
 ///
 /// # Errors
-/// A path that a unit cannot hold.
+/// A path cannot be represented in a unit file.
 fn unit(program: &Path, data_dir: &Path, part: Part) -> Result<String, Failure> {
     let (program, data_dir) = (quoted(program)?, quoted(data_dir)?);
     let (verb, more) = match part {
@@ -171,7 +171,7 @@ fn quoted(path: &Path) -> Result<String, Failure> {
 }
 
 fn check_machine() -> Result<(), Failure> {
-    // sd_booted(3): what tells whether systemd runs this machine.
+    // The test that sd_booted(3) uses to detect systemd.
     if !Path::new("/run/systemd/system").is_dir() {
         return Err(Failure::new("cannot install the service: this machine does not use systemd").hint(
             "run `nodectl dev` under your own supervisor; `nodectl service install --print` shows the unit",
@@ -184,7 +184,7 @@ fn check_machine() -> Result<(), Failure> {
     Ok(())
 }
 
-/// Writes the file whole or not at all; false if it was so already.
+/// Writes the file atomically. Returns false if it already had this content.
 fn write_if_changed(path: &Path, text: &str) -> Result<bool, Failure> {
     if std::fs::read_to_string(path).is_ok_and(|before| before == text) {
         return Ok(false);
