@@ -29,13 +29,13 @@ const LAYER_TYPES: [&str; 4] = [
     "application/vnd.docker.image.rootfs.foreign.diff.tar",
 ];
 
-/// One image of one platform, its documents parsed and found to fit each other.
+/// A single-platform image whose documents are parsed and consistent with each other.
 #[derive(Clone, Debug)]
 pub struct Image {
     pub manifest: Digest,
     pub config_digest: Digest,
     pub platform: Platform,
-    /// What the image says about running it: entrypoint, environment, user, ports.
+    /// The image's run configuration: entrypoint, environment, user, ports.
     pub config: ImageConfiguration,
     /// The configuration as stored, with the fields that only Docker defines.
     pub(crate) config_json: Vec<u8>,
@@ -61,10 +61,10 @@ impl Image {
 /// One layer of an image.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Layer {
-    /// Of the bytes as stored.
+    /// Digest of the stored bytes.
     pub blob: Digest,
     pub blob_bytes: u64,
-    /// Of the archive, uncompressed.
+    /// Digest of the uncompressed archive.
     pub diff_id: Digest,
     pub(crate) compression: Compression,
 }
@@ -75,7 +75,7 @@ impl Layer {
         self.blob_bytes != other.blob_bytes || self.diff_id != other.diff_id
     }
 
-    /// As OCI names it (image-spec, media-types.md).
+    /// The OCI media type (image-spec, media-types.md).
     pub fn media_type(&self) -> &'static str {
         match self.compression {
             Compression::None => OCI_LAYER,
@@ -85,7 +85,7 @@ impl Layer {
     }
 }
 
-/// What a descriptor leads to.
+/// The parsed target of a descriptor.
 #[derive(Debug)]
 pub(crate) enum Document {
     Index(Box<ImageIndex>),
@@ -126,7 +126,7 @@ struct Shape {
     fs_layers: Option<IgnoredAny>,
 }
 
-/// Parses what a descriptor of type `declared` led to.
+/// Parses a document whose descriptor has the media type `declared`.
 pub(crate) fn parse(bytes: &[u8], declared: &str, what: &str) -> Result<Document, Fault> {
     let shape: Shape = json(bytes, what)?;
     if shape.fs_layers.is_some() {
@@ -164,7 +164,7 @@ pub(crate) fn describe(bytes: &[u8]) -> Result<Descriptor, Fault> {
     Ok(Descriptor::new(media_type.into(), bytes.len() as u64, digest))
 }
 
-/// A manifest that nothing but its digest told of, and its configuration's digest.
+/// Parses a manifest that has no descriptor, and returns it with its configuration's digest.
 pub(crate) fn manifest(bytes: &[u8], what: &str) -> Result<(ImageManifest, Digest), Fault> {
     let shape: Shape = json(bytes, what)?;
     match parse(bytes, shape.media_type.as_deref().unwrap_or(OCI_MANIFEST), what)? {
@@ -209,7 +209,7 @@ fn compression_of(layer: &Descriptor) -> Option<Compression> {
     }
 }
 
-/// Puts a manifest and its configuration together.
+/// Builds an image from a manifest and its configuration.
 pub(crate) fn image(
     manifest_bytes: &[u8],
     manifest: &ImageManifest,
@@ -276,7 +276,7 @@ pub(crate) fn platform_of(config: &ImageConfiguration) -> Platform {
     Platform::new(&or(config.os().to_string(), machine.os), &architecture, variant)
 }
 
-/// Parses JSON; the error says where it stops being what it should be.
+/// Parses JSON. The error names the document and the position.
 pub(crate) fn json<T: DeserializeOwned>(bytes: &[u8], what: &str) -> Result<T, Fault> {
     match serde_json::from_slice(bytes) {
         Ok(value) => Ok(value),

@@ -12,17 +12,17 @@ pub enum Error {
     /// The source is corrupt, hostile or not an image at all. Nothing of it was kept.
     #[error("{what} was refused: {reason}")]
     Refused { what: String, reason: String },
-    /// A good image, for other machines.
+    /// A valid image for other platforms.
     #[error("{what} has no image for this machine ({machine}); it has {}", list_platforms(available))]
     WrongPlatform { what: String, machine: Platform, available: Vec<Platform> },
     #[error("no image {0} on this machine; load it with `nodectl image load`")]
     NotFound(Digest),
-    /// Bytes in the store are not the bytes that were put there.
+    /// Stored content is corrupt or missing.
     #[error(
         "the image store is damaged: {what}: {reason}; remove the image with `nodectl image rm` and load it again"
     )]
     Damaged { what: String, reason: String },
-    /// Nobody who was asked could give it.
+    /// No peer could supply the blob.
     #[error(
         "could not fetch {what} from another node: {}; retrying while it is needed: start \
          a node that holds it (`nodectl image ls`), or load it again with `nodectl image load`",
@@ -50,23 +50,23 @@ fn list_platforms(platforms: &[Platform]) -> String {
     }
 }
 
-/// A failure before its subject is known.
+/// A failure without the context of which source it concerns.
 #[derive(Debug)]
 pub(crate) enum Fault {
-    /// The input is to blame.
+    /// The input is invalid.
     Refused(String),
-    /// The machine is to blame.
+    /// A local I/O operation failed.
     Io { action: String, source: io::Error },
 }
 
-/// Leaves the function with a refusal, worded like `format!`.
+/// Returns early with `Fault::Refused`. Takes `format!` arguments.
 macro_rules! refuse {
     ($($text:tt)*) => { return Err($crate::images::error::Fault::Refused(format!($($text)*))) };
 }
 pub(crate) use refuse;
 
 impl Fault {
-    /// The refusal of `self`, if it is one, says where it happened.
+    /// Prefixes a refusal with its location. I/O faults are unchanged.
     pub fn within(self, place: impl std::fmt::Display) -> Self {
         match self {
             Fault::Refused(reason) => Fault::Refused(format!("{place}: {reason}")),
@@ -108,7 +108,7 @@ impl Refusal {
     }
 }
 
-/// Adds what was being done to an `io::Error`; a [`Refusal`] inside becomes a refusal again.
+/// Adds the attempted action to an `io::Error`. A wrapped [`Refusal`] becomes `Fault::Refused`.
 pub(crate) trait Doing<T> {
     fn doing(self, action: impl FnOnce() -> String) -> Result<T, Fault>;
 }
@@ -125,7 +125,7 @@ impl<T, E: Into<io::Error>> Doing<T> for Result<T, E> {
     }
 }
 
-/// Text from an archive, fit to be shown: escaped, and never longer than a line.
+/// Quotes, escapes and truncates text from an archive for use in messages.
 pub(crate) fn shown(bytes: &[u8]) -> String {
     const LONGEST: usize = 120;
     let text = String::from_utf8_lossy(&bytes[..bytes.len().min(LONGEST)]);

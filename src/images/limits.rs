@@ -4,8 +4,8 @@
 /// Bounds on one image. Sizes are of what is read or written, whichever the name says.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Headers in one layer's archive, extension headers counted. The largest images that
-    /// people build (a browser test rig, a machine-learning stack) have about 300,000.
+    /// Headers in one layer's archive, including extension headers. The largest real images (browser test
+    /// rigs, machine-learning stacks) have about 300,000.
     pub max_layer_entries: u64,
     /// Bytes of one layer when unpacked, holes of sparse files counted.
     pub max_layer_unpacked_bytes: u64,
@@ -15,7 +15,7 @@ pub struct Limits {
     /// `expansion_free_bytes`. Source code reaches 20, a zeroed disk image 1,000.
     pub max_expansion: u64,
     pub expansion_free_bytes: u64,
-    /// The same two for all layers of an image together.
+    /// Entry and unpacked size limits for all layers of an image together.
     pub max_image_entries: u64,
     pub max_image_unpacked_bytes: u64,
     /// Docker's own bound, which leaves room for the mount's options.
@@ -28,11 +28,11 @@ pub struct Limits {
     pub max_name_bytes: usize,
     /// Bytes of one whole path (PATH_MAX, with its NUL).
     pub max_path_bytes: usize,
-    /// Bytes of the paths of all folders of a layer: they are remembered until its end.
+    /// Total bytes of a layer's directory paths, which stay in memory while it is unpacked.
     pub max_folder_path_bytes: u64,
-    /// Folders above a file.
+    /// Components in one path.
     pub max_path_depth: usize,
-    /// Members of the outer archive, or files of a layout folder, that we look at.
+    /// Members of the outer archive.
     pub max_members: usize,
     /// Bytes of the outer archive when it is itself compressed.
     pub max_archive_bytes: u64,

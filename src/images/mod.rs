@@ -1,10 +1,9 @@
-//! Images on this machine: a content-addressed store of blobs and unpacked layers, and
-//! loading archives and folders into it, or what other nodes have (`fetch/mod.rs`), or a
-//! registry (`pull/mod.rs`). Start at `store/mod.rs` for what is on disk, at
-//! `import/mod.rs` for how it gets there, at `unpack/mod.rs` for what makes it safe.
+//! This machine's images: a content-addressed store of blobs and unpacked layers, filled from archives and
+//! directories, other nodes (`fetch/mod.rs`) or registries (`pull/mod.rs`). Start at `store/mod.rs` for the
+//! disk layout, `import/mod.rs` for loading and `unpack/mod.rs` for safe extraction.
 //!
-//! Everything here blocks; callers in async code use `spawn_blocking`. Not here: names in
-//! use (the cluster's state knows which name is which digest), mounting.
+//! Everything here blocks; async callers use `spawn_blocking`. This module does not mount images or map names
+//! to digests; the cluster state has that mapping.
 
 mod document;
 mod error;

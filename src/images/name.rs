@@ -6,8 +6,8 @@
 //! ghcr.io/acme/shop:1           ghcr.io/acme/shop:1
 //! shop@sha256:…                 shop@sha256:…
 //! ```
-//! The grammar is that of the distribution project's reference package. Names that Docker
-//! Hub would answer for are kept in their short form, since that is what people type.
+//! The grammar is that of the distribution project's reference package. Docker Hub names are kept in the
+//! short form that users type.
 
 use crate::model::ids::Digest;
 use std::fmt;
@@ -15,7 +15,7 @@ use std::fmt;
 /// The registry of names that mention none.
 pub(crate) const DOCKER_HUB: &str = "docker.io";
 
-/// Why a text is no image name; fit to show to its author.
+/// Why a text is not a valid image name. Safe to show to users.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("image name {name:?} {problem}; write it like shop, shop:1.2 or ghcr.io/acme/shop:1.2")]
 pub struct NameError {
@@ -32,8 +32,7 @@ pub struct ImageName {
 }
 
 impl ImageName {
-    /// Parses and normalises what a person or an archive wrote. Without tag and digest the
-    /// tag is `latest`.
+    /// Parses and normalises a name. With neither tag nor digest, the tag is `latest`.
     ///
     /// # Errors
     /// The text is not a name by the reference grammar.

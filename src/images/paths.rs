@@ -25,7 +25,7 @@ pub(crate) enum EntryTarget {
         parent: Vec<u8>,
         name: Vec<u8>,
     },
-    /// Lower layers' content of `folder` is hidden.
+    /// Hides the lower layers' content of the directory `folder`.
     Opaque {
         folder: Vec<u8>,
     },

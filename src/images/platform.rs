@@ -36,12 +36,12 @@ impl Platform {
         Platform::new("linux", architecture, machine_variant(architecture))
     }
 
-    /// Whether this machine runs what is made for `self`.
+    /// Whether this machine can run images built for `self`.
     pub fn runs_here(&self) -> bool {
         self.rank_on(&Platform::of_this_machine()).is_some()
     }
 
-    /// How well an image for `self` runs on `machine`: `None` not at all, lower is better.
+    /// Ranks an image for `self` on `machine`. Lower is better; `None` means it cannot run.
     pub fn rank_on(&self, machine: &Platform) -> Option<u32> {
         if self.os != machine.os || self.architecture != machine.architecture {
             return None;
@@ -64,7 +64,7 @@ fn go_architecture(name: &str) -> &str {
     }
 }
 
-/// The highest variant that this machine's processor runs.
+/// The highest variant that this machine's CPU supports.
 fn machine_variant(architecture: &str) -> Option<&'static str> {
     match architecture {
         "amd64" => Some(amd64_level()),
@@ -92,8 +92,8 @@ fn amd64_level() -> &'static str {
     "v1"
 }
 
-/// A variant as a number; within an architecture a processor runs every lower one. No
-/// variant means the least that the architecture's images are commonly built for.
+/// A variant as a number. Within an architecture, a CPU supports every lower level. A missing variant means
+/// the baseline that the architecture's images are commonly built for.
 fn level(architecture: &str, variant: Option<&str>) -> Option<u32> {
     let digits = |v: &str| v.trim_start_matches('v').trim_end_matches(".0").parse().ok();
     match (architecture, variant) {

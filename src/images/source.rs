@@ -36,12 +36,12 @@ pub(crate) enum Listed {
         offset: u64,
         size: u64,
     },
-    /// Another member: Docker lists a layer that occurs twice as a link.
+    /// A link to another member. Docker stores a repeated layer this way.
     Link(Vec<u8>),
 }
 
 impl Source {
-    /// `scratch` makes a file without a name for the inner archive of a compressed one.
+    /// `scratch` creates an anonymous file, used to decompress a compressed archive.
     pub fn open(
         path: &Path,
         limits: &Limits,
@@ -100,7 +100,7 @@ impl Source {
         }
     }
 
-    /// The whole of a small member.
+    /// Reads a small member in full.
     pub fn read_document(&self, name: &str, limits: &Limits) -> Result<Option<Vec<u8>>, Fault> {
         let Some(member) = self.open_member(name, limits)? else { return Ok(None) };
         if member.size() > limits.max_document_bytes {
@@ -121,7 +121,7 @@ impl Member {
         self.left
     }
 
-    /// The first bytes, without moving on.
+    /// Returns the first bytes without advancing.
     pub fn start(&self) -> Result<Vec<u8>, Fault> {
         let mut start = Vec::new();
         self.clone().take(8).read_to_end(&mut start).doing(|| "read the archive".to_owned())?;
@@ -161,7 +161,7 @@ fn find(
     mut name: Vec<u8>,
     limits: &Limits,
 ) -> Result<Option<Member>, Fault> {
-    // Docker's links lead to a file at once; more than a few steps are a loop.
+    // Docker's links point directly at a file, so treat a long chain as a loop.
     for _ in 0..8 {
         match members.get(&name) {
             None => return Ok(None),
@@ -174,7 +174,7 @@ fn find(
     refuse!("{} is a loop of links", shown(&name))
 }
 
-/// A relative link's target, worked out by its text alone.
+/// Resolves a relative link's target lexically.
 fn follow(link: &[u8], target: &[u8], limits: &Limits) -> Result<Vec<u8>, Fault> {
     let parent = &link[..link.iter().rposition(|b| *b == b'/').unwrap_or(0)];
     if target.starts_with(b"/") {
@@ -193,7 +193,7 @@ fn follow(link: &[u8], target: &[u8], limits: &Limits) -> Result<Vec<u8>, Fault>
     Ok(path.join(&b'/'))
 }
 
-/// Where each member lies. Reads headers only.
+/// Indexes the archive's members by name, keeping only their locations.
 fn list(file: &Arc<File>, limits: &Limits) -> Result<BTreeMap<Vec<u8>, Listed>, Fault> {
     let length = file.metadata().doing(|| "look at the archive".to_owned())?.len();
     let all = Member { file: file.clone(), offset: 0, left: length };
@@ -227,11 +227,11 @@ fn list(file: &Arc<File>, limits: &Limits) -> Result<BTreeMap<Vec<u8>, Listed>, 
     Ok(members)
 }
 
-/// What `docker export` writes is often taken for an image.
+/// A hint for the common mistake of loading the output of `docker export`.
 pub(super) const NO_IMAGE: &str =
     "if it is from `docker export`, it is a container's file system, not an image: use `docker save`";
 
-/// A hard link counts from the archive's root; put it as a link from where it stands.
+/// Converts a hard link's root-relative target to one relative to the link.
 fn from_root(path: &[u8], target: &[u8]) -> Vec<u8> {
     let ups = path.iter().filter(|b| **b == b'/').count();
     [b"../".repeat(ups), target.to_vec()].concat()

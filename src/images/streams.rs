@@ -26,7 +26,7 @@ pub(crate) enum Compression {
 }
 
 impl Compression {
-    /// Told by the first bytes. The error names formats that we know and do not read.
+    /// Detects the compression from the first bytes. Refuses known but unsupported formats by name.
     pub fn of(start: &[u8]) -> Result<Self, Fault> {
         Ok(match start {
             [0x1f, 0x8b, ..] => Compression::Gzip,
@@ -50,7 +50,7 @@ impl Compression {
     }
 }
 
-/// Hashes and counts what passes, and copies it if asked to.
+/// A reader that hashes, counts and optionally copies its bytes.
 pub(crate) struct Metered<R> {
     inner: R,
     hash: Option<Sha256>,
@@ -67,7 +67,7 @@ impl<R: Read> Metered<R> {
         Metered { hash: None, ..Metered::new(inner, None) }
     }
 
-    /// The digest of all that passed, and how many bytes that was.
+    /// Returns the digest and count of the bytes read.
     pub fn finish(self) -> (Option<Digest>, u64) {
         (self.hash.map(digest_of), self.passed.load(Ordering::Relaxed))
     }
@@ -96,7 +96,7 @@ pub(crate) fn digest_bytes(bytes: &[u8]) -> Digest {
     digest_of(Sha256::new_with_prefix(bytes))
 }
 
-/// A digest in the making.
+/// An incremental digest.
 #[derive(Clone, Default)]
 pub(crate) struct Hashed(Sha256);
 
@@ -217,8 +217,8 @@ pub(crate) fn inflate<'a>(
         Compression::Zstd => {
             let decoder = zstd::stream::read::Decoder::with_buffer(source);
             let mut decoder = decoder.doing(|| "start the zstd decoder".to_owned())?;
-            // What the format asks every decoder to bear at least is 8 MiB; 128 MiB is
-            // what `zstd -d` bears, and what `zstd --ultra -22` writes.
+            // The format recommends supporting a window of at least 8 MiB. 128 MiB is the limit of `zstd -d`
+            // and the window of `zstd --ultra -22`.
             decoder.window_log_max(27).doing(|| "bound the zstd decoder".to_owned())?;
             Box::new(InvalidDataReader { inner: decoder, what: "zstd" })
         }

@@ -13,14 +13,14 @@ use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-/// Blobs of which a part is kept for the next who asks; more are a sign of nobody asking again.
+/// Partial downloads kept for a retry. More than this suggests that they were abandoned.
 const PARTS_KEPT: usize = 8;
 /// How often each peer is asked for one blob.
 const ROUNDS: usize = 3;
 const BUFFER_BYTES: usize = 256 * 1024;
 
-/// What is being fetched. Who wants a blob that another fetches waits for that one; what came
-/// before all peers failed stays for the next attempt of this process.
+/// Downloads in progress. Concurrent requests for a blob wait for the first. If all peers fail, the partial
+/// download is kept for this process's next attempt.
 #[derive(Default)]
 pub(crate) struct Fetches(Mutex<BTreeMap<Digest, Arc<Slot>>>);
 
@@ -28,7 +28,7 @@ pub(crate) struct Fetches(Mutex<BTreeMap<Digest, Arc<Slot>>>);
 pub(crate) struct Slot(Mutex<Option<Part>>);
 
 impl Fetches {
-    /// The one place where this blob is fetched.
+    /// Returns the slot that serializes downloads of this blob.
     pub fn slot(&self, digest: &Digest) -> Arc<Slot> {
         let mut slots = self.0.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
         slots.retain(|_, slot| Arc::strong_count(slot) > 1 || slot.lock().is_some());
@@ -40,7 +40,7 @@ impl Fetches {
         slots.entry(digest.clone()).or_default().clone()
     }
 
-    /// Lets go of parts that nobody is completing.
+    /// Drops partial downloads that no fetch is using.
     pub fn forget_parts(&self) {
         let mut slots = self.0.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
         slots.retain(|_, slot| Arc::strong_count(slot) > 1);
@@ -53,18 +53,18 @@ fn idle(slots: &BTreeMap<Digest, Arc<Slot>>) -> Option<Digest> {
 
 impl Slot {
     pub fn lock(&self) -> MutexGuard<'_, Option<Part>> {
-        // A panic leaves a part that is verified before it is used.
+        // Poisoning is harmless: a part is verified before use.
         self.0.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
     }
 }
 
-/// The first bytes of a blob, in a file that goes with it.
+/// A partial download. Its file is deleted on drop.
 pub(crate) struct Part {
     path: PathBuf,
     file: File,
     hash: Hashed,
     bytes: u64,
-    /// Who gave them.
+    /// The peers that supplied the bytes.
     from: BTreeSet<String>,
 }
 
@@ -89,7 +89,7 @@ impl Part {
 
 impl Drop for Part {
     fn drop(&mut self) {
-        // It may have been taken into the store; what is left here otherwise goes at the next start.
+        // The file may have moved into the store. Any leftover is removed at the next start.
         let _ = std::fs::remove_file(&self.path);
     }
 }
@@ -106,7 +106,7 @@ pub(super) struct BlobFetch<'a> {
 #[derive(Clone, Default)]
 struct Met {
     failures: u32,
-    /// It was caught with wrong bytes.
+    /// The peer sent wrong bytes and is not asked again.
     is_out: bool,
     last: Option<String>,
 }
@@ -114,7 +114,7 @@ struct Met {
 /// Why a transfer from a peer ended early.
 enum TransferError {
     Peer(String),
-    /// What it sent can't be the blob.
+    /// The data cannot be the blob.
     Lied(String),
     Disk(io::Error),
 }
@@ -129,8 +129,8 @@ impl<'a> BlobFetch<'a> {
         BlobFetch { store, limits, peers, met: Mutex::new(vec![Met::default(); peers.len()]), progress }
     }
 
-    /// The blob, verified. `size` is what the image says; a document of which only the digest is
-    /// known is bounded by the limits. What came stays in `slot` when nobody can go on.
+    /// Downloads and verifies a blob. `size` comes from its descriptor; without one, the document limit
+    /// applies. If all peers fail, the partial download stays in `slot`.
     pub fn download(
         &self,
         digest: &Digest,
@@ -138,7 +138,7 @@ impl<'a> BlobFetch<'a> {
         slot: &mut Option<Part>,
     ) -> Result<Part, Error> {
         let disk = |error| Error::from_io(format!("write blob {digest}"), error, self.store.root());
-        // Bytes of several peers did not add up: from then on each must give all of them.
+        // Set after a digest mismatch on bytes from several peers. Each must then send the whole blob.
         let mut alone = false;
         for _ in 0..ROUNDS {
             for (n, peer) in self.order() {
@@ -198,7 +198,7 @@ impl<'a> BlobFetch<'a> {
             let read = match reader.read(&mut buffer) {
                 Ok(read) => read,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
-                // Everything is here: whether it is right is seen next.
+                // All bytes have arrived; the caller verifies them.
                 Err(_) if size == Some(part.bytes) => return Ok(()),
                 Err(error) => return Err(TransferError::Peer(error.to_string())),
             };
@@ -221,7 +221,7 @@ impl<'a> BlobFetch<'a> {
         }
     }
 
-    /// Who has failed least first; else as they were given.
+    /// The usable peers, fewest failures first, otherwise in the given order.
     fn order(&self) -> Vec<(usize, Arc<dyn Peer>)> {
         let met = self.met().clone();
         let mut order: Vec<usize> = (0..self.peers.len()).filter(|n| !met[*n].is_out).collect();

@@ -2,10 +2,10 @@
 //!
 //! ```text
 //! manifest ─► configuration ─► layers, some at a time: blob.rs fetches and verifies a blob whole,
-//!          then it is unpacked, and published at once, pinned; the image's own mark comes last
+//!          then it is unpacked, published and pinned; the image's marker is written last
 //! ```
-//! An image without its mark does not exist, so there are no half images, and what was fetched
-//! before a failure is not fetched again. How a peer is reached is for whoever calls.
+//! An image exists only once it has its marker, so no partial image is visible. Layers fetched before a
+//! failure are not fetched again. The caller provides the transport to peers.
 
 mod blob;
 
@@ -24,18 +24,18 @@ use std::io::{self, Read};
 use std::sync::{Arc, Mutex};
 use std::thread;
 
-/// Layers at a time: one comes while another is unpacked.
+/// Concurrent layers, so that downloads overlap with unpacking.
 const WORKERS_MAX: usize = 3;
 
-/// Somebody who may have blobs.
+/// A node that may have blobs.
 pub trait Peer: Send + Sync {
-    /// For people: `node-2 (zone b)`. No two have the same.
+    /// A unique display name, such as `node-2 (zone b)`.
     fn name(&self) -> String;
 
-    /// The blob's bytes from `offset` on. Reading blocks, and fails when nothing comes for long.
+    /// Opens the blob at `offset`. Reads block, and time out if no data arrives.
     ///
     /// # Errors
-    /// It has no such blob, or can't be reached.
+    /// The peer lacks the blob or is unreachable.
     fn open(&self, digest: &Digest, offset: u64) -> io::Result<Box<dyn Read + Send>>;
 }
 
@@ -48,12 +48,12 @@ pub struct Fetched {
 }
 
 impl Store {
-    /// Makes sure that the image is here, whole and unpacked, with what `peers` have of it that
-    /// is not here yet. They are asked in their order. `progress` is told of bytes that came.
+    /// Ensures that the image is stored and unpacked, fetching missing blobs from `peers` in order. Calls
+    /// `progress` with the size of each chunk received.
     ///
     /// # Errors
-    /// [`Error::NoSource`] says who was asked, [`Error::Refused`] what is wrong with the image;
-    /// [`Error::DiskFull`] and the others what is wrong here.
+    /// [`Error::NoSource`] lists the peers tried, and [`Error::Refused`] means an invalid image.
+    /// [`Error::DiskFull`] and the others are local failures.
     pub fn fetch(
         &self,
         manifest: &Digest,
@@ -67,7 +67,7 @@ impl Store {
         let asking = BlobFetch::new(self, peers, limits, progress);
         let what = format!("image {manifest}");
         let refused = |fault: Fault| fault.into_error(&what, self.root());
-        // Pinned before they are looked for: what is found here stays.
+        // Pin before checking for content, so that GC cannot remove what is found.
         let _manifest = self.pin_blob(manifest);
         let documents = asking.documents(manifest, &what)?;
         let pin = self.pin_all_of(&documents.image);
@@ -118,7 +118,7 @@ impl Store {
         Ok(found.map_err(|problem| problem.into_error("the image", self.root()))?.image)
     }
 
-    /// What the image says of itself, from here or from `peers`. Nothing of it is kept.
+    /// Reads the image's documents from the store or from `peers`, without storing them.
     ///
     /// # Errors
     /// As [`Store::fetch`].
@@ -137,7 +137,7 @@ impl Store {
     }
 }
 
-/// An image of which no layer was read yet.
+/// An image's manifest and configuration, before any layer is read.
 struct Documents {
     image: Image,
     manifest_bytes: Vec<u8>,
@@ -167,7 +167,7 @@ impl BlobFetch<'_> {
         Ok(Documents { image, manifest_bytes, config_bytes })
     }
 
-    /// The bytes of a small blob, from here if they are good.
+    /// Returns a small blob, from the store if it has an intact copy.
     fn document(&self, digest: &Digest, size: Option<u64>) -> Result<Vec<u8>, Error> {
         if self.store.has_blob(digest) {
             match self.store.read_blob(digest) {
@@ -181,7 +181,7 @@ impl BlobFetch<'_> {
             .map_err(|error| Error::from_io(format!("read blob {digest}"), error, self.store.root()))
     }
 
-    /// Every layer that is not here. Those that came stay, whatever becomes of the others.
+    /// Fetches the missing layers. Completed layers are kept even if others fail.
     fn layers(&self, image: &Image, what: &str) -> Result<(), Error> {
         let refused = |fault: Fault| fault.into_error(what, self.store.root());
         let layers = distinct(image, self.limits).map_err(refused)?;
@@ -221,7 +221,7 @@ impl BlobFetch<'_> {
         };
         let slot = self.store.fetches().slot(&layer.blob);
         let mut slot = slot.lock();
-        // Looked at only now: another fetch may just have brought it.
+        // Check only after taking the lock: another fetch may have just stored the layer.
         let mut staging = self.store.stage().map_err(refused)?;
         let has_folder = staging.has_layer(&layer.diff_id);
         if staging.has_blob(layer).map_err(refused)? {
@@ -250,7 +250,7 @@ impl BlobFetch<'_> {
     }
 }
 
-/// Each blob once.
+/// The image's layers, deduplicated by blob.
 fn distinct<'a>(image: &'a Image, limits: &Limits) -> Result<Vec<&'a Layer>, Fault> {
     let mut seen: BTreeMap<&Digest, &Layer> = BTreeMap::new();
     let mut layers = Vec::new();

@@ -73,7 +73,7 @@ fn add(staging: &mut Staging, write: LayerWriter<'_>, limits: &Limits) -> Result
     let (_, digest, bytes) = hashing.finish();
     let layer =
         Layer { blob: digest.clone(), blob_bytes: bytes, diff_id: digest, compression: Compression::None };
-    // Both are asked, since asking pins.
+    // Make both calls, because each also pins.
     let has_blob = staging.has_blob(&layer)?;
     let has_folder = staging.has_layer(&layer.diff_id);
     if has_blob && has_folder || staging.has_staged(&layer) {
@@ -97,7 +97,7 @@ fn rewound(mut file: File) -> Result<File, Fault> {
 fn configuration(layers: &[Layer], config: &Value) -> Vec<u8> {
     let platform = Platform::of_this_machine();
     let diff_ids: Vec<&str> = layers.iter().map(|layer| layer.diff_id.as_str()).collect();
-    // No time of creation: it would make every build another image.
+    // Omit the creation time, which would give every build a different digest.
     let configuration = json!({
         "architecture": platform.architecture,
         "os": platform.os,

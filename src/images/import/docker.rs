@@ -24,7 +24,7 @@ struct Saved {
     layers: Option<Vec<String>>,
 }
 
-/// In the order in which it is written out: the digest depends on it.
+/// The field order is the serialization order, on which the digest depends.
 #[derive(Serialize)]
 struct Manifest<'a> {
     #[serde(rename = "schemaVersion")]
@@ -104,8 +104,8 @@ fn layer(source: &Source, name: &str, diff_id: &Digest, limits: &Limits) -> Resu
         refuse!("the layer {} is listed but missing", shown(name.as_bytes()));
     };
     let compression = Compression::of(&member.start()?)?;
-    // Uncompressed, a layer's own digest is its diff id, which the load then verifies. A
-    // compressed one (docker load takes such) has to be read once to learn it.
+    // An uncompressed layer's digest is its diff id, which the import verifies later. A compressed layer,
+    // which `docker load` accepts, must be read once to compute it.
     let blob = match compression {
         Compression::None => diff_id.clone(),
         _ => {
@@ -117,7 +117,7 @@ fn layer(source: &Source, name: &str, diff_id: &Digest, limits: &Limits) -> Resu
     Ok(FoundLayer { member, blob, compression })
 }
 
-/// `<hex>.json` and `blobs/sha256/<hex>` promise what they hold.
+/// Checks that a member named `<hex>.json` or `blobs/sha256/<hex>` has that digest.
 fn check_own_name(name: &str, digest: &Digest) -> Result<(), Fault> {
     let last = name.rsplit('/').next().unwrap_or(name);
     let stem = last.strip_suffix(".json").unwrap_or(last);

@@ -14,14 +14,14 @@ use std::thread;
 
 /// Enough to overlap downloads with unpacking; more would only make the disk seek.
 const MAX_WORKERS: usize = 4;
-/// A report each time this much of a layer was read.
+/// Bytes of a layer read between progress reports.
 const REPORT_BYTES: u64 = 1 << 20;
 
 /// One blob to read.
 struct Job {
     layer: Layer,
     source: LayerSource,
-    /// Another blob of the same content may already give the folder.
+    /// `false` if the layer is already unpacked, or another blob with the same diff id unpacks it.
     unpack: bool,
 }
 
@@ -50,7 +50,7 @@ pub(super) fn stage(
     let queue = Mutex::new(jobs.into_iter());
     let staging = &*staging;
     thread::scope(|scope| {
-        // Bounded by the workers: a report waits until the last one was shown.
+        // Bounded, so that workers wait while progress reports are pending.
         let (events, reports) = sync_channel(MAX_WORKERS);
         let handles: Vec<_> = (0..workers)
             .map(|_| {
@@ -95,7 +95,7 @@ pub(crate) fn check_sum(sum: Unpacked, limits: &Limits) -> Result<(), Fault> {
     Ok(())
 }
 
-/// One job for each blob that cannot be reused; the first of each content unpacks.
+/// Plans one job per blob that cannot be reused. Only the first job for each diff id unpacks.
 fn plan(staging: &mut Staging, found: &[SourceImage], reusable: &ReusableLayers) -> Result<Vec<Job>, Fault> {
     let mut jobs: Vec<Job> = Vec::new();
     let mut unpacking = BTreeSet::new();
@@ -150,7 +150,7 @@ fn work(
         match open(&source, &layer).and_then(add) {
             Ok(unpacked) => drop(events.send(Event::Done(unpacked))),
             Err(fault) => {
-                // The others stop at their next job; what they have is thrown away.
+                // The other workers stop at their next job, and their results are discarded.
                 queue.lock().unwrap_or_else(|poisoned| poisoned.into_inner()).by_ref().for_each(drop);
                 return Err(fault.within(format_args!("layer {}", layer.blob)));
             }
@@ -168,7 +168,7 @@ fn open<'a>(source: &'a LayerSource, layer: &Layer) -> Result<Box<dyn Read + 'a>
     }
 }
 
-/// Tells of the bytes read now and then.
+/// A reader that reports progress every `REPORT_BYTES`.
 struct Reported<'a> {
     inner: Box<dyn Read + 'a>,
     events: &'a SyncSender<Event>,

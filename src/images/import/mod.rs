@@ -2,9 +2,9 @@
 //! unchanged.
 //!
 //! ```text
-//! source.rs ─► docker.rs / oci.rs: what images are there, and do their documents hold
+//! source.rs ─► docker.rs / oci.rs: find the images and validate their documents
 //!           ─► layers, several at a time: hash, copy, inflate, hash, unpack in one pass
-//!           ─► staging.rs: one sync, then renamed into place, the image's own mark last
+//!           ─► staging.rs: one sync, then rename into place, the image's marker last
 //! ```
 
 mod assemble;
@@ -35,13 +35,13 @@ pub(crate) use reuse::Reuse;
 pub(crate) use select::DocumentKind;
 pub(super) use select::select_one;
 
-/// How far a load is.
+/// The progress of an import.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Progress {
-    /// Layers to unpack, those that the store already has not counted.
+    /// Layers to unpack, excluding those already in the store.
     pub layers: usize,
     pub layers_done: usize,
-    /// Bytes of those layers as the source holds them.
+    /// Size of those layers in the source.
     pub bytes: u64,
     pub bytes_done: u64,
 }
@@ -67,7 +67,7 @@ pub(super) struct SourceImage {
     pub image: Image,
     pub manifest_bytes: Vec<u8>,
     pub config_bytes: Vec<u8>,
-    /// Beside `image.layers`.
+    /// Parallel to `image.layers`.
     pub layers: Vec<LayerSource>,
     pub names: Vec<String>,
     pub tag: Option<String>,
@@ -77,7 +77,7 @@ pub(super) struct SourceImage {
 pub(super) enum LayerSource {
     Member(Member),
     Remote(Arc<dyn BlobSource>),
-    /// Listed and not there; the store may have it.
+    /// Listed but missing from the source. The store may have it.
     Absent,
 }
 
@@ -94,14 +94,13 @@ impl From<Fault> for Problem {
 }
 
 impl Store {
-    /// Loads every image of `source` that this machine runs: a docker-save archive, an OCI
-    /// layout as archive or folder, an archive perhaps compressed with gzip or zstd.
-    /// Layers are unpacked at once, so that a deployment need not wait for it.
+    /// Loads every image in `source` that this machine can run. The source is a `docker save` archive or an
+    /// OCI layout (archive or directory). Archives may be compressed with gzip or zstd. Layers are unpacked
+    /// now, so that a deployment need not wait for that.
     ///
     /// # Errors
-    /// [`Error::Refused`] says what is wrong with the source, [`Error::WrongPlatform`] what
-    /// it has instead, [`Error::DiskFull`] and the others what is wrong here. Nothing of
-    /// the source is kept on any of them.
+    /// [`Error::Refused`] means an invalid source, and [`Error::WrongPlatform`] lists the platforms it has.
+    /// [`Error::DiskFull`] and the others are local failures. Nothing from the source is kept after an error.
     pub fn import(
         &self,
         source: &Path,
@@ -167,7 +166,7 @@ fn find(source: &Source, limits: &Limits) -> Result<Vec<SourceImage>, Problem> {
     let index = source.read_document("index.json", limits)?;
     let saved = source.read_document("manifest.json", limits)?;
     match (layout, index, saved) {
-        // Docker from 25 on writes both; the layout says more.
+        // Docker 25 and later write both formats; the layout has more information.
         (Some(layout), Some(index), _) => oci::find(source, &layout, &index, limits),
         (_, _, Some(saved)) => Ok(docker::find(source, &saved, limits)?),
         (None, Some(_), None) => {

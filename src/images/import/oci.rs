@@ -1,5 +1,5 @@
-//! OCI image layouts, as folders and as archives (OCI image-spec, image-layout.md), and the
-//! archives of Docker from 25 on, which are layouts too.
+//! Reads OCI image layouts, as directories or archives (OCI image-spec, image-layout.md). Archives from
+//! Docker 25 and later are layouts too.
 
 use super::super::document;
 use super::super::error::{Error, Fault, shown};
@@ -22,7 +22,7 @@ struct LayoutFile {
     version: String,
 }
 
-/// What the top level calls an image: a full name, or a bare tag.
+/// An image's name in the top-level index: a full name or a bare tag.
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Label {
     name: Option<String>,

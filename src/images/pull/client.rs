@@ -19,12 +19,12 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
 /// With [`backoff`], this outlasts about eight seconds of failures.
 pub(super) const MAX_ATTEMPTS: u32 = 6;
-/// A longer `Retry-After` means a spent quota, which the user should hear about at once.
+/// A longer `Retry-After` means an exhausted quota, which is reported to the user immediately.
 const MAX_RETRY_AFTER: Duration = Duration::from_secs(120);
 const MAX_REDIRECTS: usize = 10;
 /// A token can expire while a request waits out a rate limit, so one new token is not enough.
 const MAX_AUTHENTICATIONS: u32 = 3;
-/// Of a token or an error response.
+/// Size limit for a token or error response.
 const MAX_SMALL_BODY_BYTES: u64 = 1 << 20;
 
 pub(super) struct Client {

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::PathBuf;
 
-/// What a collection did.
+/// The result of a garbage collection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct GcReport {
     pub images_removed: usize,
@@ -21,13 +21,13 @@ pub struct GcReport {
 impl Store {
     /// Removes blobs and layers that no image of `roots` reaches. A root may also be a single blob.
     ///
-    /// `roots` is called while nothing can be published, and after the pins were read: an
-    /// image that is being loaded is pinned, and one whose pin was dropped because its
-    /// owner has recorded it is in what `roots` then reads. It must not call the store.
+    /// `roots` is called with publishing blocked, after the pins are read. An image being loaded is therefore
+    /// either still pinned or already recorded by its owner and returned by `roots`. `roots` must not call
+    /// the store.
     ///
     /// # Errors
-    /// A root that is damaged stops it with nothing removed, since what that root reaches
-    /// cannot be known. A root that is not on this machine does not matter.
+    /// A damaged root aborts the collection with nothing removed, because its references are unknown. Roots
+    /// that are not on this machine are ignored.
     pub fn gc(&self, roots: impl FnOnce() -> BTreeSet<Digest>) -> Result<GcReport, Error> {
         self.fetches().forget_parts();
         let trash = self.temporary_path("trash");
@@ -37,10 +37,10 @@ impl Store {
         Ok(report)
     }
 
-    /// What [`Store::gc`] would remove now; removes nothing.
+    /// Reports what [`Store::gc`] would remove, without removing it.
     ///
     /// # Errors
-    /// As `gc`'s.
+    /// As [`Store::gc`].
     pub fn gc_plan(&self, roots: impl FnOnce() -> BTreeSet<Digest>) -> Result<GcReport, Error> {
         let names = self.names();
         let keep = self.reached(&names, roots)?;
@@ -54,7 +54,7 @@ impl Store {
         roots: impl FnOnce() -> BTreeSet<Digest>,
     ) -> Result<BTreeSet<Key>, Error> {
         let mut keep: BTreeSet<Key> = names.pins.keys().cloned().collect();
-        // A pinned image may have gained folders since it was pinned: see `Store::unpack`.
+        // A pinned image may have gained directories since it was pinned: see `Store::unpack`.
         for key in names.pins.keys() {
             if let Key::Blob(digest) = key
                 && let Ok(image) = self.image(digest)
@@ -97,7 +97,7 @@ impl Store {
                 result => result.doing(|| format!("remove {}", path.display())),
             }
         };
-        // Marks first, for good: an image without its blobs must not look whole.
+        // Durably remove markers first, so that an image without its blobs never appears complete.
         for manifest in self.names_in("manifests")? {
             if !keep.contains(&Key::Blob(manifest.clone())) {
                 throw_away(self.mark_path(&manifest))?;
@@ -124,7 +124,7 @@ impl Store {
     }
 }
 
-/// Everything that an image is made of.
+/// The keys of all of an image's blobs and layers.
 pub(super) fn keys_of(image: &Image) -> BTreeSet<Key> {
     let documents = [&image.manifest, &image.config_digest].map(|digest| Key::Blob(digest.clone()));
     let layers = image.layers.iter();

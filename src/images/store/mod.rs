@@ -2,18 +2,18 @@
 //!
 //! ```text
 //! ROOT/blobs/sha256/HEX     manifests, configurations, layers: exactly the bytes of their digest
-//! ROOT/layers/HEX/          a layer unpacked, by diff id: a lower folder for overlayfs
+//! ROOT/layers/HEX/          an unpacked layer, by diff id: a lower directory for overlayfs
 //!                           (also by chain id, if it inherits directories from the layers below)
-//! ROOT/layers/HEX.json      what that took (record.rs)
-//! ROOT/manifests/HEX        empty: this image is whole; made last, removed first
+//! ROOT/layers/HEX.json      its size, entry count and implied parents (`Record`)
+//! ROOT/manifests/HEX        empty marker: the image is complete; created last, removed first
 //! ROOT/tmp/                 work in progress, emptied at every start
 //! ROOT/lock                 held by the one process that may write
 //! ```
-//! Everything is made in `tmp` and renamed into place after a sync, so a name that exists
-//! is complete. The folder is root's alone: layers hold setuid programs.
+//! Everything is written in `tmp`, synced and renamed into place, so any entry that exists is complete. Only
+//! root may access the directory, because layers contain setuid programs.
 //!
-//! One mutex guards the names: publishing and the renames of a collection happen under it,
-//! never the reading or writing of content. What an import relies on is pinned first.
+//! One mutex guards the names. Publishing and GC's renames hold it; reading and writing content never do. An
+//! import first pins the content that it relies on.
 
 mod blob;
 mod gc;
@@ -49,9 +49,9 @@ pub struct Store(Arc<Inner>);
 struct Inner {
     root: PathBuf,
     names: Mutex<Names>,
-    /// Unpacking again what a crash or a hand removed: rare, so one at a time.
+    /// Serializes unpacking of layers lost to a crash or manual deletion, which is rare.
     repairing: Mutex<()>,
-    /// What is being fetched, and what of it is here already.
+    /// Downloads in progress and their partial data.
     fetches: Fetches,
     next_temporary: AtomicU64,
     _lock: File,
@@ -62,7 +62,7 @@ struct Names {
     pins: BTreeMap<Key, usize>,
 }
 
-/// What a pin can hold.
+/// A pinnable item.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Key {
     Blob(Digest),
@@ -98,7 +98,7 @@ impl Drop for LeasedContent {
     }
 }
 
-/// How much the store holds.
+/// The store's disk usage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
     pub images: usize,
@@ -108,7 +108,7 @@ pub struct Usage {
     pub unpacked_bytes: u64,
 }
 
-/// Kept beside an unpacked layer, so that nobody has to walk it to know its size.
+/// Metadata stored beside an unpacked layer, so that its size is known without a directory walk.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct Record {
     unpacked_bytes: u64,
@@ -118,11 +118,10 @@ struct Record {
 }
 
 impl Store {
-    /// Opens the store at `root`, making it if there is none, and removes what an
-    /// interrupted process left half-made.
+    /// Opens or creates the store at `root`, and removes temporary files left by an interrupted process.
     ///
     /// # Errors
-    /// Another process has it open, or the folder cannot be made or written.
+    /// Another process has it open, or the directory cannot be created or written.
     pub fn open(root: &Path) -> Result<Store, Error> {
         Self::open_inner(root).map_err(|fault| match fault {
             Fault::Io { source, .. } if source.kind() == std::io::ErrorKind::WouldBlock => {
@@ -172,17 +171,16 @@ impl Store {
         let (parsed, config) =
             document::manifest(&bytes, "the manifest").map_err(|fault| self.damaged(manifest, fault))?;
         let config = self.read_blob(&config)?;
-        // It was within the limits when it was loaded; those of today do not matter.
+        // The image was checked against the limits when it was loaded; use the defaults here.
         document::image(&bytes, &parsed, &config, &Limits::default())
             .map_err(|fault| self.damaged(manifest, fault))
     }
 
-    /// The folders of the image for overlayfs's `lowerdir`, top layer first. Layers are
-    /// unpacked when they are loaded; one that is missing is unpacked again here.
+    /// Returns the image's directories for overlayfs's `lowerdir`, top layer first. Layers are unpacked when
+    /// they are loaded; a missing one is unpacked again here.
     ///
-    /// A folder is listed once even if the image has its layer twice (overlayfs refuses
-    /// that; the upper one covers the lower), and nothing is listed below a layer whose
-    /// root is opaque (overlayfs does not look at that mark on roots).
+    /// A repeated layer is listed only at its top position, because overlayfs refuses duplicates. Nothing is
+    /// listed below a layer with an opaque root, because overlayfs ignores that attribute on roots.
     ///
     /// # Errors
     /// As [`Store::image`], and those of unpacking.
@@ -203,7 +201,7 @@ impl Store {
         Ok(folders)
     }
 
-    /// The layer folder `id`, unpacked on top of `lower` if it does not exist.
+    /// Returns the layer directory `id`, unpacking it on top of `lower` if it does not exist.
     fn ensure_unpacked(&self, layer: &Layer, id: &Digest, lower: &[PathBuf]) -> Result<PathBuf, Error> {
         let folder = self.layer_folder(id);
         if folder.is_dir() {
@@ -221,12 +219,12 @@ impl Store {
         Ok(folder)
     }
 
-    /// The images that are here.
+    /// Lists the stored images.
     pub fn list(&self) -> Result<Vec<Digest>, Error> {
         self.names_in("manifests").map_err(|fault| fault.into_error("the image store", self.root()))
     }
 
-    /// Whether the image is here, whole.
+    /// Whether the complete image is stored.
     pub fn contains(&self, manifest: &Digest) -> bool {
         self.mark_path(manifest).exists()
     }
@@ -256,7 +254,7 @@ impl Store {
     /// # Errors
     /// As [`Store::image`].
     pub fn pin(&self, manifest: &Digest) -> Result<Pin, Error> {
-        // Pin first, look afterwards: what is seen then cannot go away.
+        // Pin before reading, so that GC cannot remove what is found.
         let mark = self.pin_keys([Key::Blob(manifest.clone())].into());
         let image = self.image(manifest)?;
         let all = self.pin_keys(gc::keys_of(&image));
@@ -265,7 +263,7 @@ impl Store {
         Ok(all)
     }
 
-    /// The whole of a blob that is a document, verified.
+    /// Reads and verifies a document blob.
     pub(crate) fn read_blob(&self, digest: &Digest) -> Result<Vec<u8>, Error> {
         let damaged = |reason: String| Error::Damaged { what: format!("blob {digest}"), reason };
         let file = File::open(self.blob_path(digest)).map_err(|error| match error.kind() {
@@ -296,7 +294,7 @@ impl Store {
     pub(crate) fn fetches(&self) -> &Fetches {
         &self.0.fetches
     }
-    /// Keeps everything that the image is made of, whether it is here yet or not.
+    /// Pins all of the image's blobs and layers, including those not stored yet.
     pub(crate) fn pin_all_of(&self, image: &Image) -> Pin {
         self.pin_keys(gc::keys_of(image))
     }
@@ -320,13 +318,13 @@ impl Store {
         fs::metadata(self.blob_path(digest)).map_or(0, |metadata| metadata.len())
     }
 
-    /// A lost record only makes a layer look small.
+    /// A missing record reads as empty, which only understates the layer's size.
     fn record(&self, diff_id: &Digest) -> Record {
         let bytes = fs::read(self.record_path(diff_id)).unwrap_or_default();
         serde_json::from_slice(&bytes).unwrap_or_default()
     }
 
-    /// The digests that name entries of a folder; other names are not ours.
+    /// Lists a directory's entries as digests, ignoring other names.
     fn names_in(&self, folder: &str) -> Result<Vec<Digest>, Fault> {
         let listing = || format!("list {folder} of the image store");
         let mut found = Vec::new();
@@ -340,7 +338,7 @@ impl Store {
     }
 
     fn names(&self) -> MutexGuard<'_, Names> {
-        // A panic under the lock leaves counts and renames, each whole by itself.
+        // Poisoning is harmless: each count update and rename is atomic.
         self.0.names.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
     }
 
@@ -358,7 +356,7 @@ impl Store {
     }
 }
 
-/// Removes a file or a folder with all that is in it, never through links.
+/// Removes a file or directory tree without following links.
 fn remove_tree(path: &Path) -> Result<(), Fault> {
     let removing = || format!("remove {}", path.display());
     match fs::symlink_metadata(path) {

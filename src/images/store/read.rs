@@ -7,7 +7,7 @@ use crate::model::ids::Digest;
 use std::fs::File;
 use std::io::{self, Read};
 
-/// A blob on its way out. It ends well only if the bytes on disk are those of the digest.
+/// A streaming blob reader. The final read fails if the bytes on disk do not match the digest.
 pub struct BlobReader {
     store: Store,
     file: File,
@@ -42,11 +42,10 @@ impl Store {
         let _ = std::fs::remove_file(self.blob_path(digest));
     }
 
-    /// The blob from `offset` on. What lies before is read too, and not given, so that the whole
-    /// is verified.
+    /// Opens the blob at `offset`. The skipped bytes are hashed too, so that the whole blob is verified.
     ///
     /// # Errors
-    /// [`Error::NotFound`], or an offset behind its end.
+    /// [`Error::NotFound`], or the offset is past the end.
     pub fn read_blob_from(&self, digest: &Digest, offset: u64) -> Result<BlobReader, Error> {
         let io = |error| Error::from_io(format!("read blob {digest}"), error, self.root());
         let file = File::open(self.blob_path(digest)).map_err(|error| match error.kind() {
@@ -86,10 +85,10 @@ impl BlobReader {
         self.size_bytes
     }
 
-    /// The next bytes, at most so many; none at the end.
+    /// Returns up to `most` bytes, or none at the end.
     ///
     /// # Errors
-    /// At the end, [`Error::Damaged`] if the whole is not what it should be.
+    /// At the end, [`Error::Damaged`] if the digest does not match.
     pub fn next(&mut self, most: usize) -> Result<Vec<u8>, Error> {
         let mut bytes = Vec::with_capacity(most);
         let read = (&mut self.file).take(most as u64).read_to_end(&mut bytes);

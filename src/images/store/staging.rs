@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 pub(crate) struct Staging {
     store: Store,
     folder: PathBuf,
-    /// What of the store the new images rely on, so that no collection takes it away.
+    /// Protects the stored content that the new images rely on from GC.
     pins: Vec<Pin>,
 }
 
@@ -39,7 +39,7 @@ impl Drop for Staging {
 }
 
 impl Staging {
-    /// A file without a name, gone when it is closed.
+    /// Creates an anonymous file that is deleted when closed.
     pub fn scratch_file(&self) -> Result<File, Fault> {
         let path = self.folder.join("scratch");
         let making = || "make a temporary file".to_owned();
@@ -48,7 +48,7 @@ impl Staging {
         Ok(file)
     }
 
-    /// Whether the store has the layer's bytes; if so they stay.
+    /// Pins the layer's blob and returns whether the store has it.
     pub fn has_blob(&mut self, layer: &Layer) -> Result<bool, Fault> {
         self.pins.push(self.store.pin_keys([Key::Blob(layer.blob.clone())].into()));
         match fs::metadata(self.store.blob_path(&layer.blob)) {
@@ -65,7 +65,7 @@ impl Staging {
         }
     }
 
-    /// Whether the store has the layer unpacked; if so it stays.
+    /// Pins the unpacked layer and returns whether the store has it.
     pub fn has_layer(&mut self, diff_id: &Digest) -> bool {
         self.pins.push(self.store.pin_keys([Key::Layer(diff_id.clone())].into()));
         self.store.layer_folder(diff_id).is_dir()
@@ -82,8 +82,8 @@ impl Staging {
         fs::write(self.blob_path(digest), bytes).doing(|| format!("write blob {digest}"))
     }
 
-    /// Reads a layer once: its bytes into a blob, its archive into a folder, both digests
-    /// compared with what the image promises before anything can be published.
+    /// Stores a layer's blob and, if `unpacking`, unpacks it in the same pass. Verifies both digests before
+    /// anything can be published.
     pub fn add_layer(
         &self,
         layer: &Layer,
@@ -115,7 +115,7 @@ impl Staging {
         self.unpack_layer_over(layer, &layer.diff_id, &[], limits)
     }
 
-    /// Unpacks a stored layer into the folder `id`, taking unlisted parents from `lower`.
+    /// Unpacks a stored layer into the directory `id`, taking unlisted parents from `lower`.
     pub fn unpack_layer_over(
         &self,
         layer: &Layer,
@@ -160,23 +160,22 @@ impl Staging {
         Ok(unpacked)
     }
 
-    /// Makes everything staged part of the store, and `manifests` images of it. The pin
-    /// that comes back holds all of it.
+    /// Moves all staged content into the store and marks `manifests` as complete images. The returned pin
+    /// covers all of it.
     pub fn publish(self, manifests: &[Digest]) -> Result<Pin, Fault> {
         let root = self.store.root().to_owned();
         for manifest in manifests {
             let mark = self.folder.join("manifests").join(manifest.hex());
             File::create(mark).doing(|| format!("mark image {manifest}"))?;
         }
-        // One sync for everything that was written, however many files. What needs room on
-        // the disk is done by then; from here on it is renames.
+        // One sync covers all written files. Only renames follow, which need no more disk space.
         let folder = File::open(&self.folder).doing(|| "open the staging directory".to_owned())?;
         rustix::fs::syncfs(&folder).doing(|| "sync the image store".to_owned())?;
         let staged = |part: &str| names_of(&self.folder.join(part));
         let layers = staged("layers")?;
         let blobs = staged("blobs")?;
         let mut names = self.store.names();
-        // Records first: a folder without one looks empty, the reverse does no harm.
+        // Records first: a directory without one appears empty, while a stray record is harmless.
         let (records, folders): (Vec<_>, Vec<_>) =
             layers.into_iter().partition(|name| name.ends_with(".json"));
         for name in records.iter().chain(&folders) {
@@ -191,7 +190,7 @@ impl Staging {
             put(&self.folder.join("manifests").join(manifest.hex()), &self.store.mark_path(manifest))?;
         }
         sync_folder(&root.join("manifests"))?;
-        // Still under the lock: no collection can come between the names and the pin.
+        // Pin under the same lock, so that GC cannot run between publishing and pinning.
         let digest = |hex: &String| Digest::new(&format!("sha256:{hex}")).ok();
         let mut keys: std::collections::BTreeSet<Key> =
             blobs.iter().filter_map(digest).map(Key::Blob).collect();

@@ -1,9 +1,7 @@
-//! A strict, streaming reader of tar archives: ustar, GNU (long names, old sparse files)
-//! and PAX. Headers are laid out by the `tar` crate's types; the walk is ours, because the
-//! crate's own iterator reads extension headers of any size into memory, takes a PAX size
-//! over a header's without a word, knows no PAX sparse files and skips what follows the
-//! end of the archive. Where two honest readers could see different things in the same
-//! bytes, this one refuses.
+//! A strict, streaming reader of tar archives: ustar, GNU (long names, old sparse files) and PAX. It uses the
+//! `tar` crate's header types but not its iterator, which reads extension headers of any size into memory,
+//! silently prefers a PAX size to the header's, lacks PAX sparse files and skips data after the end of the
+//! archive. This reader refuses input that two correct readers could interpret differently.
 //!
 //! ```text
 //! next() ─► header blocks ─► (long names, PAX) ─► Entry      read() ─► its payload
@@ -23,10 +21,10 @@ use pax::Pax;
 use std::io::{self, Read};
 
 const BLOCK: usize = 512;
-/// What writers that cannot say a large size in octal leave there beside a PAX size.
+/// The header size that writers use when the real size overflows octal and is in a PAX record.
 const SATURATED: u64 = 0o77_777_777_777;
 
-/// What an entry makes.
+/// The file type of an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
     File,
@@ -96,7 +94,7 @@ pub(crate) struct Reader<'a, R> {
     inner: R,
     limits: &'a Limits,
     position: u64,
-    /// Of the current member: payload not read yet, then bytes up to the next block.
+    /// The current member's unread payload bytes, and its padding to the next block.
     payload_left: u64,
     padding: u64,
     headers: u64,
@@ -310,7 +308,7 @@ impl<'a, R: Read> Reader<'a, R> {
 fn kind_of(entry_type: EntryType, path: &[u8]) -> Result<Kind, Fault> {
     let is_folder_name = path.ends_with(b"/");
     Ok(match entry_type {
-        // Before ustar a folder was a file whose name ends in a slash.
+        // Before ustar, a directory was a file whose name ends in a slash.
         EntryType::Regular if is_folder_name => Kind::Folder,
         EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse if !is_folder_name => Kind::File,
         EntryType::Link => Kind::HardLink,

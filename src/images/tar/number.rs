@@ -11,7 +11,7 @@ pub(super) fn size(field: &[u8], name: &str) -> Result<u64, Fault> {
     }
 }
 
-/// A user or group id. 4294967295 means "nobody asked" to chown, so it is no id.
+/// A user or group id. 4294967295 is invalid, because `chown` treats it as "no change".
 pub(super) fn id(field: &[u8], name: &str) -> Result<u32, Fault> {
     let number = signed(field, name)?;
     match u32::try_from(number) {
@@ -46,7 +46,7 @@ fn signed(field: &[u8], name: &str) -> Result<i128, Fault> {
     }
 }
 
-/// Two's complement, big-endian, the top bit only a mark; the next one is the sign.
+/// Big-endian two's complement. The top bit only marks the encoding; the next one is the sign.
 fn base256(field: &[u8], name: &str) -> Result<i128, Fault> {
     let negative = field[0] & 0x40 != 0;
     let mut number: i128 = if negative { -1 } else { 0 };

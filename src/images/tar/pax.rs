@@ -4,7 +4,7 @@ use super::super::error::{Fault, refuse, shown};
 use super::sparse::PaxSparse;
 use std::collections::BTreeSet;
 
-/// What the records say, as far as layers use it.
+/// The PAX records that matter for layers.
 #[derive(Debug, Default)]
 pub(super) struct Pax {
     pub path: Option<Vec<u8>>,
@@ -24,8 +24,8 @@ impl Pax {
         while !content.is_empty() {
             let (key, value, rest) = record(content)?;
             content = rest;
-            // Sparse maps of format 0.0 are repeated pairs; everything else is said once,
-            // since readers differ in whether the first or the last counts.
+            // Only sparse maps of format 0.0 may repeat keys. For other keys, readers differ in whether the
+            // first or the last wins.
             let repeats = matches!(key, b"GNU.sparse.offset" | b"GNU.sparse.numbytes");
             if !repeats && !seen.insert(key) {
                 refuse!("conflicting PAX records: {} is set twice for one entry", shown(key));

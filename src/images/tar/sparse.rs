@@ -1,6 +1,5 @@
-//! Sparse files: where the payload's pieces go in the file. All four ways of saying it:
-//! GNU's old header blocks, and the PAX formats 0.0, 0.1 and 1.0 (GNU tar manual,
-//! appendix "Storing Sparse Files").
+//! Maps the payload of a sparse file to file offsets. Supports all four encodings: GNU's old header blocks,
+//! and the PAX formats 0.0, 0.1 and 1.0 (GNU tar manual, appendix "Storing Sparse Files").
 
 use super::super::error::{Fault, refuse, shown};
 use super::pax::{Pax, decimal};
@@ -8,7 +7,7 @@ use super::{BLOCK, Entry, Kind, Reader, number};
 use ::tar::{GnuExtSparseHeader, GnuSparseHeader, Header};
 use std::io::Read;
 
-/// A map of one piece for each 4 KiB of a few GiB; more than any file system hands out.
+/// Enough for one piece per 4 KiB of a few GiB, which is more than any file system produces.
 const MAX_PIECES: usize = 1 << 20;
 
 /// The file has `real_size` bytes, zeros but for the pieces (offset, length), in order.
@@ -158,7 +157,7 @@ impl Lines {
     }
 }
 
-/// Pieces in order, apart, inside the file, and together as long as the payload.
+/// Checks that the pieces are ordered, disjoint, inside the file, and add up to the payload size.
 fn check_map(real_size: u64, numbers: Vec<u64>, payload: u64) -> Result<Vec<(u64, u64)>, Fault> {
     if numbers.len() % 2 == 1 {
         refuse!("the sparse map ends in the middle of a piece");
@@ -170,9 +169,8 @@ fn check_map(real_size: u64, numbers: Vec<u64>, payload: u64) -> Result<Vec<(u64
         if *offset < end || *offset > real_size || *length > real_size - offset {
             refuse!("the sparse map's pieces overlap or lie outside the file");
         }
-        // Writers put each piece on a block boundary, readers differ in whether they
-        // expect it: only maps that cannot tell the difference are taken. An empty piece after
-        // the last byte is how GNU tar marks the end.
+        // Writers align each piece to a block, but readers differ in whether they expect that. Accept only
+        // maps that read the same either way. GNU tar marks the end with an empty piece after the last byte.
         if *length > 0 && !total.is_multiple_of(BLOCK as u64) {
             refuse!("the sparse map has a piece that is not whole blocks");
         }

@@ -1,5 +1,5 @@
-//! Owner, mode, times and extended attributes of what was unpacked. The order matters: a
-//! change of owner clears setuid bits and capabilities.
+//! Sets the owner, mode, times and extended attributes of unpacked entries. The order matters: a change of
+//! owner clears setuid bits and capabilities.
 
 use super::super::error::{Doing, Fault, shown};
 use super::super::tar::{Entry, Kind};
@@ -38,7 +38,7 @@ pub(super) fn inherit(fd: BorrowedFd<'_>, lower: &std::fs::Metadata) -> Result<(
         .doing(|| "copy a directory's owner and mode from a lower layer".to_owned())
 }
 
-/// Everything but times, on a file or a folder.
+/// Sets the owner, mode and extended attributes of a file or directory.
 pub(super) fn set_on_descriptor(fd: BorrowedFd<'_>, entry: &Entry) -> Result<(), Fault> {
     let (uid, gid) = owner(entry);
     fs::fchown(fd, uid, gid).doing(|| format!("give {} to its owner", shown(&entry.path)))?;
@@ -61,7 +61,7 @@ pub(super) fn set_by_name(
         .doing(|| format!("give {} to its owner", shown(&entry.path)))?;
     if let Some(mode) = mode {
         debug_assert_eq!(entry.kind, Kind::Fifo);
-        // Nothing can replace the fifo between its making and this: the folder is ours.
+        // The directory is private, so nothing can have replaced the fifo since its creation.
         fs::chmodat(folder, name, mode, AtFlags::empty())
             .doing(|| format!("set the mode of {}", shown(&entry.path)))?;
     }
@@ -81,7 +81,7 @@ fn both(time: (i64, u32)) -> Timestamps {
     Timestamps { last_access: timespec(time), last_modification: timespec(time) }
 }
 
-/// Overlayfs then shows nothing of this folder's content in lower layers.
+/// Makes overlayfs hide this directory's content in lower layers.
 pub(super) fn set_opaque(folder: BorrowedFd<'_>) -> Result<(), Fault> {
     fs::fsetxattr(folder, OPAQUE, b"y", XattrFlags::empty()).doing(|| "mark a directory as opaque".to_owned())
 }
@@ -90,7 +90,7 @@ pub(super) fn is_opaque(folder: BorrowedFd<'_>) -> bool {
     fs::fgetxattr(folder, OPAQUE, &mut [0u8; 1][..]).is_ok()
 }
 
-/// What overlayfs reads (kernel documentation, overlayfs.rst, "whiteouts and opaque
+/// The attribute that marks an opaque directory (kernel documentation, overlayfs.rst, "whiteouts and opaque
 /// directories").
 pub(crate) const OPAQUE: &str = "trusted.overlay.opaque";
 

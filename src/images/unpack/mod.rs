@@ -1,17 +1,17 @@
 //! Unpacks a layer archive into an overlayfs lower directory.
 //!
-//! Owners, modes, times and attributes are the archive's, unshifted; whiteouts become what
-//! overlayfs reads (a character device 0:0; `trusted.overlay.opaque`). Nothing is reached
-//! by a path that the archive could have bent: `root.rs` holds the folder descriptors.
+//! Owners, modes, times and attributes come from the archive, with ids unshifted. Whiteouts are converted to
+//! the overlayfs form (a character device 0:0; `trusted.overlay.opaque`). All access goes through the
+//! directory descriptors in `root.rs`, never through a path that the archive could redirect.
 //!
-//! Decided here, where readers of tar archives differ:
+//! Where tar readers differ, this one behaves as follows:
 //! * An entry below a symbolic link (`lib -> /usr/lib`, then `lib/x`) follows the link, with
 //!   the layer as the root directory.
 //! * A second entry of the same name replaces the first; two directories merge.
 //! * Device nodes are skipped: a container gets its own `/dev`.
-//! * A whiteout hides what lower layers have and never what its own layer has (OCI): beside
-//!   a folder of the same name it makes that folder opaque, beside a file it is void.
-//! * Missing parents are made as root's, mode 0755, unless a lower layer has them (`lower.rs`).
+//! * A whiteout hides entries of lower layers, never of its own layer (OCI). It makes a directory
+//!   of the same name opaque, and has no effect on a file.
+//! * Missing parents are owned by root with mode 0755, unless a lower layer has them (`lower.rs`).
 
 mod attributes;
 mod lower;
@@ -32,7 +32,7 @@ use std::io::{Read, Seek, SeekFrom, Write};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::path::{Path, PathBuf};
 
-/// What came of a layer.
+/// The size of an unpacked layer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Unpacked {
     /// Bytes of all files, holes counted.
@@ -40,9 +40,9 @@ pub(crate) struct Unpacked {
     pub entries: u64,
 }
 
-/// Unpacks the archive that `source` yields into the empty folder `into`, reading to the
-/// end. On an error `into` holds part of a layer and is the caller's to remove.
-/// `lower` holds the folders of the layers below, top first, or nothing.
+/// Unpacks the archive from `source` into the empty directory `into`, reading to the end. After an error the
+/// caller must remove the partial content of `into`. `lower` lists the directories of the layers below, top
+/// first, and may be empty.
 pub(crate) fn unpack(
     source: &mut dyn Read,
     into: BorrowedFd<'_>,
@@ -88,7 +88,7 @@ impl Unpacker<'_> {
         }
     }
 
-    /// The archive's `./`: the root folder's own owner, mode and time.
+    /// Applies the archive's `./` entry: the root directory's owner, mode and time.
     fn set_root(&mut self, entry: &Entry) -> Result<(), Fault> {
         self.root.record_time(Vec::new(), Some(entry.mtime))?;
         attributes::set_on_descriptor(self.root.folder(b"")?.as_fd(), entry)
@@ -247,7 +247,7 @@ impl Unpacker<'_> {
 
 type CopyResult = Result<(), Fault>;
 
-/// Gives a copy's failure the name of the file.
+/// Adds the file name to a copy error.
 trait DoingWith {
     fn doing_with(self, action: impl FnOnce() -> String) -> CopyResult;
 }

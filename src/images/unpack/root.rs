@@ -65,8 +65,8 @@ pub(super) struct Root<'a> {
     root: Rc<Directory>,
     lower: Lower,
     limits: &'a Limits,
-    /// Archives list a folder's content together: remember the last parent. Forgotten when
-    /// anything is removed, since that may be a link on its path.
+    /// Caches the last parent, since archives list a directory's entries together. Cleared on any removal,
+    /// which may have removed a link on its path.
     last: Option<(Vec<u8>, Rc<Directory>)>,
     /// Modification times, set at the end because adding a file changes them. `None` marks a
     /// directory that the archive has not listed.
@@ -256,7 +256,7 @@ impl<'a> Root<'a> {
 pub(super) fn look(folder: BorrowedFd<'_>, name: &[u8]) -> Result<ExistingEntry, Fault> {
     match fs::statat(folder, name, AtFlags::SYMLINK_NOFOLLOW) {
         Ok(stat) => Ok(match FileType::from_raw_mode(stat.st_mode) {
-            // The only devices in a layer's folder are the whiteouts that we make.
+            // The only devices in a layer's directory are the whiteouts that we create.
             FileType::CharacterDevice => ExistingEntry::Whiteout,
             kind => ExistingEntry::Some(kind),
         }),
@@ -305,7 +305,7 @@ fn read_link(folder: BorrowedFd<'_>, name: &[u8]) -> Result<Vec<u8>, Fault> {
     Ok(text.into_bytes())
 }
 
-/// For messages: "a folder".
+/// For messages: "a directory".
 pub(super) fn named(kind: FileType) -> &'static str {
     match kind {
         FileType::RegularFile => "a file",
