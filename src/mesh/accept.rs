@@ -25,16 +25,16 @@ use tonic::transport::server::Connected;
 
 /// A handshake is two round trips and a signature.
 const HANDSHAKE: Duration = Duration::from_secs(10);
-/// Handshakes at a time.
+/// Maximum concurrent handshakes.
 const HANDSHAKES_MAX: usize = 256;
-/// Connections at a time of those who showed no certificate: who joins or logs in needs one for a
-/// moment, who reads the metrics one at each node.
+/// Maximum concurrent connections without a certificate. A join or login needs one briefly, and a metrics
+/// scraper one per node.
 const STRANGERS_MAX: usize = 128;
 /// Long enough not to spin while descriptors are short, short enough not to be noticed.
 const RETRY: Duration = Duration::from_millis(50);
 
-/// Connections of `listener`, each with its caller, until `shutdown`. A certificate is asked for
-/// and not demanded: who shows none is a stranger. `admits` is asked once the handshake is done.
+/// Yields the connections of `listener`, each with its caller, until `shutdown`. A client certificate is
+/// optional; a caller without one is [`Caller::Stranger`]. `admits` is called after the handshake.
 pub fn accept(
     listener: TcpListener,
     credentials: &Rotating,
@@ -46,7 +46,7 @@ pub fn accept(
     accept_with(listener, credentials, lifelines, admits, servers, Extras::default(), shutdown)
 }
 
-/// The additions of a server to [`accept`].
+/// The options that a server adds to [`accept`].
 #[derive(Default)]
 pub(crate) struct Extras {
     /// Lets ordinary HTTPS clients connect too.
@@ -78,14 +78,14 @@ pub(crate) fn accept_with(
     ReceiverStream::new(taken)
 }
 
-/// On a worker: where the servers are, to which those who ask for one are passed on.
+/// On a worker, returns the addresses of the servers to relay connections to.
 pub type Servers = Arc<dyn Fn() -> Vec<String> + Send + Sync>;
 
-/// How a caller is let in.
+/// The admission decision for a caller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Entry {
     AsItself,
-    /// Who was of the cluster once is to hear that it is no more.
+    /// Treats a former member as unauthenticated, so that it can learn of its removal.
     AsStranger,
     Never,
 }
@@ -132,7 +132,7 @@ async fn accept_all(
             if let Some(servers) = servers {
                 match in_time(&place, tunnel::wants_a_server(&stream)).await {
                     Ok(false) => {}
-                    // There it is counted among those who shake hands, and what becomes of it holds here.
+                    // The server applies its own handshake limit, and the relay ends when the server closes.
                     Ok(true) => {
                         drop(place);
                         return tunnel::pass_on(stream, servers).await;
@@ -164,7 +164,7 @@ async fn accept_all(
                 Caller::Member(peer) => Some(lifelines.hold(peer.identity)),
                 _ => None,
             };
-            // It may have been removed between the two lines above.
+            // The member may have been removed between the first check and its registration.
             if admits(&caller) != Entry::AsItself {
                 return;
             }
@@ -177,7 +177,7 @@ async fn accept_all(
     }
 }
 
-/// What is to be done before it is known who calls.
+/// Runs a step that precedes authentication, subject to the handshake timeout and to eviction.
 async fn in_time<T>(place: &Guest, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
     let late = |why| io::Error::new(io::ErrorKind::TimedOut, why);
     tokio::select! {
@@ -204,7 +204,7 @@ pub struct Accepted {
     _hold: Hold,
 }
 
-/// What ends a connection from this side, and counts it until it ends.
+/// Counts a connection while it is open, and lets this side close it.
 enum Hold {
     Member(Lifeline),
     Stranger(Guest),
@@ -279,7 +279,7 @@ mod tests {
     use tokio_rustls::TlsConnector;
     use tokio_stream::StreamExt;
 
-    /// A node that greets whom it has let in, and then says what it hears.
+    /// A node that greets each admitted client and then echoes its input.
     struct World {
         authority: Authority,
         address: SocketAddr,
@@ -318,7 +318,7 @@ mod tests {
             World { authority, address, _stop: stop.drop_guard() }
         }
 
-        /// Returns once it was let in.
+        /// Connects, and returns once the client is admitted.
         async fn enter(
             &self,
             config: rustls::ClientConfig,

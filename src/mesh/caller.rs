@@ -3,7 +3,7 @@
 use crate::pki::{Identity, Peer};
 use std::fmt;
 
-/// The other end of a connection; with every request of it, as an extension.
+/// The peer of a connection, attached to each of its requests as an extension.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Caller {
     /// Through the Unix socket, which only root can open.

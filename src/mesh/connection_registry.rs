@@ -15,7 +15,7 @@ struct Inner {
     live: BTreeMap<u64, (Identity, CancellationToken)>,
 }
 
-/// Held by a connection; forgotten when dropped.
+/// A connection's registration, removed on drop.
 #[derive(Debug)]
 pub struct Lifeline {
     all: ConnectionRegistry,
@@ -33,7 +33,7 @@ impl ConnectionRegistry {
         Lifeline { all: self.clone(), number, cut }
     }
 
-    /// Ends every connection whose member is none any more.
+    /// Closes every connection whose identity is no longer a member.
     pub fn keep(&self, is_member: impl Fn(&Identity) -> bool) {
         let inner = self.0.lock().expect("no panic while it is locked");
         for (identity, cut) in inner.live.values() {

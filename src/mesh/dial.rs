@@ -17,14 +17,14 @@ use tokio_rustls::client::TlsStream;
 use tonic::transport::{Channel, Endpoint};
 use tower::service_fn;
 
-/// How long a network may take.
+/// Network timeouts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
-    /// For a connection, with its handshake.
+    /// The timeout for connecting, including the handshake.
     pub connect: Duration,
-    /// A connection on which nothing is heard is asked this often whether it lives …
+    /// The ping interval on a silent connection.
     pub ping_every: Duration,
-    /// … and is given up after this long without an answer.
+    /// The connection is closed if a ping gets no response within this time.
     pub ping_timeout: Duration,
 }
 
@@ -68,7 +68,7 @@ impl Dialer {
         &self.0.credentials
     }
 
-    /// Where `node` was last said to be (`host:port`); in place of what was known.
+    /// Replaces the known addresses (`host:port`) of `node`, unless `addresses` is empty.
     pub fn know(&self, node: NodeId, addresses: Vec<String>) {
         if !addresses.is_empty() {
             self.0.known.lock().expect("no panic while it is locked").insert(node, addresses);
@@ -84,14 +84,13 @@ impl Dialer {
         self.0.channels.lock().expect("no panic while it is locked").clear();
     }
 
-    /// Lets go of a node that is gone.
+    /// Drops the addresses and connection of a removed node.
     pub fn forget(&self, node: NodeId) {
         self.0.known.lock().expect("no panic while it is locked").remove(&node);
         self.0.channels.lock().expect("no panic while it is locked").remove(&node);
     }
 
-    /// The connection to `node`, shared by all who ask: made at the first call on it, and made
-    /// again after it broke.
+    /// Returns the shared channel to `node`. It connects on first use and reconnects after a failure.
     pub fn channel(&self, node: NodeId) -> Channel {
         let mut channels = self.0.channels.lock().expect("no panic while it is locked");
         channels.entry(node).or_insert_with(|| self.fresh(node)).clone()
@@ -115,10 +114,10 @@ impl Dialer {
             }))
     }
 
-    /// One connection, at the first of its addresses that answers as `node`.
+    /// Connects to the first known address that authenticates as `node`.
     ///
     /// # Errors
-    /// None did; names the last failure.
+    /// No address did; the error is the last failure.
     async fn dial(&self, node: NodeId) -> io::Result<TlsStream<TcpStream>> {
         let addresses =
             self.0.known.lock().expect("no panic while it is locked").get(&node).cloned().unwrap_or_default();
@@ -131,7 +130,7 @@ impl Dialer {
         race(addresses, Arc::new(config), THIS_NODE, self.0.timing.connect).await
     }
 
-    /// Whether `node` itself answers where it was last said to be.
+    /// Whether `node` itself responds at its last known addresses.
     pub async fn answers(&self, node: NodeId) -> bool {
         self.dial(node).await.is_ok()
     }
@@ -146,7 +145,8 @@ impl Dialer {
         self.dial_at(node, addresses).await.is_ok()
     }
 
-    /// Whether some program listens where `node` was: `Some(false)` when its machine says that none does.
+    /// Whether any program listens at `node`'s addresses. `Some(false)` if all refuse the connection; `None`
+    /// if that cannot be determined.
     pub async fn listens(&self, node: NodeId) -> Option<bool> {
         let addresses = self.0.known.lock().expect("no panic while it is locked").get(&node).cloned()?;
         let mut refused = false;
@@ -162,8 +162,7 @@ impl Dialer {
     }
 }
 
-/// A connection to the first server at `addresses` that answers; made again, at any of them,
-/// when it breaks.
+/// Connects to the first server at `addresses` that responds, and reconnects to any of them after a failure.
 ///
 /// # Errors
 /// None answers as a server of this cluster.
@@ -197,7 +196,7 @@ pub async fn channel_to_any(
 /// A connection to a server of the cluster that `pin` (of a token) names.
 ///
 /// # Errors
-/// It can't be reached, or is not of that cluster.
+/// The server is unreachable, or belongs to another cluster.
 pub async fn dial_pinned(address: &str, pin: [u8; 32]) -> Result<(Channel, Arc<Pinned>), Error> {
     let (config, pinned) = joining_config(pin)?;
     let stream =
@@ -223,7 +222,7 @@ fn cause(error: &(dyn std::error::Error + 'static)) -> String {
     deepest.to_string()
 }
 
-/// The first that answers as it should.
+/// Returns the first connection that completes a TLS handshake.
 async fn race(
     addresses: &[String],
     config: Arc<ClientConfig>,
@@ -233,7 +232,7 @@ async fn race(
     first_of(addresses, limit, |address| connect(address, config.clone(), name)).await
 }
 
-/// The first to which `connect` leads, tried one after the other with little time between.
+/// Tries `connect` on all addresses with staggered starts, and returns the first success.
 pub(super) async fn first_of<T, F: Future<Output = io::Result<T>>>(
     addresses: &[String],
     limit: Duration,
@@ -275,7 +274,7 @@ async fn connect(
 ) -> io::Result<TlsStream<TcpStream>> {
     let stream = TcpStream::connect(address).await?;
     stream.set_nodelay(true)?;
-    // Who answers is checked by the certificate's URI; the name only says what is wanted.
+    // The peer is verified by its certificate's URI; the name only selects this node or any server.
     let name = ServerName::try_from(name).expect("a host name");
     tokio_rustls::TlsConnector::from(config).connect(name, stream).await
 }

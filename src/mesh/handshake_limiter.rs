@@ -8,7 +8,7 @@ use tokio_util::sync::CancellationToken;
 #[derive(Debug)]
 pub struct HandshakeLimiter {
     most: usize,
-    /// In the order in which they came; who has gone is swept out when the next comes.
+    /// In arrival order. Finished entries are removed when a new one finds the queue full.
     inside: Mutex<VecDeque<CancellationToken>>,
 }
 
@@ -17,7 +17,7 @@ impl HandshakeLimiter {
         Arc::new(Self { most, inside: Mutex::default() })
     }
 
-    /// Lets one in, and the oldest go if that is one too many.
+    /// Admits a connection, evicting the oldest if the limit is reached.
     pub fn enter(&self) -> Guest {
         let guest = Guest { out: CancellationToken::new() };
         let mut inside = self.inside.lock().unwrap_or_else(PoisonError::into_inner);
@@ -32,7 +32,7 @@ impl HandshakeLimiter {
     }
 }
 
-/// One who is inside, until it is dropped or told to go.
+/// An admitted connection's slot. `out` is cancelled on eviction or drop.
 #[derive(Debug)]
 pub struct Guest {
     pub out: CancellationToken,

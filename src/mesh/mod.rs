@@ -2,10 +2,10 @@
 //! the member is removed.
 //!
 //! ```text
-//!   Dialer ─ NodeId ─► addresses (hints) ─► TCP ─► TLS: is it the one that is meant? ─► HTTP/2
-//!   accept ◄─ TLS: who is it? ─ Caller with each request;  Lifelines ─ cut off ─► live connections
+//!   Dialer ─ NodeId ─► addresses (hints) ─► TCP ─► TLS: verify the expected node ─► HTTP/2
+//!   accept ◄─ TLS: identify ─ Caller with each request;  ConnectionRegistry ─ close ─► live connections
 //! ```
-//! What a caller may ask for is the API's business.
+//! Authorization of requests is left to the API.
 
 mod accept;
 mod caller;

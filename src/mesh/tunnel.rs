@@ -1,7 +1,7 @@
-//! A worker that is asked for what only servers answer passes the connection on, byte by byte,
-//! before any handshake: the caller's handshake is with the server itself, and the worker can
-//! neither read nor say anything in its name. A caller that means the worker itself says so in its
-//! TLS server name (RFC 6066); all others, such as registry clients, are passed on.
+//! A worker relays connections meant for a server byte by byte, before any handshake. TLS runs between the
+//! caller and the server, so the worker can neither read the traffic nor impersonate the caller. A caller
+//! that wants the worker itself says so in its TLS server name (RFC 6066); all others, such as registry
+//! clients, are relayed.
 
 use super::accept::Servers;
 use super::dial::first_of;
@@ -10,20 +10,20 @@ use std::time::Duration;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 
-/// What is asked for by those who want any server.
+/// The TLS server name that requests any server.
 pub const ANY_SERVER: &str = crate::pki::SERVERS;
-/// What is asked for by those who mean the one that they dial.
+/// The TLS server name that requests the dialled node itself.
 pub const THIS_NODE: &str = "node.nodectl.invalid";
 
-/// A first message of TLS fits.
+/// Large enough for a TLS ClientHello.
 const HELLO_MAX: usize = 16 << 10;
 const CONNECT: Duration = Duration::from_secs(2);
-/// Between two tries of all servers.
+/// Delay before trying all servers again.
 const AGAIN: Duration = Duration::from_millis(150);
-/// For one that takes the connection; who called waits meanwhile.
+/// Total time to find a server that accepts the connection, while the caller waits.
 const PATIENCE: Duration = Duration::from_secs(4);
 
-/// Whether the first message asks for a server; it stays in the stream.
+/// Whether the ClientHello asks for a server. Only peeks, so the bytes stay in the stream.
 pub(super) async fn wants_a_server(stream: &TcpStream) -> std::io::Result<bool> {
     let mut bytes = vec![0; HELLO_MAX];
     let mut before = 0;
@@ -46,19 +46,19 @@ pub(super) async fn wants_a_server(stream: &TcpStream) -> std::io::Result<bool> 
             }
             before = read;
         }
-        // What is there is seen again at once: wait for more of it.
+        // `peek` would return the same bytes at once, so wait for more.
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
 
-/// Joins the stream with the first of the servers that takes a connection, until both sides are done.
+/// Relays the stream to the first server that accepts a connection, until the server closes it.
 pub(crate) async fn pass_on(mut stream: TcpStream, servers: Servers) {
     let Ok(mut far) = tokio::time::timeout(PATIENCE, reach(servers)).await else {
         return;
     };
     let _ = far.set_nodelay(true);
     let ((mut from, mut to), (mut back, mut there)) = (stream.split(), far.split());
-    // What the server ends is over: who called need not say so, and could keep both open for ever.
+    // Stop when the server closes. Otherwise a caller that never closes could keep both sockets open.
     tokio::select! {
         _ = tokio::io::copy(&mut back, &mut to) => {}
         _ = async {
@@ -69,7 +69,7 @@ pub(crate) async fn pass_on(mut stream: TcpStream, servers: Servers) {
     }
 }
 
-/// The first that answers; all again when none does, as right after a cable is mended.
+/// Connects to the first server that responds. Retries if none does, as just after a partition heals.
 async fn reach(servers: Servers) -> TcpStream {
     loop {
         match first_of(&servers(), CONNECT, TcpStream::connect).await {
@@ -87,14 +87,14 @@ mod tests {
     use tokio::io::AsyncReadExt;
     use tokio::net::TcpListener;
 
-    /// As right after a cable is mended: who called is not sent away for the one moment.
+    /// As just after a partition heals: a brief outage does not drop the caller.
     #[tokio::test]
     async fn a_caller_is_passed_on_to_a_server_that_is_there_a_moment_later() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let caller = TcpStream::connect(listener.local_addr().expect("bound"));
         let (caller, accepted) = tokio::join!(caller, listener.accept());
         let (mut caller, (stream, _)) = (caller.expect("connected"), accepted.expect("accepted"));
-        // Ports that were free a moment ago; nobody listens at the first.
+        // Ports that were free a moment ago; nothing listens on the first.
         let mut addresses = Vec::new();
         for _ in 0..2 {
             let free = TcpListener::bind("127.0.0.1:0").await.expect("a port");

@@ -6,7 +6,7 @@ use seccompiler::{BpfProgram, SeccompAction, SeccompFilter};
 use std::collections::BTreeMap;
 use std::io;
 
-/// What could not be given up; the proxy does not serve then.
+/// A confinement step that failed. The proxy does not serve in that case.
 #[derive(Debug, thiserror::Error)]
 #[error("could not {doing}: {source}")]
 pub struct Error {
@@ -18,29 +18,29 @@ fn step<E: Into<io::Error>>(doing: &'static str, result: Result<(), E>) -> Resul
     result.map_err(|e| Error { doing, source: e.into() })
 }
 
-/// Closes everything but the standard streams, so that nothing of the node's is inherited.
-/// Only before anything was opened.
+/// Closes all descriptors except the standard streams, so that none is inherited from the node. Call it
+/// before opening anything.
 pub fn close_strays() {
     let Ok(open) = std::fs::read_dir("/proc/self/fd") else { return };
     let numbers: Vec<i32> =
         open.flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect();
     for number in numbers.into_iter().filter(|number| *number > 2) {
-        // The folder's own descriptor is among them and closed already.
+        // The list includes the directory's own descriptor, which is already closed.
         let _ = nix::unistd::close(number);
     }
 }
 
-/// As many open files as the kernel allows this process; gives the number.
+/// Raises the open file limit to the hard limit, and returns the resulting limit.
 pub fn raise_open_files() -> u64 {
     let limit = getrlimit(Resource::Nofile);
     let wanted = Rlimit { current: limit.maximum, maximum: limit.maximum };
-    // Without it the limit stays as it was.
+    // On failure the limit stays unchanged.
     let _ = setrlimit(Resource::Nofile, wanted);
     getrlimit(Resource::Nofile).current.unwrap_or(1 << 20)
 }
 
-/// Becomes `uid` if root, and in any case a process that can gain nothing and that nobody of
-/// its own user can look into. Call it while there is one thread.
+/// Switches to `uid` if root. In any case, prevents the process from gaining privileges and from being
+/// inspected by other processes of its user. Call it while there is only one thread.
 ///
 /// # Errors
 /// A step failed; the process must end.
@@ -71,9 +71,8 @@ fn clear_bounding_set() -> io::Result<()> {
     caps::clear(None, caps::CapSet::Bounding).map_err(|e| io::Error::other(e.to_string()))
 }
 
-/// Nothing that runs another program, looks into another process or changes the system's
-/// shape is ever needed again. A list of what is forbidden, not of what is allowed: it must
-/// not break with the next libc, and the user has no rights to begin with.
+/// Blocks system calls that run programs, inspect other processes or reconfigure the system. A denylist
+/// rather than an allowlist, so that a new libc cannot break it; the user is unprivileged anyway.
 fn filter_system_calls() -> io::Result<()> {
     let forbidden = [
         libc::SYS_execve,

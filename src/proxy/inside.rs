@@ -19,9 +19,9 @@ use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
-/// Of a worker's places containers have at most this part: their connections must not keep the world's out.
+/// Containers get at most 1/`SHARE` of a worker's connection slots, so they cannot lock out public clients.
 const SHARE: usize = 2;
-/// Connections of a worker that wait for an instance.
+/// Maximum connections per worker that wait for an instance.
 const HELD_MAX: usize = 256;
 
 /// Open connections per container.
@@ -31,10 +31,10 @@ pub struct ContainerConnections {
     held: Rc<Cell<usize>>,
 }
 
-/// A connection that was let in.
+/// An admitted container connection.
 #[derive(Debug)]
 pub struct Entered {
-    /// Of the app whose address it is to.
+    /// The number of the destination app.
     pub number: u16,
     from: IpAddr,
     caller: OnceCell<Arc<Caller>>,
@@ -60,10 +60,10 @@ pub async fn accept(worker: Rc<Worker>, listener: TcpListener) {
         };
         match accepted {
             Ok((stream, peer)) => take(&worker, stream, peer),
-            // The client had gone before it was its turn.
+            // The client disconnected before it was accepted.
             Err(e)
                 if matches!(e.kind(), io::ErrorKind::ConnectionAborted | io::ErrorKind::ConnectionReset) => {}
-            // No descriptors or no memory: it stays in the queue; trying at once would spin.
+            // Out of descriptors or memory. The connection stays queued, so retrying at once would spin.
             Err(e) => {
                 tracing::warn!(error = %e, "could not accept a connection from a container");
                 tokio::time::sleep(Duration::from_millis(100)).await;
@@ -82,7 +82,7 @@ fn take(worker: &Rc<Worker>, stream: TcpStream, peer: SocketAddr) {
             connection::serve(place, stream, Peer::new(peer.ip()), Some(entered), watched, finish)
         });
     } else {
-        // A drain does not ask it to end: it has its time as a request has.
+        // A drain does not ask a TCP connection to close; it gets the same time as a request.
         worker.spawn_connection(|place, watched, _| async move {
             let worker = Rc::clone(&place.worker);
             stream::resets_when_dropped(&stream);
@@ -95,8 +95,8 @@ fn take(worker: &Rc<Worker>, stream: TcpStream, peer: SocketAddr) {
     }
 }
 
-/// Whose address a connection was made to, and to which port; `None` if it was made to this
-/// listener's own.
+/// Returns the app number and port of the original destination; `None` if the connection was made directly to
+/// this listener.
 fn destination(stream: &TcpStream) -> Option<(u16, u16)> {
     let meant = SockRef::from(stream).original_dst_v4().ok()?.as_socket_ipv4()?;
     Some((number_of(*meant.ip())?, meant.port()))
@@ -111,8 +111,8 @@ impl ContainerConnections {
         self.count.borrow().0 >= most
     }
 
-    /// One container has at most as many places as are left of those: however many of them take all that they get, there
-    /// is one for the next.
+    /// Admits a connection if its container holds fewer slots than remain free. Containers that take all they
+    /// can thus leave room for the next one.
     fn enter(&self, most: usize, number: u16, from: IpAddr) -> Option<Entered> {
         let mut count = self.count.borrow_mut();
         let of_one = count.1.get(&from).copied().unwrap_or(0);
@@ -124,7 +124,7 @@ impl ContainerConnections {
         Some(Entered { number, from, caller: OnceCell::new(), count: Rc::clone(&self.count) })
     }
 
-    /// A place among those that wait, given back when it is dropped.
+    /// Reserves a slot for waiting, which is released on drop.
     pub fn hold(&self) -> Option<PendingConnection> {
         (self.held.get() < HELD_MAX).then(|| {
             self.held.set(self.held.get() + 1);
@@ -134,7 +134,7 @@ impl ContainerConnections {
 }
 
 impl Entered {
-    /// The container that connected. The first answer is kept, since the address may pass to another one.
+    /// Returns the container that connected. The first result is cached, since the address may be reassigned.
     pub fn caller(&self, callers: &watch::Receiver<Callers>) -> Option<&Caller> {
         if let Some(caller) = self.caller.get() {
             return Some(caller.as_ref());

@@ -19,7 +19,7 @@ use std::sync::{Arc, mpsc};
 /// Open files that are neither clients nor backends: listeners, control, epoll, log.
 const OTHER_FILES: u64 = 200;
 
-/// Why a proxy did not come up.
+/// The reason that the proxy failed to start.
 #[derive(Debug, thiserror::Error)]
 enum Error {
     #[error(
@@ -36,12 +36,12 @@ enum Error {
     Io(&'static str, #[source] io::Error),
 }
 
-/// The hidden verb `proxy`.
+/// Runs the hidden `proxy` subcommand.
 pub fn main() -> ExitCode {
     match run() {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            // The log is all there is; without it there is nobody to tell.
+            // If writing to the log fails, there is nowhere else to report it.
             let _ = writeln!(io::stderr(), "nodectl proxy: {error}");
             ExitCode::FAILURE
         }
@@ -49,7 +49,7 @@ pub fn main() -> ExitCode {
 }
 
 fn run() -> Result<(), Error> {
-    // Standard error is the log in the run folder; only what an operator should see goes there.
+    // Standard error is the log in the run directory; only messages for operators go there.
     tracing_subscriber::fmt()
         .with_writer(io::stderr)
         .with_max_level(tracing::Level::WARN)
@@ -57,8 +57,8 @@ fn run() -> Result<(), Error> {
         .log_internal_errors(false)
         .init();
     confine::close_strays();
-    // So that no Ctrl-C meant for the node, and no terminal that closes, reaches the proxy.
-    // It fails if this is a session's leader already, which is as good.
+    // Keeps the node's Ctrl-C and terminal hangup from reaching the proxy. Fails if this process is already a
+    // session leader, which is just as good.
     let _ = rustix::process::setsid();
     let node_uid = nix::unistd::geteuid().as_raw();
     let (node, boot, passed) = receive_boot()?;
@@ -72,14 +72,14 @@ fn run() -> Result<(), Error> {
     let mut limits = convert::limits_from_wire(&boot.limits);
     let workers = (boot.workers as usize).max(1);
     if limits.max_connections == 0 {
-        // Each client may need one backend connection; a hop's stream is as good as a client, and
-        // has no connection of its own.
+        // Each client may need one backend connection. A hop stream is like a client, but has no connection
+        // of its own.
         limits.max_connections = (files.saturating_sub(OTHER_FILES) / 2).max(16) as usize;
     }
     let Some(sockets) = Sockets::unpack(passed, counts) else {
         return Err(Error::NotFromNode(io::ErrorKind::InvalidData.into()));
     };
-    // Again, in this process: the kernel then names it, not the node, to who connects.
+    // Listen again in this process, so that the kernel reports the proxy, not the node, as the peer.
     rustix::net::listen(&sockets.control, 16)
         .map_err(|e| Error::Io("listen on the control socket", e.into()))?;
 
@@ -114,14 +114,14 @@ fn run() -> Result<(), Error> {
         .map_err(|e| Error::Io("start the runtime", e))?;
     runtime
         .block_on(server::run(state, first, hints, move || {
-            // The node waits for this; if it is gone it no longer does.
+            // The node waits for this frame, unless it has exited.
             let _ = descriptors::send_frame(&node, wire::Body::Pong(wire::Number { value: 0 }), &[]);
             drop(node);
         }))
         .map_err(|e| Error::Io("keep the control socket", e))
 }
 
-/// What to become, from standard input, which is /dev/null from then on.
+/// Reads the `Boot` frame from standard input, then redirects standard input to /dev/null.
 fn receive_boot() -> Result<(UnixStream, wire::Boot, Vec<OwnedFd>), Error> {
     let input = io::stdin().as_fd().try_clone_to_owned().map_err(Error::NotFromNode)?;
     let node = UnixStream::from(input);
@@ -134,7 +134,7 @@ fn receive_boot() -> Result<(UnixStream, wire::Boot, Vec<OwnedFd>), Error> {
     Ok((node, boot, passed))
 }
 
-/// A thread for each worker, with its socket of each address; they listen when this returns.
+/// Starts a thread per worker, each with one socket per address. All are listening when this returns.
 fn start_workers(
     sockets: &Sockets,
     workers: usize,
@@ -175,7 +175,7 @@ fn start_workers(
     Ok(handles)
 }
 
-/// A thread for names, so that who asks for many keeps no worker from its work.
+/// Starts DNS on its own thread, so that a flood of queries cannot delay a worker.
 fn start_names(
     sockets: &Sockets,
     table: tokio::sync::watch::Receiver<Option<Arc<RoutingTable>>>,

@@ -4,11 +4,11 @@
 //! pick a backend ─► connects ─► joined until both directions have ended, or one broke
 //!       ▲              │ no
 //!       ├─ the next ◄──┤
-//!       └─ a newer table, or a moment later ◄── none left, while one may come: held, for a while
+//!       └─ a newer table, or a moment later ◄── none left, but one is expected: wait, with a timeout
 //! ```
-//! An end and a cut are never mixed up: a database's client must be able to tell. The end of one
-//! direction is passed on as that, all else as a reset; and should this process vanish, the kernel
-//! resets what it had, since that is what its sockets say until both directions have ended well.
+//! A clean close is never confused with an abort, because a database client must be able to tell them apart.
+//! A half-close is forwarded as such, and anything else as a reset. Sockets are set to reset on close until
+//! both directions end cleanly, so the kernel resets them if this process dies.
 
 use super::hop;
 use super::http::guard::Watched;
@@ -25,18 +25,18 @@ use tokio::io::Interest;
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 
-/// How long a client waits for an instance that is on its way: longer than the grace that one has
-/// to stop by default, with something left for the next to start.
+/// Time that a client waits for an expected instance: the default stop grace period, plus time for the next
+/// instance to start.
 const PATIENCE: Duration = Duration::from_secs(15);
-/// Between looks at backends that refuse, which restart in place.
+/// Backoff between attempts while backends refuse connections, as they do during an in-place restart.
 const FIRST_PAUSE: Duration = Duration::from_millis(20);
 const LAST_PAUSE: Duration = Duration::from_millis(500);
-/// Backends that one connection may be refused by, in one look.
+/// Maximum backends tried for one connection in one round.
 const MAX_TRIED: usize = 24;
 /// Two for each connection; thousands of quiet ones should cost little.
 const BUFFER_BYTES: usize = 16 * 1024;
 
-/// The other side of a connection.
+/// The backend side of a proxied connection.
 enum UpstreamConnection {
     Here(TcpStream, StreamLease),
     There(hop::Opened, StreamLease),
@@ -71,30 +71,30 @@ pub async fn serve(
     }
 }
 
-/// Closes a connection with a reset.
+/// Makes the connection close with a reset when it is dropped.
 pub fn cut(stream: &TcpStream) {
     resets_when_dropped(stream);
 }
 
-/// From now on the end of this socket is a reset, whoever ends it.
+/// Makes any close of this socket send a reset, including a close by the kernel.
 pub fn resets_when_dropped(stream: &TcpStream) {
-    // Fails only for what is no TCP socket.
+    // Fails only if this is not a TCP socket.
     let _ = SockRef::from(stream).set_linger(Some(Duration::ZERO));
 }
 
-/// Both directions have ended: what was written still goes out.
+/// Restores a normal close once both directions have ended, so that pending data is still sent.
 pub fn ends_well(stream: &TcpStream) {
     let _ = SockRef::from(stream).set_linger(None);
 }
 
-/// A new connection to an instance, made to be joined with a client's.
+/// Opens a connection to an instance, ready to be joined with a client's.
 ///
 /// # Errors
 /// As [`Backend::connect_stream`].
 pub async fn connect(worker: &Worker, backend: &Backend) -> std::io::Result<TcpStream> {
     let stream = backend.connect_stream(worker.limits().connect_timeout).await?;
     resets_when_dropped(&stream);
-    // As the listeners', which clients' connections inherit.
+    // The same settings that client connections inherit from the listeners.
     let keepalive = TcpKeepalive::new()
         .with_time(Duration::from_secs(60))
         .with_interval(Duration::from_secs(10))
@@ -103,7 +103,7 @@ pub async fn connect(worker: &Worker, backend: &Backend) -> std::io::Result<TcpS
     Ok(stream)
 }
 
-/// The way to an instance; `None`: there is none, and none has come in time.
+/// Connects to an instance. Returns `None` if there is none, or none became ready in time.
 async fn reach(
     worker: &Rc<Worker>,
     number: u16,
@@ -115,7 +115,7 @@ async fn reach(
     loop {
         let changed = worker.table_changed.notified();
         tokio::pin!(changed);
-        // A table that comes while we try is not missed.
+        // Register now, so that a table that arrives during the attempt is not missed.
         changed.as_mut().enable();
         let service = worker.table()?.inside(number)?.tcp(port).cloned()?;
         if let Some(reached) = look(worker, &service).await {
@@ -138,7 +138,7 @@ async fn reach(
     }
 }
 
-/// The first of the backends that takes the connection.
+/// Tries backends until one accepts the connection.
 async fn look(worker: &Rc<Worker>, service: &Service) -> Option<UpstreamConnection> {
     let mut tried = Vec::new();
     let drawn = service.backends.draw(None);
@@ -167,7 +167,7 @@ async fn look(worker: &Rc<Worker>, service: &Service) -> Option<UpstreamConnecti
     None
 }
 
-/// Carries bytes both ways until both directions have ended; else both connections are reset.
+/// Copies bytes both ways until both directions end. On error, both connections are reset.
 async fn join(client: &mut TcpStream, backend: &mut TcpStream, counters: &ServiceCounters) {
     let copied = tokio::io::copy_bidirectional_with_sizes(client, backend, BUFFER_BYTES, BUFFER_BYTES).await;
     if let Ok((up, down)) = copied {

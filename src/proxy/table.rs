@@ -1,5 +1,5 @@
-//! The routing table as one worker uses it: an index by host, and the worker's own backends
-//! behind each service. Built anew from each table; backends that stay keep their pools.
+//! One worker's view of the routing table: an index by host, and the worker's own backends for each service.
+//! Rebuilt from each table; backends that remain keep their pools.
 
 use super::access::Access;
 use super::http::pages::Problem;
@@ -24,11 +24,11 @@ pub struct Table {
     routes: Vec<Rc<Route>>,
     index: Index,
     services: Vec<Rc<Service>>,
-    /// By the number in their address.
+    /// Apps by the number in their internal address.
     inside: HashMap<u16, Inside>,
 }
 
-/// What an app's address leads to.
+/// The policy, routes and TCP services at an app's internal address.
 #[derive(Debug)]
 pub struct Inside {
     pub access: Access,
@@ -46,13 +46,13 @@ pub struct Service {
     pub log: Rc<AccessLog>,
     pub newest: Rc<RefCell<Weak<Service>>>,
     pub has_restricted_route: Cell<bool>,
-    /// One is on its way, or wanted.
+    /// An instance is starting or is wanted.
     pub expected: bool,
-    /// One of before has not gone yet, and may have to first.
+    /// A previous instance is still stopping, and may have to exit before the next starts.
     pub leaving: bool,
     /// It scales to zero, and a waiting request starts it.
     pub on_demand: bool,
-    /// By which people stay with their release, if there is more than one to have.
+    /// The name of the release affinity cookie, if the service is sticky and its traffic is split.
     pub cookie: Option<Box<str>>,
 }
 
@@ -66,7 +66,8 @@ pub struct ServiceState {
 }
 
 impl Table {
-    /// `backend` and `lasting` give what the worker already has, or something new; `random` by chance.
+    /// `backend` and `lasting` return the worker's existing state, or create it. `random` supplies
+    /// randomness.
     pub fn build(
         table: &RoutingTable,
         mut backend: impl FnMut(&Listed) -> Rc<Backend>,
@@ -204,8 +205,8 @@ impl Service {
         self.newest.borrow().upgrade()
     }
 
-    /// Whether somebody may come for a request that nobody takes now: one is on its way, or was there a
-    /// moment ago, and a newer table will say what became of it.
+    /// Whether a request that no backend accepts is worth queueing: an instance is expected, or one is still
+    /// listed and a newer table will report its state.
     pub fn may_come(&self) -> bool {
         self.expected || self.backends.iter().next().is_some()
     }

@@ -1,9 +1,9 @@
 //! Starts the proxy process, or adopts the one that a former node process left running.
 //! Blocking: run it where blocking is allowed. Keeping it alive is `supervisor.rs`.
 //!
-//! Everything that a new proxy gets travels over its standard input: one frame with what to
-//! become, and the sockets beside it. Nothing is inherited by accident, and the pid file is
-//! written before that frame is sent, so no proxy serves that the file does not name.
+//! A new proxy receives everything over its standard input: one frame with its configuration, and the sockets
+//! beside it. Nothing is inherited by accident. The pid file is written before that frame is sent, so it
+//! always names a proxy that is serving.
 
 use super::sockets::{self, Counts, Sockets};
 use super::{convert, descriptors, handover, listen, wire};
@@ -28,7 +28,7 @@ const SOCKET: &str = "proxy.sock";
 const PID_FILE: &str = "proxy.pid";
 const LOG: &str = "proxy.log";
 
-/// What a proxy that is started must know from its first request on.
+/// The state that a new proxy needs before its first request.
 #[derive(Default)]
 pub struct First<'a> {
     pub table: Option<&'a RoutingTable>,
@@ -40,17 +40,17 @@ pub struct First<'a> {
     pub program: String,
 }
 
-/// What a former node process has left.
+/// The state left by a previous node process.
 #[expect(clippy::large_enum_variant, reason = "there is one, for a moment")]
 pub enum Left {
     Nothing,
-    /// A proxy that serves what is wanted.
+    /// A running proxy that matches the configuration.
     Proxy(ProxyProcess, Sockets),
-    /// The sockets of one that has ended, since it took no hops, or no containers, where that is wanted.
+    /// The sockets of a proxy that was stopped because its hop or container listeners did not match.
     Sockets(Sockets),
 }
 
-/// A proxy process that has answered.
+/// A proxy process that has sent its `Hello`.
 pub struct ProxyProcess {
     pub pid: u32,
     pub pidfd: OwnedFd,
@@ -62,7 +62,7 @@ pub struct ProxyProcess {
     pub child: Option<Child>,
 }
 
-/// Makes `run_dir` if need be, for this user alone.
+/// Creates `run_dir` if needed, accessible only to this user.
 pub fn prepare_folder(run_dir: &Path) -> Result<(), Error> {
     let failed = |doing| move |source| Error::Folder { doing, path: run_dir.to_owned(), source };
     fs::DirBuilder::new()
@@ -74,7 +74,7 @@ pub fn prepare_folder(run_dir: &Path) -> Result<(), Error> {
         .map_err(failed("restrict access to the directory"))
 }
 
-/// Binds what a first proxy needs.
+/// Binds the sockets for a first proxy.
 pub fn bind(config: &Config) -> Result<Sockets, Error> {
     let http = listen::bind_all(&config.http, worker_count(config))?;
     let hop = listen::bind_all(&config.hop, worker_count(config))?;
@@ -105,9 +105,9 @@ fn worker_count(config: &Config) -> usize {
     }
 }
 
-/// The proxy that is already there, if it is ours and serves what `config` asks for; one that
-/// listens elsewhere is asked to end. One that takes hops elsewhere, or nowhere as those of an
-/// earlier version, ends too, but its clients wait in its sockets for the next.
+/// Adopts the running proxy if it is ours and matches `config`. A proxy with other HTTP addresses is stopped.
+/// One with other hop addresses, or none (as in earlier versions), is stopped too, but its sockets are kept
+/// so that clients queue for its successor.
 pub fn adopt(config: &Config) -> Result<Left, Error> {
     let Some((link, pid)) = connect(&config.run_dir)? else { return Ok(Left::Nothing) };
     let pidfd = open_process(pid)?;
@@ -160,7 +160,7 @@ pub fn adopt(config: &Config) -> Result<Left, Error> {
     Ok(Left::Sockets(sockets))
 }
 
-/// Port 0 is served by any port on that address.
+/// Whether `have` satisfies `want`. Port 0 matches any port on that address.
 fn serves(have: &[SocketAddr], want: &[SocketAddr]) -> bool {
     let fits = |(have, want): (&SocketAddr, &SocketAddr)| {
         have == want || (want.port() == 0 && have.ip() == want.ip())
@@ -168,7 +168,7 @@ fn serves(have: &[SocketAddr], want: &[SocketAddr]) -> bool {
     have.len() == want.len() && have.iter().zip(want).all(fits)
 }
 
-/// A new connection to the proxy `pid`, whose link was lost.
+/// Reconnects to the proxy `pid` after its link was lost.
 pub fn reconnect(config: &Config, pid: u32) -> Result<(UnixStream, wire::Hello), Error> {
     let Some((link, answering)) = connect(&config.run_dir)? else { return Err(Error::NoAnswer) };
     if answering != pid {
@@ -180,7 +180,7 @@ pub fn reconnect(config: &Config, pid: u32) -> Result<(UnixStream, wire::Hello),
     Ok((link, hello))
 }
 
-/// Starts a proxy on `sockets` with what it must know from its first request on.
+/// Starts a proxy on `sockets` with the initial state `first`.
 pub fn spawn(config: &Config, sockets: &Sockets, first: First<'_>) -> Result<ProxyProcess, Error> {
     let start = |source| Error::Start { program: config.program.clone(), source };
     let (ours, theirs) = UnixStream::pair().map_err(start)?;
@@ -190,7 +190,7 @@ pub fn spawn(config: &Config, sockets: &Sockets, first: First<'_>) -> Result<Pro
     let mut child = Command::new(&config.program)
         .arg0("nodectl")
         .arg("proxy")
-        // For people who read `ps`; the proxy is told everything else by its socket.
+        // Only for display in `ps`; the proxy gets its configuration over the socket.
         .arg(&config.run_dir)
         .env_clear()
         .current_dir("/")
@@ -210,7 +210,7 @@ pub fn spawn(config: &Config, sockets: &Sockets, first: First<'_>) -> Result<Pro
         }),
         Err(error) => {
             let ended_by_itself = ends_by_itself(&mut child);
-            // Both fail only when there is nothing left to end or to reap.
+            // Both fail only if there is nothing left to kill or reap.
             let _ = child.kill();
             let status = child.wait();
             match (ended_by_itself, status) {
@@ -223,8 +223,8 @@ pub fn spawn(config: &Config, sockets: &Sockets, first: First<'_>) -> Result<Pro
     }
 }
 
-/// Whether a program that broke its link off ends now: its end of the link closes a moment
-/// before it does. Half a second is many times that moment, and short for who waits.
+/// Whether a child that closed its link exits by itself. The link closes just before the exit; half a second
+/// is ample for that, and a short wait for the caller.
 fn ends_by_itself(child: &mut Child) -> bool {
     for _ in 0..50 {
         match child.try_wait() {
@@ -263,7 +263,7 @@ fn boot(
         limits: convert::limits_to_wire(&config.limits),
     };
     descriptors::send_frame(ours, wire::Body::Boot(boot), &sockets.descriptors()).map_err(Error::Link)?;
-    // It answers once it has dropped its privileges and every worker listens.
+    // The proxy responds once it has dropped its privileges and every worker is listening.
     let answer = descriptors::receive_frame(ours).map_err(|error| match error.kind() {
         std::io::ErrorKind::WouldBlock => Error::Slow,
         _ => Error::Link(error),
@@ -280,7 +280,7 @@ fn boot(
     Ok((pidfd, link, hello))
 }
 
-/// Asks a proxy to end, waits for as long as it may drain, then ends it.
+/// Asks a proxy to exit, waits for its drain time, then kills it.
 pub fn end(living: ProxyProcess, drain: Duration) {
     let shutdown = wire::Body::Shutdown(wire::Number { value: drain.as_millis() as u64 });
     let asked = descriptors::send_frame(&living.link, shutdown, &[]).is_ok();
@@ -295,7 +295,7 @@ pub fn end(living: ProxyProcess, drain: Duration) {
     }
 }
 
-/// Whether the process ended in time: a pidfd becomes readable then.
+/// Returns whether the process exited within `patience`. A pidfd becomes readable on exit.
 fn wait_for_end(pidfd: &OwnedFd, patience: Duration) -> bool {
     use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
     let mut fds = [PollFd::new(pidfd.as_fd(), PollFlags::POLLIN)];
@@ -303,8 +303,8 @@ fn wait_for_end(pidfd: &OwnedFd, patience: Duration) -> bool {
     matches!(poll(&mut fds, timeout), Ok(1..))
 }
 
-/// Tells when the process has ended. By a thread of its own: a proxy that was adopted is no
-/// child to be waited for, and the thread must not hold up the end of a runtime.
+/// Returns a receiver that resolves when the process exits. Uses its own thread, because an adopted proxy is
+/// not a child that can be waited for, and the wait must not block the runtime's shutdown.
 ///
 /// # Errors
 /// There are no descriptors or threads left.
@@ -312,14 +312,14 @@ pub fn watch_end(pidfd: &OwnedFd) -> io::Result<oneshot::Receiver<()>> {
     let pidfd = pidfd.try_clone()?;
     let (ended, wait) = oneshot::channel();
     std::thread::Builder::new().name("proxy-watch".into()).spawn(move || {
-        // Looks up now and then whether anybody still wants to know.
+        // Wakes periodically to check whether the receiver was dropped.
         while !ended.is_closed() && !wait_for_end(&pidfd, Duration::from_secs(1)) {}
         let _ = ended.send(());
     })?;
     Ok(wait)
 }
 
-/// Removes what a proxy that has ended leaves in the folder.
+/// Removes the socket and pid file of a proxy that has exited.
 pub fn forget(run_dir: &Path) {
     for name in [SOCKET, PID_FILE] {
         // Leftovers are harmless: the next start replaces them.
@@ -327,7 +327,7 @@ pub fn forget(run_dir: &Path) {
     }
 }
 
-/// A connection to the control socket and who answers there; `None` if nobody does.
+/// Connects to the control socket, and returns the listener's pid too. `None` if nothing is listening.
 fn connect(run_dir: &Path) -> Result<Option<(UnixStream, u32)>, Error> {
     let folder = open_folder(run_dir)?;
     let link = match UnixStream::connect(short_path(&folder, SOCKET)) {
@@ -339,8 +339,8 @@ fn connect(run_dir: &Path) -> Result<Option<(UnixStream, u32)>, Error> {
     };
     link.set_read_timeout(Some(ANSWER_TIMEOUT)).map_err(Error::Link)?;
     link.set_write_timeout(Some(ANSWER_TIMEOUT)).map_err(Error::Link)?;
-    // The proxy calls listen(2) again on the socket that the node made, so that the kernel
-    // records the proxy, not the node, as the one who answers.
+    // The proxy calls listen(2) again on the socket that the node created, so that the kernel records the
+    // proxy, not the node, as the peer.
     let peer = rustix::net::sockopt::socket_peercred(&link).map_err(|e| Error::Link(e.into()))?;
     Ok(Some((link, peer.pid.as_raw_nonzero().get().unsigned_abs())))
 }
@@ -369,8 +369,8 @@ fn open_process(pid: u32) -> Result<OwnedFd, Error> {
     rustix::process::pidfd_open(id, rustix::process::PidfdFlags::NONBLOCK).map_err(|e| Error::Link(e.into()))
 }
 
-/// `PID START`, which no other process of this boot has: ids are used again, with another
-/// start time (field 22 of proc_pid_stat(5), in ticks since boot).
+/// Returns `PID START`, which is unique within a boot: a reused pid has another start time (field 22 of
+/// proc_pid_stat(5), in ticks since boot).
 fn identity(pid: u32) -> String {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     let start = stat.rsplit(')').next().and_then(|rest| rest.split_whitespace().nth(19));
@@ -393,8 +393,8 @@ fn open_folder(run_dir: &Path) -> Result<fs::File, Error> {
     })
 }
 
-/// A way to `name` in `folder` that fits into the 108 bytes of a socket's address, however
-/// long the folder's own path is.
+/// Returns a path to `name` in `folder` that fits the 108 bytes of a socket address, however long the
+/// directory's own path is.
 fn short_path(folder: &fs::File, name: &str) -> PathBuf {
     PathBuf::from(format!("/proc/self/fd/{}/{name}", folder.as_raw_fd()))
 }

@@ -25,11 +25,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::{broadcast, mpsc, oneshot, watch};
 
-/// Questions that wait for the proxy; more than a node's instances stop at once.
+/// Capacity of the request queue; more than the number of instances that a node stops at once.
 const ASKS: usize = 1024;
-/// Gates that a fresh proxy is told again; what is older has long left every table.
+/// Closed gates replayed to a new proxy. Older ones have long left every table.
 const REMEMBERED_GATES: usize = 1024;
-/// Gentle, because it only finds a proxy that lives but does not answer.
+/// Infrequent, because pings only detect a proxy that is alive but unresponsive.
 const PING_EVERY: Duration = Duration::from_secs(2);
 
 /// A node has its first table within milliseconds of starting. After this long something is wrong, and

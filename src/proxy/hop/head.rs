@@ -4,11 +4,11 @@
 //!
 //! ```text
 //! nodectl-hop: 17.2            the instance and attempt that the request is for
-//! nodectl-upgrade: websocket   asked for, and in the answer (200): done; the bodies are raw now
-//! nodectl-stream: tcp          asked for, and in the answer: the bodies are a TCP connection's bytes;
+//! nodectl-upgrade: websocket   requests an upgrade; in a 200 response, confirms that the bodies are raw
+//! nodectl-stream: tcp          in request and response: the bodies carry a TCP connection's bytes;
 //!                              with `end` in a trailer: that direction has ended
-//! nodectl-problem: gone        the answer is the owner's proxy's own: nothing of it is for clients
-//! nodectl-table: 1.4711        with it, the owner's table
+//! nodectl-problem: gone        the owner's proxy generated this response; it is not for clients
+//! nodectl-table: 1.4711        with it, the owner's table version
 //! nodectl-cause: …             with it, the error for the access log
 //! nodectl-upstream: h2c=1,timeout=5000   the route's settings for the connection to the app
 //! ```
@@ -35,28 +35,28 @@ const TCP: HeaderValue = HeaderValue::from_static("tcp");
 const END: HeaderValue = HeaderValue::from_static("end");
 const TRAILERS: HeaderValue = HeaderValue::from_static("trailers");
 
-/// Of a request that named no host (HTTP/1.0): HTTP/2 wants an authority.
+/// The authority for a request without a host (HTTP/1.0), since HTTP/2 requires one.
 const NO_HOST: &str = "none.invalid";
 
-/// Whether a field is one that only a proxy may send. Underscores count as hyphens, since
-/// CGI-like programs take them for the same.
+/// Whether only a proxy may send this field. Underscores count as hyphens, since CGI-like programs treat them
+/// alike.
 pub fn is_ours(name: &HeaderName) -> bool {
     let name = name.as_str().as_bytes();
     name.len() > 7 && name[..7] == *b"nodectl" && matches!(name[7], b'-' | b'_')
 }
 
-/// What the owner's proxy answers in an app's place.
+/// An error that the owner's proxy returns instead of an app's response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Word {
     /// No such instance, or its gate is closed. Nothing was processed.
     Gone,
-    /// The app took no connection. Nothing was processed.
+    /// The app accepted no connection. Nothing was processed.
     Unreachable,
-    /// The app broke off after some of the request was sent.
+    /// The app closed the connection after part of the request was sent.
     Broken,
-    /// The app did not answer in time.
+    /// The app did not respond in time.
     Late,
-    /// The request means nothing to an app.
+    /// The request cannot be represented for the app.
     Malformed,
 }
 
@@ -68,10 +68,10 @@ const WORDS: [(Word, &str); 5] = [
     (Word::Malformed, "malformed"),
 ];
 
-/// The head of a request on its way to `backend`'s owner.
+/// Builds the request head to send to `backend`'s owner.
 ///
 /// # Errors
-/// It has no spelling in HTTP/2.
+/// The request cannot be represented in HTTP/2.
 pub fn request(ask: &UpstreamRequest, backend: Key) -> Result<Request<()>, http::Error> {
     let mut headers = ask.headers.clone();
     headers.remove(CONNECTION);
@@ -104,7 +104,7 @@ pub fn request(ask: &UpstreamRequest, backend: Key) -> Result<Request<()>, http:
     Ok(request)
 }
 
-/// What a hop asks of its owner: for whom it is, and the request as the app is to get it.
+/// The hop parameters of a request: its target backend and how to send it there.
 #[derive(Debug)]
 pub struct Asked {
     pub backend: Key,
@@ -112,10 +112,10 @@ pub struct Asked {
     pub settings: Settings,
 }
 
-/// Makes a hop's head into the one for the app, as strictly as the edge takes HTTP/2's.
+/// Rewrites a hop's head for the app, validating it as strictly as the edge validates HTTP/2.
 ///
 /// # Errors
-/// Why it has no meaning in HTTP/1.
+/// The reason that the request cannot be represented in HTTP/1.
 pub fn accept(parts: &mut Parts) -> Result<Asked, &'static str> {
     let mut named = parts.headers.get_all(&HOP).iter();
     let backend = named.next().and_then(parse_pair).ok_or("it names no instance")?;
@@ -201,11 +201,11 @@ pub fn cause(headers: &HeaderMap) -> Option<String> {
     headers.get(CAUSE).map(|cause| String::from_utf8_lossy(cause.as_bytes()).into_owned())
 }
 
-/// The head of a request for a TCP connection to `backend`. Its target is one that a proxy which
-/// knows no streams refuses.
+/// Builds the request head for a TCP connection to `backend`. A proxy without stream support rejects its
+/// target.
 ///
 /// # Errors
-/// Never: `http`'s signature has it.
+/// Never fails; `http`'s builder returns a `Result`.
 pub fn stream_request(backend: Key) -> Result<Request<()>, http::Error> {
     Request::builder()
         .method(Method::POST)
@@ -216,15 +216,15 @@ pub fn stream_request(backend: Key) -> Result<Request<()>, http::Error> {
         .body(())
 }
 
-/// Whether a request asks for a TCP connection, or an answer says that it is there.
+/// Whether a request asks for a TCP connection, or a response confirms one.
 pub fn is_stream(headers: &HeaderMap) -> bool {
     headers.get(STREAM).is_some_and(|value| value == TCP)
 }
 
-/// For whom a connection is.
+/// Returns the backend that a TCP connection request names.
 ///
 /// # Errors
-/// Why it has no meaning.
+/// The reason that the request is invalid.
 pub fn accept_stream(parts: &Parts) -> Result<Key, &'static str> {
     let mut named = parts.headers.get_all(&HOP).iter();
     let backend = named.next().and_then(parse_pair).ok_or("it names no instance")?;
@@ -238,7 +238,7 @@ pub fn begins_stream(headers: &mut HeaderMap) {
     headers.insert(STREAM, TCP);
 }
 
-/// The trailers of a direction that has ended, and was not cut.
+/// Returns the trailers that mark a clean end of one direction.
 pub fn end_of_stream() -> HeaderMap {
     HeaderMap::from_iter([(STREAM, END)])
 }
@@ -257,7 +257,7 @@ fn parse_pair(value: &HeaderValue) -> Option<(u64, u64)> {
     Some((number(one)?, number(two)?))
 }
 
-/// Marks an answer as the proxy's own.
+/// Marks a response as generated by the proxy.
 pub fn say(headers: &mut HeaderMap, word: Word, table: Option<ViewVersion>) {
     let text = WORDS.iter().find(|(known, _)| *known == word).map_or("broken", |(_, text)| *text);
     headers.insert(PROBLEM, HeaderValue::from_static(text));
@@ -268,8 +268,8 @@ pub fn say(headers: &mut HeaderMap, word: Word, table: Option<ViewVersion>) {
     }
 }
 
-/// What the owner's proxy has to say itself; `None`: it is the app's answer. A word of a later
-/// version counts as the one that allows least.
+/// Returns the error and table version from the owner's proxy; `None` for an app's response. An unknown error
+/// from a later version counts as [`Word::Broken`], the most conservative for retries.
 pub fn said(headers: &HeaderMap) -> Option<(Word, Option<ViewVersion>)> {
     let text = headers.get(PROBLEM)?;
     let word = WORDS.iter().find(|(_, known)| text == known).map_or(Word::Broken, |(word, _)| *word);
@@ -277,12 +277,12 @@ pub fn said(headers: &HeaderMap) -> Option<(Word, Option<ViewVersion>)> {
     Some((word, table.map(|(incarnation, index)| ViewVersion { incarnation, index, own: 0 })))
 }
 
-/// Marks an answer as the beginning of what is not HTTP.
+/// Marks a response as a successful upgrade.
 pub fn upgraded(headers: &mut HeaderMap, protocol: HeaderValue) {
     headers.insert(HOP_UPGRADE, protocol);
 }
 
-/// The protocol that an answer changes to.
+/// Returns the protocol that a response upgrades to.
 pub fn upgraded_to(headers: &HeaderMap) -> Option<HeaderValue> {
     headers.get(HOP_UPGRADE).cloned()
 }

@@ -15,7 +15,7 @@ pub struct Heard<S> {
 }
 
 impl<S> Heard<S> {
-    /// The stream, and who is told; an error if it ended before.
+    /// Wraps `stream`. The receiver resolves at the first bytes, or fails if the stream is dropped before.
     pub fn new(stream: S) -> (Self, oneshot::Receiver<()>) {
         let (first, heard) = oneshot::channel();
         (Self { stream, first: Some(first) }, heard)
@@ -30,7 +30,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Heard<S> {
         if buf.filled().len() > before
             && let Some(first) = this.first.take()
         {
-            // Whoever waited may have gone.
+            // The receiver may be gone.
             let _ = first.send(());
         }
         Poll::Ready(Ok(()))

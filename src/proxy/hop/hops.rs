@@ -13,17 +13,17 @@ use std::sync::Arc;
 use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 
-/// Of peers' proxies, all of which have shown who they are: far more than a cluster's proxies
-/// open to one worker, far less than there are descriptors.
+/// Maximum authenticated inbound connections: far more than a cluster's proxies open to one worker, far fewer
+/// than the descriptor limit.
 const MAX_CONNECTIONS: usize = 2048;
 
 #[derive(Debug, Default)]
 pub struct Hops {
     tls: RefCell<Option<Arc<Tls>>>,
     identified: Notify,
-    /// Of the table.
+    /// The peers in the current table.
     peers: RefCell<HashMap<NodeId, Rc<Peer>>>,
-    /// Those that the pinger suspects, whether the table lists them or not yet.
+    /// Nodes that the pinger suspects, including any that the table does not list yet.
     suspects: RefCell<HashSet<NodeId>>,
     connections: RefCell<HashMap<u64, Connection>>,
     next: Cell<u64>,
@@ -32,13 +32,13 @@ pub struct Hops {
 #[derive(Debug)]
 struct Connection {
     met: Met,
-    /// Asks it to end after what it is doing.
+    /// Asks the connection to close after its current requests.
     finish: Rc<Notify>,
     task: AbortHandle,
 }
 
 impl Hops {
-    /// Members come and go with the table: who is not in it is cut off, on live connections too.
+    /// Updates the peers from `table`. Nodes that it no longer lists are disconnected at once.
     pub fn take_peers(&self, table: &RoutingTable) {
         let mut peers = self.peers.borrow_mut();
         peers.retain(|node, peer| {
@@ -63,7 +63,7 @@ impl Hops {
         }
     }
 
-    /// One that the table does not list is there, too, but can't be reached.
+    /// Returns the peer for `node`, or an unreachable placeholder if the table does not list it.
     pub fn peer(&self, node: NodeId) -> Rc<Peer> {
         self.peers.borrow().get(&node).cloned().unwrap_or_else(|| Rc::new(Peer::new(node)))
     }
@@ -83,7 +83,7 @@ impl Hops {
         self.suspects.borrow().iter().copied().collect()
     }
 
-    /// For handshakes from now on.
+    /// Sets the identity for future handshakes.
     pub fn take_identity(&self, tls: Arc<Tls>) {
         self.tls.replace(Some(tls));
         self.identified.notify_waiters();
@@ -93,7 +93,7 @@ impl Hops {
         self.tls.borrow().clone()
     }
 
-    /// Ends when there is an identity.
+    /// Waits until the proxy has an identity.
     pub async fn has_identity(&self) {
         let identified = self.identified.notified();
         if self.tls.borrow().is_none() {
@@ -101,7 +101,7 @@ impl Hops {
         }
     }
 
-    /// A connection whose certificates are over ends after what it is doing.
+    /// Gracefully closes connections whose certificates have expired.
     pub fn sweep(&self) {
         let tls = self.tls();
         self.peers.borrow().values().for_each(|peer| peer.sweep(tls.as_ref()));
@@ -113,7 +113,7 @@ impl Hops {
         }
     }
 
-    /// Asks all connections to end after what they are doing.
+    /// Asks all connections to close after their current requests.
     pub fn finish(&self) {
         self.connections.borrow().values().for_each(|connection| connection.finish.notify_one());
     }
@@ -123,7 +123,7 @@ impl Hops {
     }
 }
 
-/// Serves a peer's connection; `false`: it is no node of this cluster, or there are too many.
+/// Serves a peer's connection. Returns `false` if its node is not in the cluster or the limit is reached.
 pub fn spawn<F: Future<Output = ()> + 'static>(
     worker: &Rc<Worker>,
     met: Met,
@@ -138,7 +138,7 @@ pub fn spawn<F: Future<Output = ()> + 'static>(
     hops.next.set(number + 1);
     let finish = Rc::new(Notify::new());
     if worker.is_draining() {
-        // It hears so in good order, and that nothing of it was processed.
+        // A graceful shutdown shows the peer that none of its requests was processed.
         finish.notify_one();
     }
     let place = PeerRegistration { worker: Rc::clone(worker), number };

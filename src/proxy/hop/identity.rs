@@ -12,17 +12,17 @@ use std::sync::Arc;
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
 
-/// Addresses mean nothing; TLS wants a name in its greeting.
+/// A placeholder: peers are not identified by address, but TLS needs a server name.
 const NAME: &str = "hop.nodectl.invalid";
 
-/// The credentials of the day, ready for handshakes. One that was renewed is another value.
+/// The current credentials, ready for handshakes. Renewal creates a new value.
 #[derive(Debug)]
 pub struct Tls {
     credentials: Credentials,
     acceptor: Arc<rustls::ServerConfig>,
 }
 
-/// Who was met, and until when what both have shown is valid.
+/// The authenticated peer, and the time at which the first of the two certificates expires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Met {
     pub node: NodeId,
@@ -31,7 +31,7 @@ pub struct Met {
 
 impl Tls {
     /// # Errors
-    /// They are no proxy's, or can't be used.
+    /// The credentials are not a proxy's, or are unusable.
     pub fn new(credentials: Credentials) -> Result<Self, pki::Error> {
         let role = credentials.identity().role;
         if role != Role::Proxy {
@@ -45,10 +45,10 @@ impl Tls {
         self.credentials.not_after() <= clock::now()
     }
 
-    /// The handshake with a peer, who must be `node`'s proxy.
+    /// Performs the client handshake with a peer that must be `node`'s proxy.
     ///
     /// # Errors
-    /// It is not, or the connection broke.
+    /// The peer has another identity, or the connection broke.
     pub async fn connect(
         &self,
         node: NodeId,
@@ -63,10 +63,10 @@ impl Tls {
         Ok((stream, met))
     }
 
-    /// The handshake with somebody who came.
+    /// Performs the server handshake on an accepted connection.
     ///
     /// # Errors
-    /// It is no proxy of this cluster, or the connection broke.
+    /// The peer is not a proxy of this cluster, or the connection broke.
     pub async fn accept(&self, stream: TcpStream) -> io::Result<(server::TlsStream<TcpStream>, Met)> {
         let stream = TlsAcceptor::from(Arc::clone(&self.acceptor)).accept(stream).await?;
         let (_, session) = stream.get_ref();
@@ -79,7 +79,7 @@ impl Tls {
         if alpn != Some(b"h2") {
             return Err(refused("it does not speak HTTP/2"));
         }
-        // The chain was verified; whose it is has to be looked at here.
+        // TLS verified the chain; its identity must be checked here.
         let chain = chain.unwrap_or_default();
         let peer = pki::peer_of(chain).map_err(io::Error::other)?;
         if peer.identity.role != Role::Proxy || peer.identity.cluster != self.credentials.identity().cluster {

@@ -22,17 +22,17 @@ use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::sync::Notify;
 
-/// Another connection is opened when the least used has this many streams: few, so that both ends
-/// spread what they carry over their workers and one lost packet does not hold up everything, up
-/// to the first number of connections; then as many as the owner's limit of streams demands.
+/// (streams, connections): another connection is opened when the least loaded one has this many streams, up
+/// to this many connections. The first threshold is low, so that both ends spread load over their workers and
+/// one lost packet does not block everything. The second follows the owner's stream limit.
 const FEW_STREAMS: (u32, usize) = (16, 4);
 const MANY_STREAMS: (u32, usize) = (200, 64);
-/// Whatever has room will do.
+/// Accepts any connection with spare capacity.
 const ANY_ROOM: (u32, usize) = (MANY_STREAMS.0, 0);
-/// After a connection was refused or broke; pings find out sooner that it is back.
+/// Backoff after a refused or broken connection. A ping that succeeds can end it sooner.
 const SET_ASIDE_MS: u64 = 250;
 
-/// Why a connection to a peer can't be had.
+/// The reason that no connection to a peer could be made.
 #[derive(Debug, thiserror::Error)]
 pub enum Unreachable {
     #[error("this proxy has no certificate yet")]
@@ -52,10 +52,10 @@ pub struct Peer {
     up: Cell<bool>,
     suspected: Cell<bool>,
     set_aside_until_ms: Cell<u64>,
-    /// It is suspected, down, or gone.
+    /// Notified when the peer becomes suspected, goes down or is removed.
     doubt: Notify,
     connections: RefCell<Vec<Rc<Connection>>>,
-    /// Who connects; others wait for what comes of it.
+    /// Held while connecting, so that other requests wait for the result.
     connecting: tokio::sync::Mutex<()>,
 }
 
@@ -65,9 +65,9 @@ struct Connection {
     streams: Cell<u32>,
     tls: Arc<Tls>,
     until: Timestamp,
-    /// No more requests: it ends with the last stream.
+    /// The connection takes no more requests, and closes after its last stream.
     retired: Cell<bool>,
-    /// A copy of its socket, to end it with everything on it.
+    /// A duplicate of the socket, used to abort the connection with all its streams.
     socket: OwnedFd,
 }
 
@@ -84,7 +84,7 @@ impl Drop for Stream {
 }
 
 impl Stream {
-    /// Its connection is ending: no further stream is begun on it.
+    /// Marks the connection as closing, so that no new stream uses it.
     pub fn retire(&self) {
         self.connection.retired.set(true);
     }
@@ -108,9 +108,9 @@ impl Peer {
         }
     }
 
-    /// As a table lists it.
+    /// Applies the peer's entry in a routing table.
     pub fn update(&self, listed: &routes::Peer) {
-        // Names would have to be resolved; a node says its addresses.
+        // Nodes advertise IP addresses, so no name resolution is needed.
         self.addresses.replace(listed.hops.iter().filter_map(|hop| hop.parse().ok()).collect());
         self.up.set(listed.up);
         if !listed.up {
@@ -118,7 +118,7 @@ impl Peer {
         }
     }
 
-    /// It is no member of the cluster any more: nothing is said to it, and nothing heard.
+    /// Aborts all connections to a peer that has left the cluster.
     pub fn leave(&self) {
         self.up.set(false);
         for connection in self.connections.take() {
@@ -136,7 +136,7 @@ impl Peer {
         }
     }
 
-    /// A connection was refused or broke; gives whether that is news.
+    /// Records a refused or broken connection. Returns false if the peer was already in backoff.
     pub fn failed(&self) -> bool {
         let news = !self.is_set_aside();
         self.set_aside_until_ms.set(tick::now_ms() + SET_ASIDE_MS);
@@ -147,7 +147,7 @@ impl Peer {
         self.set_aside_until_ms.get() > tick::now_ms()
     }
 
-    /// Whether nothing speaks against it.
+    /// Whether the peer is up, not suspected and not in backoff.
     pub fn is_good(&self) -> bool {
         self.is_trusted() && !self.is_set_aside()
     }
@@ -156,7 +156,7 @@ impl Peer {
         self.up.get() && !self.suspected.get()
     }
 
-    /// Ends at once when there is doubt whether it is there, else when there comes to be.
+    /// Waits until the peer is suspected or down; returns at once if it already is.
     pub async fn doubted(&self) {
         let doubt = self.doubt.notified();
         if self.is_trusted() {
@@ -164,8 +164,8 @@ impl Peer {
         }
     }
 
-    /// Retires connections whose certificates are over, or that were made with credentials that
-    /// have been renewed; what is under way on them goes on. Lets go of those that are done.
+    /// Retires connections whose certificates have expired or whose credentials were renewed; their streams
+    /// continue. Drops connections that are finished.
     pub fn sweep(&self, tls: Option<&Arc<Tls>>) {
         if self.connections.borrow().is_empty() {
             return;
@@ -180,10 +180,10 @@ impl Peer {
         });
     }
 
-    /// A stream on the connection that has the fewest, or on a new one.
+    /// Reserves a stream on the least loaded connection, or on a new one.
     ///
     /// # Errors
-    /// None of its addresses leads to it.
+    /// The peer cannot be reached at any of its addresses.
     pub async fn stream(
         &self,
         tls: Option<&Arc<Tls>>,
@@ -194,13 +194,13 @@ impl Peer {
         }
         let _turn = match self.connecting.try_lock() {
             Ok(turn) => turn,
-            // Somebody connects already: better one more stream than to wait.
+            // Another request is already connecting: prefer an existing connection to waiting.
             Err(_) => match self.take(ANY_ROOM) {
                 Some(stream) => return Ok(stream),
                 None => self.connecting.lock().await,
             },
         };
-        // Somebody may have connected meanwhile.
+        // Another request may have connected meanwhile.
         if let Some(stream) = self.take(FEW_STREAMS) {
             return Ok(stream);
         }
@@ -218,7 +218,7 @@ impl Peer {
         }
     }
 
-    /// A stream on what is there; `None`: one more connection is wanted.
+    /// Reserves a stream on an existing connection; `None` if another connection should be opened.
     fn take(&self, few: (u32, usize)) -> Option<Stream> {
         let connections = self.connections.borrow();
         let open = connections.iter().filter(|c| !c.retired.get() && !c.sender.is_closed());
@@ -235,7 +235,7 @@ impl Peer {
         for (at, address) in addresses.iter().enumerate() {
             match connect(self.node, *address, tls, timeout).await {
                 Ok(connection) => {
-                    // The next connection begins where this one succeeded.
+                    // Try this address first next time.
                     let mut addresses = self.addresses.borrow_mut();
                     if at > 0 && at < addresses.len() {
                         addresses.swap(0, at);
@@ -279,7 +279,7 @@ async fn connect(
     let (sender, connection) =
         client_builder().handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
     tokio::task::spawn_local(async move {
-        // What went wrong is told to whoever waits for an answer.
+        // Errors reach the requests that are waiting for a response.
         let _ = connection.await;
     });
     match tokio::time::timeout(HANDSHAKE_TIMEOUT, heard).await.map_err(late)? {

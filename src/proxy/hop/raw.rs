@@ -22,11 +22,11 @@ const BUFFER_BYTES: usize = 16 * 1024;
 #[derive(Debug)]
 pub struct Raw(mpsc::Receiver<io::Result<Frame<Bytes>>>);
 
-/// Where its bytes come from; dropped at their end.
+/// The sending end of a [`Raw`]. Dropping it ends the body.
 pub type Feed = mpsc::Sender<io::Result<Frame<Bytes>>>;
 
 impl Raw {
-    /// One buffer waits: more would only be further from whoever is too slow.
+    /// Queues one buffer only: more would just delay backpressure.
     pub fn new() -> (Feed, Self) {
         let (feed, raw) = mpsc::channel(1);
         (feed, Self(raw))
@@ -37,8 +37,8 @@ impl Raw {
     }
 }
 
-/// Carries bytes between an upgraded connection and the two bodies until both directions have
-/// ended or one broke. `held` goes then.
+/// Copies bytes between an upgraded connection and the two bodies until both directions end or one fails.
+/// Then drops `held`.
 pub fn carry(
     connection: OnUpgrade,
     feed: Feed,
@@ -48,13 +48,13 @@ pub fn carry(
 ) {
     tokio::task::spawn_local(async move {
         let _held = held;
-        // It broke off before it changed over: dropping both bodies says so.
+        // The upgrade failed; dropping both bodies signals that.
         let Ok(connection) = connection.await else {
             let _ = feed.send(Err(io::ErrorKind::ConnectionAborted.into())).await;
             return;
         };
         let (read, write) = tokio::io::split(TokioIo::new(connection));
-        // Why it ended is of no use to anybody: both sides see that it did.
+        // The error is not needed: both sides see the connection end.
         let _ = futures_util::try_join!(from(read, feed, &counters), to(write, body, &counters));
     });
 }

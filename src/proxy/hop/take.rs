@@ -33,11 +33,11 @@ use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 use tokio_rustls::server::TlsStream;
 
-/// Handshakes under way at a time. One more ends the oldest, so that a crowd that only connects
-/// can't keep out those who go on to say who they are.
+/// Maximum concurrent handshakes. One more evicts the oldest, so that clients that only connect cannot lock
+/// out peers that authenticate.
 const MAX_HANDSHAKES: usize = 256;
 
-/// Takes hops until the worker drains; nobody is accepted while it has no identity.
+/// Accepts hops until the worker drains. Accepts nothing while the proxy has no identity.
 pub async fn accept(worker: Rc<Worker>, listener: TcpListener) {
     let mut handshakes: VecDeque<AbortHandle> = VecDeque::new();
     loop {
@@ -62,7 +62,7 @@ pub async fn accept(worker: Rc<Worker>, listener: TcpListener) {
             }
             Err(e)
                 if matches!(e.kind(), io::ErrorKind::ConnectionAborted | io::ErrorKind::ConnectionReset) => {}
-            // No descriptors or no memory: trying at once would spin.
+            // Out of descriptors or memory; retrying at once would spin.
             Err(e) => {
                 tracing::warn!(error = %e, "could not accept a hop");
                 tokio::time::sleep(Duration::from_millis(100)).await;
@@ -84,14 +84,14 @@ async fn handshake(worker: Rc<Worker>, stream: TcpStream) {
     }
 }
 
-/// The other end of a connection, for as long as anything of it is left.
+/// The sending peer's connection, registered while any part of it is alive.
 #[derive(Debug)]
 struct Sender {
     watched: Arc<Watched>,
     _place: PeerRegistration,
 }
 
-/// Serves one peer's connection until it ends, or `finish` asks it to end after what it does.
+/// Serves a peer's connection until it ends, or `finish` asks for a graceful shutdown.
 async fn serve(place: PeerRegistration, stream: TlsStream<TcpStream>, met: Met, finish: Rc<Notify>) {
     let worker = Rc::clone(&place.worker);
     let sender = Rc::new(Sender { watched: Watched::new(), _place: place });
@@ -103,7 +103,7 @@ async fn serve(place: PeerRegistration, stream: TlsStream<TcpStream>, met: Met, 
     }
 }
 
-/// Answers one hop.
+/// Handles one hop request.
 async fn handle(
     worker: Rc<Worker>,
     sender: Rc<Sender>,
@@ -123,7 +123,7 @@ async fn handle(
             return Ok(speak(&worker, Word::Malformed, active));
         }
     };
-    // The gate. Nothing of the body is taken before it has opened.
+    // Check the gate before reading any of the body.
     let Some(backend) = worker.here(asked.backend) else {
         return Ok(speak(&worker, Word::Gone, active));
     };
@@ -174,7 +174,7 @@ fn answer(
         let download = Download::new((Vec::new(), body), source, lease, counters, active);
         return Response::from_parts(parts, Reply::Download(download));
     }
-    // An app that changes protocol without having been asked is broken.
+    // An app that switches protocols without being asked is broken.
     let Some(body) = raw else { return speak(worker, Word::Broken, active) };
     let app = hyper::upgrade::on(&mut response);
     let (mut parts, _) = response.into_parts();
@@ -198,7 +198,7 @@ fn word_for(failed: &Failed) -> Word {
     }
 }
 
-/// An answer of the proxy's own.
+/// Builds an error response from the proxy itself.
 fn speak(worker: &Worker, word: Word, active: Active) -> Response<Reply> {
     let mut response = Response::new(Reply::Page { page: None::<Bytes>, _active: active });
     *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;

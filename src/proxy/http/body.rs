@@ -24,14 +24,14 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-/// How much of an upload is kept so that it can be sent again. A hop's owner takes nothing from
-/// a stream before its gate has admitted the request, so no more than the stream's window, the
-/// piece that overran it and the one that waits behind it can have left before a refusal.
+/// Bytes of a request body buffered for a retry. A hop's owner reads nothing before its gate admits the
+/// request, so at most the stream's window, the chunk that overran it and the next chunk can have been sent
+/// before a refusal.
 const REPLAY_BYTES: usize = crate::proxy::hop::STREAM_WINDOW as usize + 2 * super::connection::MAX_HEAD_BYTES;
-/// For all uploads of a worker together; who comes later can't be sent again once it was begun.
+/// The total for all uploads of a worker. Beyond it, uploads cannot be retried once they have started.
 const REPLAY_BYTES_IN_ALL: usize = 32 << 20;
 
-/// A frame as it is passed on: what proxies say to each other is said in no trailer.
+/// Strips proxy-internal fields from a trailers frame.
 fn passed(frame: Frame<Bytes>) -> Frame<Bytes> {
     match frame.into_trailers() {
         Ok(mut trailers) => {
@@ -42,12 +42,12 @@ fn passed(frame: Frame<Bytes>) -> Frame<Bytes> {
     }
 }
 
-/// Why a body that is sent ends early.
+/// The reason that an outgoing body ended early.
 #[derive(Debug, thiserror::Error)]
 pub enum Cut {
     #[error(transparent)]
     Client(#[from] hyper::Error),
-    /// The request goes on elsewhere.
+    /// The request is being retried on another backend.
     #[error("another attempt has taken over")]
     Abandoned,
     #[error("the body exceeds the route's max_body")]
@@ -58,16 +58,16 @@ pub enum Cut {
     Raw(#[from] std::io::Error),
 }
 
-/// A client's body on its way to a backend. Shared with the request's own task, which has it
-/// sent again from its beginning while all that was taken is still kept.
+/// A client's request body. Shared with the request's task, which can restart it as long as everything read
+/// so far is still buffered.
 #[derive(Debug)]
 pub struct Upload {
     body: RefCell<Incoming>,
     length: Option<u64>,
     kept: RefCell<ReplayBuffer>,
-    /// Of those that were begun, the one that may take from the body.
+    /// The current attempt, which alone may read from the body.
     attempt: Cell<u32>,
-    /// The kept piece that it sends next; beyond them comes the body itself.
+    /// Index of the next buffered piece to send. After the last piece, reading continues from the body.
     next: Cell<usize>,
     touched: Cell<bool>,
     broken: Cell<bool>,
@@ -82,7 +82,7 @@ pub struct Upload {
 struct ReplayBuffer {
     pieces: Vec<Piece>,
     bytes: usize,
-    /// Nothing that was taken is missing.
+    /// Everything read so far is buffered.
     whole: bool,
     in_all: Rc<Cell<usize>>,
 }
@@ -126,7 +126,7 @@ impl Drop for ReplayBuffer {
 }
 
 impl Upload {
-    /// `in_all` counts what all uploads of the worker keep.
+    /// `in_all` counts the bytes buffered by all uploads of the worker.
     pub fn new(body: Incoming, counters: Rc<ServiceCounters>, in_all: Rc<Cell<usize>>) -> Self {
         let length = body.size_hint().exact();
         let kept = ReplayBuffer { pieces: Vec::new(), bytes: 0, whole: true, in_all };
@@ -159,50 +159,50 @@ impl Upload {
         self.too_large.get()
     }
 
-    /// The body from its beginning, for one more attempt; those before it end.
+    /// Restarts the body for a new attempt, and invalidates earlier attempts.
     pub fn begin(self: &Rc<Self>) -> Outgoing {
         self.attempt.set(self.attempt.get() + 1);
         self.next.set(0);
         Outgoing::Upload { upload: Rc::clone(self), attempt: self.attempt.get(), sent: 0 }
     }
 
-    /// In bytes, if the client has said it.
+    /// The length in bytes, if the client declared it.
     pub fn length(&self) -> Option<u64> {
         self.length
     }
 
-    /// The client broke it off, or framed it wrongly: no backend is to blame for what follows.
+    /// Whether the client aborted the body or framed it wrongly, in which case no backend is at fault.
     pub fn is_broken(&self) -> bool {
         self.broken.get()
     }
 
-    /// Some of it was taken.
+    /// Whether any of the body has been read.
     pub fn is_touched(&self) -> bool {
         self.touched.get()
     }
 
-    /// Whether all that was taken can be sent again.
+    /// Whether everything read so far can be sent again.
     pub fn is_whole(&self) -> bool {
         self.kept.borrow().whole
     }
 
-    /// It was answered: nothing will be sent again.
+    /// Stops buffering once a response has arrived, since no retry will follow.
     pub fn settle(&self) {
         let mut kept = self.kept.borrow_mut();
         kept.whole = false;
-        // What was answered before it was all sent again is still to be sent.
+        // The response may arrive in the middle of a replay; the remaining pieces must still be sent.
         let left = kept.pieces.split_off(self.next.replace(0));
         kept.forget();
         kept.pieces = left;
     }
 
-    /// Since bytes were last taken.
+    /// Milliseconds since the body was last read.
     pub fn quiet_ms(&self) -> u64 {
         tick::now_ms().saturating_sub(self.progress_ms.get())
     }
 }
 
-/// What a backend is sent.
+/// The request body sent to a backend.
 #[derive(Debug)]
 pub enum Outgoing {
     Empty,
@@ -211,7 +211,7 @@ pub enum Outgoing {
         attempt: u32,
         sent: u64,
     },
-    /// What is not HTTP any more.
+    /// Raw bytes of a tunnelled connection.
     Raw(Raw),
 }
 
@@ -284,7 +284,7 @@ impl Body for Outgoing {
     }
 }
 
-/// A request being answered: counted until the last byte of its answer has been handed on.
+/// A request in flight, counted until the last byte of its response has been forwarded.
 #[derive(Debug)]
 pub struct Active {
     watched: Arc<Watched>,
@@ -304,7 +304,7 @@ impl Active {
         }
     }
 
-    /// It is this service's.
+    /// Counts the request as in flight for this service.
     pub fn belongs_to(&mut self, counters: &Rc<ServiceCounters>) {
         count(&counters.in_flight, 1);
         self.counters = Some(Rc::clone(counters));
@@ -320,19 +320,19 @@ impl Drop for Active {
     }
 }
 
-/// What an answer comes on, held until its body has ended.
+/// The connection or stream that carries a response, held until the body ends.
 #[derive(Debug)]
 pub enum Source {
-    /// Given back to the backend's pool if it ended well.
+    /// Returned to the backend's pool if the exchange ends cleanly.
     Here(Sender),
     Multiplexed(#[expect(dead_code, reason = "the reference counts the stream")] Rc<h2c::Connection>),
     There(#[expect(dead_code, reason = "it counts for as long as it is held")] Stream),
 }
 
-/// A backend's body on its way to the client. Holds what it comes from.
+/// A backend's response body, together with its connection.
 #[derive(Debug)]
 pub struct Download {
-    /// What was taken of the body already; it comes first.
+    /// Data that was read ahead; it is sent first.
     held: VecDeque<Bytes>,
     body: Incoming,
     source: Option<(Source, Lease)>,
@@ -374,8 +374,8 @@ impl Download {
         if sender.is_ready() {
             lease.backend().give_back(sender);
         } else if !sender.is_closed() {
-            // Its task has not come round yet, or still writes the request: see it through,
-            // uncounted, for a moment.
+            // The connection's task has not run yet, or is still writing the request. Wait for it briefly,
+            // without counting it as in flight.
             let backend = Rc::clone(lease.backend());
             tokio::task::spawn_local(async move {
                 if let Ok(Ok(())) = tokio::time::timeout(Duration::from_secs(1), sender.ready()).await {
@@ -391,11 +391,11 @@ impl Drop for Download {
         if self.body.is_end_stream() {
             self.finish();
         }
-        // Else the connection has more to say that nobody wants: it closes with its sender.
+        // Otherwise unread data remains, and the connection closes when its sender is dropped.
     }
 }
 
-/// What a client is sent.
+/// The response body sent to a client.
 #[derive(Debug)]
 pub enum Reply {
     Empty {
@@ -409,7 +409,7 @@ pub enum Reply {
     Download(Download),
     Gzip(Box<Gzip>),
     Timed(Box<IdleTimeout>),
-    /// What is not HTTP any more, to a proxy.
+    /// Raw bytes of a tunnelled connection, sent to another proxy.
     Raw(Raw),
 }
 
@@ -437,7 +437,7 @@ impl Body for Reply {
                         }
                     }
                     None => download.finish(),
-                    // The connection is broken: it goes with its sender.
+                    // The connection is broken; dropping its sender closes it.
                     Some(Err(error)) => {
                         download.record_error(error);
                         download.source = None;

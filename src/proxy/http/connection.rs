@@ -19,13 +19,14 @@ use tokio::sync::Notify;
 
 /// RFC 9113 §3.4.
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-/// As nginx and Apache do or exceed; longer heads get 431.
+/// At least the limits of nginx and Apache. Longer heads get 431.
 pub const MAX_HEAD_BYTES: usize = 64 * 1024;
 /// Header fields in one HTTP/1 message; hyper's default of 100 is too few for some apps.
 pub const MAX_HEADER_FIELDS: usize = 1000;
 const MAX_STREAMS: u32 = 128;
 
-/// Serves one client until it ends, `inside` of the app whose address it connected to, or `finish` asks it to end after what it is doing.
+/// Serves a client until the connection ends, or `finish` asks for a graceful shutdown. `inside` is set for a
+/// container that connected to an app's internal address.
 pub async fn serve<S: Transport>(
     place: ConnectionRegistration,
     mut stream: S,
@@ -37,7 +38,7 @@ pub async fn serve<S: Transport>(
     let (prefix, is_http2) = tokio::select! {
         opening = opening(&mut stream) => match opening {
             Ok(opening) => opening,
-            // It went before it said anything.
+            // The client disconnected before its protocol was known.
             Err(_) => return,
         },
         () = finish.notified() => return,
@@ -46,7 +47,7 @@ pub async fn serve<S: Transport>(
     let client = Rc::new(Client { peer, watched: Arc::clone(&watched), inside, _place: place });
     let io = TokioIo::new(Guard::new(stream, prefix, !is_http2, watched));
     let service = service_fn(move |request| forward::handle(Rc::clone(&worker), Rc::clone(&client), request));
-    // How a connection ends is the client's business: its errors are not ours to log.
+    // Connection errors are the client's concern, so they are not logged.
     if is_http2 {
         let connection = pin!(http2_builder().serve_connection(io, service));
         let _ = drive(connection, &finish, |connection| connection.graceful_shutdown()).await;
@@ -56,7 +57,7 @@ pub async fn serve<S: Transport>(
     }
 }
 
-/// The first bytes, and whether they are HTTP/2's preface.
+/// Reads the first bytes, and returns them with whether they are the HTTP/2 preface.
 async fn opening(stream: &mut impl Transport) -> io::Result<(Vec<u8>, bool)> {
     let mut bytes = Vec::with_capacity(2048);
     loop {
@@ -73,7 +74,7 @@ async fn opening(stream: &mut impl Transport) -> io::Result<(Vec<u8>, bool)> {
     }
 }
 
-/// A connection until it ends; `end` is what `finish` makes of it.
+/// Polls a connection until it ends. Calls `end` on it if `finish` is notified first.
 pub async fn drive<C: Future>(
     mut connection: Pin<&mut C>,
     finish: &Notify,
@@ -91,7 +92,7 @@ pub async fn drive<C: Future>(
 fn http1_builder() -> http1::Builder {
     let mut builder = http1::Builder::new();
     builder
-        // The worker's sweep watches the time (see `guard.rs`).
+        // The worker's sweep enforces timeouts (see `guard.rs`).
         .header_read_timeout(None)
         .max_buf_size(MAX_HEAD_BYTES)
         .max_headers(MAX_HEADER_FIELDS)
@@ -99,8 +100,8 @@ fn http1_builder() -> http1::Builder {
     builder
 }
 
-/// Limits against the known ways to make HTTP/2 servers work for nothing: many streams,
-/// streams reset at once (CVE-2023-44487), endless header lists, silent peers.
+/// Sets limits against known HTTP/2 denial-of-service attacks: many streams, rapid reset (CVE-2023-44487),
+/// endless header lists and silent peers.
 fn http2_builder() -> http2::Builder<LocalExecutor> {
     let mut builder = http2::Builder::new(LocalExecutor);
     builder

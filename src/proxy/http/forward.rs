@@ -1,5 +1,5 @@
-//! One request's way at the edge: matched to a route (`routing/`), made ready for its backends, sent
-//! (`proxy/upstream/exchange.rs`), and the answer made ready for the client.
+//! Handles one request at the edge: matches a route (`routing/`), prepares the request, sends it
+//! (`proxy/upstream/exchange.rs`) and prepares the response for the client.
 
 use super::body::{Active, Download, Reply, Source, Upload};
 use super::guard::Watched;
@@ -39,16 +39,16 @@ const CUT_SHORT: Problem = Problem::Malformed("its body is truncated, or its tra
 pub struct Client {
     pub peer: Peer,
     pub watched: Arc<Watched>,
-    /// A container that connected to the app of that number, which alone it may ask for.
+    /// Set for a container, which may request only the app whose address it connected to.
     pub inside: Option<Entered>,
-    /// Taken for as long as anything of the connection is left.
+    /// Holds the connection's slot while any part of the connection is alive.
     pub _place: ConnectionRegistration,
 }
 
-/// Answers one request, whatever happens.
+/// Returns a response to one request, even on failure.
 ///
 /// # Errors
-/// Never: hyper's signature has it.
+/// Never fails; hyper's signature requires a `Result`.
 pub async fn handle(
     worker: Rc<Worker>,
     client: Rc<Client>,
@@ -122,7 +122,7 @@ fn find_route(
     if parts.version >= Version::HTTP_2 {
         headers::check_length(&parts.headers).map_err(Problem::Malformed)?;
     }
-    // Before the first table nothing is known of any host.
+    // No host is known before the first table arrives.
     let table = worker.table().ok_or(Problem::NothingReady)?;
     let path = path::normalize(parts.uri.path());
     let request = facts(parts, &host, &path);
@@ -333,7 +333,7 @@ fn answer(
     let upgraded = response.status() == StatusCode::SWITCHING_PROTOCOLS;
     headers::prepare_response(response.headers_mut(), upgraded);
     if upgraded {
-        // A backend that changes protocol without having been asked is broken.
+        // A backend that switches protocols without being asked is broken.
         let Some(on_upgrade) = on_upgrade else { return Problem::Unreachable.response(active) };
         let backend = hyper::upgrade::on(&mut response);
         let (parts, _) = response.into_parts();
@@ -347,7 +347,7 @@ fn answer(
     Response::from_parts(parts, Reply::Download(Download::new((held, body), source, lease, counters, active)))
 }
 
-/// The 101 for the client.
+/// Builds the 101 response for the client.
 fn changing_over(
     client: &Rc<Client>,
     mut parts: http::response::Parts,
@@ -360,7 +360,7 @@ fn changing_over(
     parts.headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));
     let reply = Reply::Empty { _active: Active::new(Arc::clone(&client.watched)) };
     client.watched.request_begins();
-    // Before the client can see the 101, and so before it can send what is not HTTP.
+    // Must happen before the client can see the 101 and start sending non-HTTP bytes.
     client.watched.becomes_raw();
     Response::from_parts(parts, reply)
 }

@@ -1,31 +1,30 @@
 //! Strict HTTP/1 request framing (RFC 9112), as a scanner over the bytes that arrive. Pure;
 //! `guard.rs` puts it in front of hyper.
 //!
-//! Why a second look: a request that two parsers divide differently lets a client hide one
-//! request in another ("smuggling"). hyper is lenient in places (a line may end in a bare
-//! LF), so everything on which implementations are known to differ is refused here, before
-//! hyper sees it; what passes means the same to both, and hyper writes it anew for the
-//! backend. The scanner follows messages on its own: head, body by length or by chunks,
-//! trailers, next head. It keeps no copy but of a line that was cut by a read.
+//! This second parser prevents request smuggling, where two parsers split a stream differently and a client
+//! hides one request in another. hyper is lenient in places (a line may end in a bare LF), so anything on
+//! which implementations are known to differ is rejected before hyper sees it. Accepted input means the same
+//! to both, and hyper serializes it again for the backend. The scanner tracks messages itself: head, body (by
+//! length or chunked), trailers, next head. It buffers only a line that was split across reads.
 
-/// Lines longer than this are refused; hyper has answered 431 before.
+/// Longer lines are rejected; hyper will already have responded with 431.
 const MAX_LINE_BYTES: usize = 128 * 1024;
 /// RFC 9112 §2.2: a server should ignore at least one empty line before a request.
 const MAX_EMPTY_LINES: u8 = 2;
 /// Chunk extensions have no use but to keep a server busy.
 const MAX_EXTENSION_BYTES: u16 = 256;
 
-/// The byte at which the stream stops being a request that means one thing only.
+/// The byte at which the stream stops being an unambiguous request.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Violation {
     /// Offset in the bytes given to [`Scanner::scan`].
     pub at: usize,
-    /// The message's head was good and has been passed on.
+    /// The message's head was valid and has been passed on.
     pub in_body: bool,
     pub why: &'static str,
 }
 
-/// Where the stream stands.
+/// The scanner's position within a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Position {
     Between,
@@ -66,7 +65,7 @@ enum State {
     Trailers,
 }
 
-/// What the fields of one head say about framing.
+/// The framing information in one request head.
 #[derive(Debug, Default)]
 struct Head {
     empty_lines: u8,
@@ -80,7 +79,7 @@ struct Head {
 type Refused = &'static str;
 
 impl Scanner {
-    /// Follows the next bytes.
+    /// Scans the next bytes of the stream.
     ///
     /// # Errors
     /// The first violation; nothing after it may be read.
@@ -135,12 +134,12 @@ impl Scanner {
         }
     }
 
-    /// Heads that have ended so far.
+    /// The number of complete heads so far.
     pub fn heads(&self) -> u64 {
         self.heads
     }
 
-    /// One line, or its part that is there; gives where the next begins.
+    /// Consumes one line, or the part that has arrived, and returns the offset after it.
     fn line(&mut self, bytes: &[u8], from: usize) -> Result<usize, Violation> {
         let in_body = self.state == State::Trailers;
         let rest = &bytes[from..];
@@ -181,7 +180,7 @@ impl Scanner {
         }
     }
 
-    /// A line without its LF.
+    /// Checks a complete line, given without its LF.
     fn whole_line(&mut self, line: &[u8]) -> Result<(), Refused> {
         let Some(line) = line.strip_suffix(b"\r") else { return Err("a line ends in a bare LF") };
         match self.state {
@@ -227,11 +226,11 @@ impl Scanner {
         })
     }
 
-    /// RFC 9112 §7.1, without the white space that some servers bear.
+    /// RFC 9112 §7.1, without the whitespace that some servers tolerate.
     fn chunk_byte(&self, byte: u8) -> Result<State, Refused> {
         Ok(match (self.state, byte) {
             (State::ChunkSize { size, digits }, _) if byte.is_ascii_hexdigit() => {
-                // 15 digits fit whatever any implementation counts in 64 bits.
+                // 15 hex digits cannot overflow any implementation's 64-bit integer.
                 if digits == 15 {
                     return Err("a chunk size is too large");
                 }
@@ -265,8 +264,8 @@ impl Head {
         match name.len() {
             4 if is(name, b"host") => once(&mut self.host, "two Hosts")?,
             14 if is(name, b"content-length") => {
-                // 18 digits fit whatever any implementation counts in 63 bits. A list of equal
-                // values is valid to some (RFC 9112 §6.3), so it means two things.
+                // 18 digits cannot overflow any implementation's signed 64-bit integer. Only some parsers
+                // accept a list of equal values (RFC 9112 §6.3), so that is ambiguous.
                 let digits = (1..=18).contains(&value.len()) && value.iter().all(u8::is_ascii_digit);
                 let length = digits.then(|| value.iter().fold(0, |sum, b| sum * 10 + u64::from(b - b'0')));
                 let Some(length) = length else { return Err("Content-Length is not a number") };
@@ -286,7 +285,7 @@ impl Head {
     }
 }
 
-/// Notes that something was seen, and refuses it the second time.
+/// Sets `seen`, and fails if it was already set.
 fn once(seen: &mut bool, why: Refused) -> Result<(), Refused> {
     if std::mem::replace(seen, true) { Err(why) } else { Ok(()) }
 }
@@ -295,7 +294,7 @@ fn is(name: &[u8], lower: &[u8]) -> bool {
     name.eq_ignore_ascii_case(lower)
 }
 
-/// Whether it is HTTP/1.0; one space between the parts and none elsewhere.
+/// Validates a request line (one space between parts, none elsewhere); returns whether it is HTTP/1.0.
 fn request_line(line: &[u8]) -> Result<bool, Refused> {
     let mut parts = line.split(|b| *b == b' ');
     let (Some(method), Some(target), Some(version), None) =
@@ -354,7 +353,7 @@ mod tests {
 
     const HOST: &str = "Host: a\r\n";
 
-    /// What is refused whatever follows; the tests of the whole proxy send the same kinds.
+    /// Inputs that are rejected whatever follows. The end-to-end proxy tests send the same kinds.
     fn refused() -> Vec<(String, bool)> {
         let head = |fields: &str| (format!("GET / HTTP/1.1\r\n{HOST}{fields}\r\n"), false);
         let chunks =
@@ -482,7 +481,7 @@ mod tests {
     }
 
     proptest! {
-        /// However the network cuts a stream, the verdict falls at the same byte.
+        /// The violation is found at the same byte however the stream is split.
         #[test]
         fn cuts_change_nothing(case in 0usize..60, cuts in proptest::collection::vec(0usize..200, 0..6)) {
             let all = refused();

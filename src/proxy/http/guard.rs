@@ -2,12 +2,11 @@
 //! that the worker's sweep can close slow clients. Sweeping ten times a second is cheaper than a
 //! hyper timer per request and also detects stalled writes.
 //!
-//! A violation never reaches hyper. The byte at which it was found is replaced by NUL, which
-//! hyper refuses wherever a head or a chunk size is read, with 400 and a close; after it comes
-//! the end of a head, without which hyper would not look at a head that came in parts, and
-//! nothing more is read. Then, as whenever a connection ends amid a request, the socket is
-//! drained for a moment before it is closed, since closing with unread bytes would reset the
-//! connection and might take the answer with it.
+//! A violation never reaches hyper. The offending byte is replaced by NUL, which hyper rejects in any head or
+//! chunk size with 400 and a close. An end-of-head marker follows, because hyper would otherwise not parse a
+//! head that arrived in parts, and nothing more is read. Then, as whenever a connection ends mid-request, the
+//! socket is drained briefly before it is closed: closing with unread bytes would reset the connection and
+//! could discard the response.
 
 use super::framing::{Position, Scanner};
 use crate::proxy::tick;
@@ -23,8 +22,8 @@ use tokio::net::TcpStream;
 
 const LINGER: Duration = Duration::from_secs(1);
 
-/// How a client behaves. Atomics only because hyper wants `Send` of what can be upgraded;
-/// one thread uses them.
+/// The activity of a client connection. Used by one thread; the fields are atomic only because hyper requires
+/// upgradable connections to be `Send`.
 #[derive(Debug, Default)]
 pub struct Watched {
     phase: AtomicU8,
@@ -32,7 +31,7 @@ pub struct Watched {
     since_ms: AtomicU64,
     /// When a write began to wait for the client; 0 while none does.
     write_waits_since_ms: AtomicU64,
-    /// Requests being answered.
+    /// Requests in flight.
     active: AtomicU64,
     /// Requests that hyper has handed over.
     requests: AtomicU64,
@@ -40,11 +39,11 @@ pub struct Watched {
     broken_body: AtomicU64,
     /// Bytes are no longer HTTP/1: after an upgrade.
     raw: AtomicBool,
-    /// A request waits, and its body is not read: nobody would notice that the client leaves.
+    /// A request is queued with its body unread, so a disconnect would otherwise go unnoticed.
     may_leave: AtomicBool,
 }
 
-/// For as long as somebody wants to know whether a client leaves.
+/// Enables client disconnect detection until it is dropped.
 #[derive(Debug)]
 pub struct LeavingWatch(Arc<Watched>);
 
@@ -54,12 +53,12 @@ impl Drop for LeavingWatch {
     }
 }
 
-/// What a connection is up to, for the sweep.
+/// The state of a connection, for the sweep.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Phase {
     Between,
     Head,
-    /// Waits for bytes of a body that the client owes.
+    /// Waiting for request body bytes from the client.
     Body,
     Raw,
 }
@@ -103,7 +102,7 @@ impl Watched {
         self.active.load(Relaxed) > 0
     }
 
-    /// A request begins; gives its number, from 1.
+    /// Counts a new request and returns its number, starting at 1.
     pub fn request_begins(&self) -> u64 {
         self.active.store(self.active.load(Relaxed) + 1, Relaxed);
         let number = self.requests.load(Relaxed) + 1;
@@ -143,7 +142,7 @@ impl Watched {
     fn read_something(&self, position: Position) {
         match position {
             Position::Between => self.enter(0),
-            // The whole head has one deadline: a byte now and then does not move it.
+            // The whole head has one deadline, which a trickle of bytes does not extend.
             Position::Head => self.enter(1),
             Position::Body => {
                 self.phase.store(2, Relaxed);
@@ -300,8 +299,8 @@ impl<S: Transport> AsyncWrite for Guard<S> {
 }
 
 impl<S: Transport> Guard<S> {
-    /// Whether the client has closed its side, behind whatever it has sent. As hyper has it elsewhere, who
-    /// closes one side waits for no answer.
+    /// Whether the client has closed its side, even if unread data remains. As in hyper, a client that
+    /// half-closes is assumed not to want a response.
     fn has_left(&self) -> bool {
         let ready =
             self.stream.as_ref().and_then(|stream| stream.socket().ready(Interest::READABLE).now_or_never());
@@ -321,7 +320,7 @@ impl<S: Transport> Guard<S> {
 
 impl<S: Transport> Drop for Guard<S> {
     fn drop(&mut self) {
-        // Also after 431, or an answer that came before the whole body.
+        // Also applies after a 431, or a response sent before the whole body was read.
         let amid = self.scanner.as_ref().is_some_and(|scanner| scanner.position() != Position::Between);
         let unread = self.refused || (amid && self.watched.phase() != Phase::Raw);
         let (true, Some(stream)) = (unread, self.stream.take()) else { return };
@@ -339,9 +338,9 @@ fn take_into(bytes: &mut Vec<u8>, buf: &mut ReadBuf<'_>) {
     *bytes = bytes[taken..].to_vec();
 }
 
-/// Reads what the client still sends, until it has seen the end of the answer.
+/// Discards input until the client closes, having received the whole response.
 async fn drain(mut stream: impl Transport) {
     let mut sink = [0; 4096];
-    // An error ends it as well as the end of the stream: nothing is owed any more.
+    // An error ends the drain just as end of stream does.
     while matches!(stream.read(&mut sink).await, Ok(1..)) {}
 }

@@ -38,8 +38,8 @@ pub fn request_id(headers: &HeaderMap, fresh: impl FnOnce() -> HeaderValue) -> H
     headers.get(X_REQUEST_ID).filter(|id| !id.is_empty()).cloned().unwrap_or_else(fresh)
 }
 
-/// The protocol that the client asks to change to, if the request may do that: `h2c` is not
-/// passed on, for a backend that took it up would get frames that this proxy can't read.
+/// Returns the protocol of a valid upgrade request. `h2c` is not forwarded, because a backend that accepted
+/// it would receive frames that this proxy cannot inspect.
 pub fn wanted_upgrade(parts: &Parts) -> Option<HeaderValue> {
     let wanted = parts.headers.get(UPGRADE)?;
     let is_h2c = |text: &str| text.split(',').any(|p| p.trim().eq_ignore_ascii_case("h2c"));
@@ -56,7 +56,7 @@ fn lists(headers: &HeaderMap, option: &str) -> bool {
     headers.get_all(CONNECTION).iter().any(names)
 }
 
-/// Makes a client's request into the one for the backend.
+/// Rewrites a client's request for the backend.
 pub fn prepare_request(
     parts: &mut Parts,
     host: Host,
@@ -104,7 +104,7 @@ fn origin_form(method: &Method, uri: &Uri) -> Uri {
     }
 }
 
-/// Makes a backend's answer into the one for the client.
+/// Rewrites a backend's response headers for the client.
 pub fn prepare_response(headers: &mut HeaderMap, upgraded: bool) {
     let upgrade = if upgraded { headers.remove(UPGRADE) } else { None };
     remove_hop_by_hop(headers);
@@ -115,7 +115,7 @@ pub fn prepare_response(headers: &mut HeaderMap, upgraded: bool) {
     }
 }
 
-/// What proxies say to each other is for nobody else, and nobody else's to say.
+/// Removes proxy-internal headers, which clients and apps may neither see nor set.
 pub fn remove_ours(headers: &mut HeaderMap) {
     if headers.keys().any(hop::is_ours) {
         let ours: Vec<HeaderName> = headers.keys().filter(|name| hop::is_ours(name)).cloned().collect();
@@ -125,11 +125,11 @@ pub fn remove_ours(headers: &mut HeaderMap) {
     }
 }
 
-/// HTTP/1's scanner has looked at this; HTTP/2 comes by another way, and leaves here as HTTP/1,
-/// where two lengths mean two things.
+/// Validates `Content-Length` in an HTTP/2 request. It bypasses the HTTP/1 scanner but is forwarded as
+/// HTTP/1, where two lengths are ambiguous.
 ///
 /// # Errors
-/// There are several, or it is no number.
+/// The header is repeated or is not a number.
 pub fn check_length(headers: &HeaderMap) -> Result<(), &'static str> {
     let mut lengths = headers.get_all(header::CONTENT_LENGTH).iter();
     let Some(length) = lengths.next() else { return Ok(()) };
@@ -140,8 +140,8 @@ pub fn check_length(headers: &HeaderMap) -> Result<(), &'static str> {
     if lengths.next().is_some() { Err("two Content-Lengths") } else { Ok(()) }
 }
 
-/// What is meant for the next hop alone, and what `Connection` lists as such. `Trailer` stays:
-/// trailers are passed on.
+/// Removes hop-by-hop headers, including those listed in `Connection`. `Trailer` stays, because trailers are
+/// forwarded.
 pub fn remove_hop_by_hop(headers: &mut HeaderMap) {
     let mut found = [false; HOPS];
     for name in headers.keys() {
@@ -157,7 +157,7 @@ pub fn remove_hop_by_hop(headers: &mut HeaderMap) {
     }
 }
 
-/// `Connection` first. `Expect` is met by this hop: hyper says 100 when the body is wanted.
+/// `Connection` must be first. This hop handles `Expect`: hyper sends 100 when the body is read.
 const HOPS: usize = 10;
 static HOP_BY_HOP: [HeaderName; HOPS] = [
     CONNECTION,
@@ -179,22 +179,22 @@ fn remove_listed(headers: &mut HeaderMap) {
         .filter_map(|value| value.to_str().ok())
         .flat_map(|text| text.split(','))
         .map(str::trim)
-        // The usual words name no header, or one that goes anyway.
+        // These common options name no header, or one that is removed anyway.
         .filter(|name| {
             !["close", "keep-alive", "upgrade", "te", ""].iter().any(|w| name.eq_ignore_ascii_case(w))
         })
         .filter_map(|name| name.parse().ok())
         .collect();
     for name in listed {
-        // Framing is not the client's to remove: without a length the message has another end.
+        // A client may not remove framing headers: without its length, the message would end elsewhere.
         if name != header::CONTENT_LENGTH && name != HOST {
             headers.remove(name);
         }
     }
 }
 
-/// What only a proxy may claim: set anew afterwards, or not at all. Underscores count as
-/// hyphens, since CGI-like backends take them for the same.
+/// Removes headers that only a proxy may set; some are set again afterwards. Underscores count as hyphens,
+/// since CGI-like backends treat them alike.
 fn remove_claims(headers: &mut HeaderMap, is_trusted: bool) {
     let is_claim = |name: &&HeaderName| {
         let bytes = name.as_str().as_bytes();

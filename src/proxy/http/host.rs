@@ -5,17 +5,17 @@ use http::header::HOST;
 use http::request::Parts;
 use http::{HeaderValue, Method, Version};
 
-/// What is asked for, and by whom it is spelled how.
+/// The requested host, in normalized and original form.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Host {
-    /// As rules spell it; empty when the client named none.
+    /// Normalized as in routing rules; empty if the client named no host.
     pub name: String,
-    /// As the client wrote it, with its port: what the backend gets. `None` as for `name`.
+    /// As the client wrote it, with its port; this is sent to the backend. `None` if it named no host.
     pub authority: Option<HeaderValue>,
 }
 
 /// # Errors
-/// Why the request has no meaning, for the client.
+/// The reason that the request is invalid, to show to the client.
 pub fn of_request(parts: &Parts) -> Result<Host, &'static str> {
     let mut given = parts.headers.get_all(HOST).iter();
     let header = given.next();
@@ -29,8 +29,7 @@ pub fn of_request(parts: &Parts) -> Result<Host, &'static str> {
             }
             let value =
                 HeaderValue::from_str(authority.as_str()).map_err(|_| "invalid characters in the host")?;
-            // HTTP/1 has a proxy ignore Host beside a target with a host; in HTTP/2 the two
-            // must agree.
+            // In HTTP/1 a proxy ignores `Host` when the target has a host; in HTTP/2 the two must agree.
             if parts.version >= Version::HTTP_2
                 && header.is_some_and(|header| !header.as_bytes().eq_ignore_ascii_case(value.as_bytes()))
             {
@@ -47,8 +46,8 @@ pub fn of_request(parts: &Parts) -> Result<Host, &'static str> {
     Ok(Host { name, authority: Some(authority) })
 }
 
-/// Methods that this proxy does not carry: CONNECT asks for a tunnel to anywhere, TRACE for
-/// the request's own headers back.
+/// Whether the proxy rejects this method. CONNECT would open a tunnel to anywhere, and TRACE would echo the
+/// request's headers.
 pub fn is_refused(method: &Method) -> bool {
     method == Method::CONNECT || method == Method::TRACE
 }

@@ -12,14 +12,14 @@ use std::time::Duration;
 /// The reason for a response of the proxy's own, as far as the client may know it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Problem {
-    /// Why the request means nothing; the connection closes.
+    /// The request is invalid, for this reason. The connection closes.
     Malformed(&'static str),
     MethodRefused,
     ExpectationRefused,
     NoRule {
         host: String,
     },
-    /// A name of another app than the one whose address was connected to.
+    /// The host belongs to another app than the one whose address the client connected to.
     Misdirected {
         host: String,
     },

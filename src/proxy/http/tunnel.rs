@@ -11,7 +11,7 @@ use std::rc::Rc;
 /// Large enough for a stream of frames, small enough for thousands of quiet sockets.
 const BUFFER_BYTES: usize = 16 * 1024;
 
-/// Joins the two sides once both have changed over. The request stays in flight until then.
+/// Copies between the two sides once both have upgraded. The request counts as in flight until the copy ends.
 pub fn spawn(
     client: OnUpgrade,
     backend: OnUpgrade,
