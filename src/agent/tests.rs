@@ -1,4 +1,4 @@
-//! The agent's rules, told as stories: assignments and sights in, actions out.
+//! Scenario tests of the agent: assignments and events in, actions out.
 
 mod health;
 mod once;
@@ -84,7 +84,7 @@ impl Story {
         change(Arc::make_mut(&mut self.assigned.instances[0].instance));
     }
 
-    /// The cluster heard the last report.
+    /// Delivers the latest report to the cluster.
     fn hear(&mut self) {
         let observed = self.tracks[&ID].observed();
         self.change(|instance| instance.observed = observed);
@@ -112,7 +112,7 @@ impl Story {
         self.tracks[&ID].observed()
     }
 
-    /// To a ready instance of which the cluster has heard.
+    /// Advances to a ready instance whose report has been delivered.
     fn bring_up(&mut self) {
         self.step();
         self.see(Seen::Started { address: address() });
@@ -401,7 +401,7 @@ fn what_an_earlier_life_said_is_not_taken_for_newer_than_this_one() {
     let mut story = Story::serving();
     story.bring_up();
     let old = story.observed();
-    // Its agent goes on to say things, and dies; the next begins with a view that lacks them.
+    // The agent sends more reports and dies. The next one starts with a view that lacks them.
     story.see(Seen::Probed(Answer::Failed("refused".into())));
     story.see(Seen::Probed(Answer::Failed("refused".into())));
     story.see(Seen::Probed(Answer::Failed("refused".into())));
@@ -440,7 +440,7 @@ fn an_attempt_whose_number_the_cluster_knows_from_before_is_started_under_a_high
     story.step();
     story.see(Seen::Started { address: address() });
     assert_eq!(story.observed().attempt, 2);
-    // The view catches up: an earlier life had come to attempt 5.
+    // The view catches up: an earlier node process had reached attempt 5.
     let later = Observed { attempt: 5, step: 3, phase: Phase::Running, ready: true, ..Observed::default() };
     story.change(|instance| instance.observed = later.clone());
     story.step();
@@ -606,7 +606,7 @@ fn the_servers_word_is_good_for_a_start_for_a_few_seconds() {
     let starts = |effects: &[Effect]| effects.iter().any(|effect| matches!(effect, Effect::Start { .. }));
     engine.confirm([ID].into(), Duration::from_secs(100));
     assert!(!starts(&engine.step(at(106)).0), "it was started on an old word");
-    // One that was asked for earlier says less, whenever it comes.
+    // A confirmation requested earlier is ignored, even if it arrives later.
     engine.confirm([].into(), Duration::from_secs(107));
     engine.confirm([ID].into(), Duration::from_secs(106));
     assert!(!starts(&engine.step(at(108)).0));

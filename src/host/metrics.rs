@@ -23,7 +23,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 type Labels = Vec<(&'static str, String)>;
 
-/// The page of this node.
+/// Renders this node's metrics.
 pub async fn page(
     node: NodeId,
     ground: &StateSource,
@@ -40,7 +40,7 @@ pub async fn page(
     }
     let known = ground.instances(node);
     families.extend(of_runtime(&containers.usage(), &known));
-    // A proxy that does not answer has no figures; all else has.
+    // If the proxy does not respond, omit only its metrics.
     if let Ok(stats) = supervisor.stats().await {
         families.extend(of_proxy(&stats));
     }
@@ -166,7 +166,7 @@ fn of_raft(now: &raft::Metrics) -> Vec<Family> {
     ]
 }
 
-/// What every server knows of the cluster, and what the one that leads has planned.
+/// Cluster state metrics, which every server has, and the leader's scheduler metrics.
 fn of_cluster(raft: &raft::Handle) -> Vec<Family> {
     let state = raft.view().state;
     let mut nodes = Family::new("nodectl_nodes", "Nodes of the cluster", None);
@@ -347,7 +347,7 @@ fn of_proxy(stats: &proxy::Stats) -> Vec<Family> {
     .collect()
 }
 
-/// As a canary's judge sees them.
+/// Per-release metrics, as used by canary analysis.
 fn of_releases(stats: &proxy::Stats) -> [Family; 3] {
     let mut requests = Family::new("nodectl_release_requests", "Requests that a release was sent", None);
     let mut errors = Family::new(
@@ -395,7 +395,7 @@ fn render(families: Vec<Family>) -> String {
     let mut registry = Registry::default();
     registry.register_collector(Box::new(MetricSnapshot(families)));
     let mut text = String::new();
-    // A String grows.
+    // Writing to a `String` cannot fail.
     let _ = prometheus_client::encoding::text::encode(&mut text, &registry);
     text
 }

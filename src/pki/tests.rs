@@ -1,4 +1,4 @@
-//! Handshakes between members, strangers and men in the middle, over a pipe.
+//! Handshakes between members, untrusted peers and men in the middle, over a pipe.
 
 use super::*;
 use crate::clock;
@@ -29,7 +29,7 @@ fn any(roles: &[Role]) -> Expect {
     Expect { roles: roles.to_vec(), id: None }
 }
 
-/// A handshake and one byte each way; who the server saw.
+/// Performs a handshake and exchanges one byte. Returns the peer that the server saw.
 async fn meet(client: ClientConfig, server: ServerConfig) -> Result<Option<Peer>, String> {
     let (near, far) = tokio::io::duplex(1 << 16);
     let name = ServerName::try_from("nodectl.invalid").unwrap();
@@ -82,7 +82,7 @@ async fn strangers_are_refused_on_either_side() {
         let server = server_config(bad, false, false).unwrap();
         let refused = meet(client, server).await.expect_err(what);
         assert!(refused.contains(told), "{what}: {refused}");
-        // The other side trusts whom we would not: only our refusal counts.
+        // Give the bad client our roots, so that only the server's refusal is tested.
         let roots = good.roots().to_vec();
         let chain = bad.chain().to_vec();
         let bad = Credentials::new(chain, bad.key().clone_key(), roots).unwrap();
@@ -184,7 +184,7 @@ fn a_certificate_request_says_nothing_but_its_key() {
     let given = Identity { cluster: CLUSTER, role: Role::Worker, id: 2 };
     let issued = authority.issue(&request, given, clock::now(), SHORT_LIVED).unwrap();
     assert_eq!(identity_of(&issued).unwrap(), given);
-    // What it signs is not believed.
+    // A certificate signed with the issued one is not trusted.
     let issuer = rcgen::Issuer::from_ca_cert_der(&issued, key);
     assert!(
         issuer.is_err() || {

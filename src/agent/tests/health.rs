@@ -1,4 +1,4 @@
-//! What becomes of an instance by what it answers.
+//! How health check results affect an instance.
 
 use super::*;
 use crate::model::app::Health;
@@ -20,7 +20,7 @@ fn whoever_answers_is_not_killed_however_bad_the_answer() {
         let (ready, _, actions) = answer(&mut story, Answer::Unwell("GET / answered 500".into()));
         assert_eq!((ready, actions), (bad < 3, vec![]), "after {bad}");
     }
-    // Only what comes in a row counts.
+    // Only consecutive failures count.
     for _ in 0..8 {
         assert_eq!(answer(&mut story, Answer::Failed("no answer".into())).2, []);
     }

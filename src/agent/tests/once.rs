@@ -1,4 +1,4 @@
-//! What runs once: started, told how it ended, and never started again.
+//! Run-once processes: started, reported when they exit, and never restarted.
 
 use super::*;
 
@@ -59,7 +59,7 @@ fn how_it_ended_stands_through_a_restart_of_the_node() {
 
 #[test]
 fn one_that_a_restart_of_the_node_finds_gone_has_failed() {
-    // The cluster knows that it ran; or has not heard, and the node alone remembers.
+    // Either the cluster knows that it ran, or only the node's persisted state does.
     for heard in [true, false] {
         let mut story = story();
         story.step();

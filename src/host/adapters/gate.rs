@@ -10,7 +10,7 @@ pub struct ProxyGate(pub Arc<Supervisor>);
 
 impl Gate for ProxyGate {
     async fn close(&self, instance: InstanceId, attempt: u32, drain: Duration) {
-        // Without a proxy there is nobody inside.
+        // Without a proxy, no requests are in flight.
         if let Err(error) = self.0.close_gate(instance, attempt, drain).await {
             tracing::debug!(%error, %instance, "could not close the traffic gate");
         }

@@ -23,9 +23,9 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::mpsc;
 
-/// Pieces of a session's output on their way: a terminal's screen is one or two of them.
+/// Chunk size of exec output. A terminal screen fits in one or two chunks.
 const PIECE: usize = 16 * 1024;
-/// Between looks at a log that is followed: what a person does not notice.
+/// Poll interval for a followed log, short enough to go unnoticed.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
 pub struct LocalHost {
@@ -35,18 +35,18 @@ pub struct LocalHost {
     pub ground: StateSource,
     pub supervisor: Arc<Supervisor>,
     pub started: std::time::SystemTime,
-    /// Images that were loaded a moment ago: kept until their names are surely recorded.
+    /// Pins recently loaded images until their names are recorded.
     pub fresh: RecentImages,
     pub data_dir: PathBuf,
     pub http_port: u16,
     pub usage: crate::usage::History,
     pub git: Arc<crate::git::Receiver>,
     pub ingress: tokio::sync::watch::Receiver<crate::api::IngressStatus>,
-    /// nodectl itself: what serves static sites.
+    /// The nodectl binary, which serves static sites.
     pub program: PathBuf,
 }
 
-/// How long whoever asked for an image may take to record what it is for.
+/// How long a new image stays pinned, so that its requester can record it in the cluster state.
 const RECORDED_WITHIN: Duration = Duration::from_secs(600);
 
 #[derive(Clone, Default)]
@@ -60,7 +60,7 @@ impl RecentImages {
     }
 }
 
-/// The upload's own path says nothing to the one who sent it.
+/// Replaces the upload's temporary path, which means nothing to the client.
 fn of_the_upload(mut error: images::Error) -> images::Error {
     use images::Error::{Refused, WrongPlatform};
     if let Refused { what, .. } | WrongPlatform { what, .. } = &mut error {
@@ -181,8 +181,7 @@ impl Host for LocalHost {
     async fn collect_garbage(&self, keep: BTreeSet<Digest>, dry_run: bool) -> Result<Freed, HostError> {
         let (images, ground) = (self.images.clone(), self.ground.clone());
         self.fresh.keep(None);
-        // Read when nothing can be published any more: a name that was recorded since the
-        // caller looked counts too.
+        // Evaluated with publishing blocked, so that names recorded since the caller's read count too.
         let roots = move || &keep | &ground.images_needed();
         let report = blocking(move || if dry_run { images.gc_plan(roots) } else { images.gc(roots) }).await?;
         Ok(Freed {
@@ -212,7 +211,7 @@ impl Host for LocalHost {
     async fn log(&self, instance: InstanceId, query: LogQuery) -> Result<LogStream, HostError> {
         let data_dir = self.data_dir.clone();
         let ground = self.ground.clone();
-        // Some lines ahead of a slow reader, not a log.
+        // Bounds the lines buffered for a slow reader.
         let (tell, told) = mpsc::channel(256);
         tokio::spawn(async move {
             let is_gone = || ground.is_gone(instance);
@@ -232,7 +231,7 @@ impl Host for LocalHost {
     async fn volume_usage(&self, volume: &VolumeRecord) -> Result<Option<VolumeUsage>, HostError> {
         let (volumes, record) = (self.containers.volumes().clone(), volume.clone());
         let measured = tokio::task::spawn_blocking(move || {
-            // What lies there may be another of the name, that is on its way out.
+            // The directory may belong to an older volume of the same name that awaits removal.
             match volumes.claim(&record.key)?.is_some_and(|claim| claim.is_of(&record)) {
                 true => volumes.usage(&record.key),
                 false => Ok(None),
@@ -294,7 +293,7 @@ pub fn shown(image: images::Image) -> Image {
     }
 }
 
-/// Sends what the query asks for, then what comes, until the instance or the reader is gone.
+/// Sends the matching log lines. With `follow`, continues until the instance or the client is gone.
 async fn send_log(
     data_dir: &std::path::Path,
     instance: InstanceId,
@@ -350,7 +349,7 @@ fn line(entry: logs::format::Entry) -> LogLine {
     }
 }
 
-/// A task that carries both ways between the API's channels and the process.
+/// Spawns a task that relays between the API's channels and the process.
 fn converse(mut session: runtime::ExecSession) -> ExecSession {
     // Bounded so that a fast writer waits for a slow reader, both ways.
     let (input, mut asked) = mpsc::channel::<ExecInput>(16);
@@ -378,7 +377,7 @@ fn converse(mut session: runtime::ExecSession) -> ExecSession {
                 },
             }
         };
-        // What it said last is still in the pipes; a child of it may hold them open for ever.
+        // Drain the remaining output, with a timeout: a child process may hold the pipes open.
         for stream in [out, err].into_iter().flatten() {
             let _ = tokio::time::timeout(Duration::from_millis(500), stream).await;
         }

@@ -15,17 +15,17 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, Weak};
 
-/// Nodes that are asked to take a second copy before a load is answered without one.
+/// How many nodes are asked to store a second copy before a load completes without one.
 const SECURE_TRIES: usize = 3;
 
-/// The images of a node of a cluster.
+/// Image operations of a cluster node.
 #[derive(Clone)]
 pub struct Images {
     pub node: NodeId,
     pub store: Store,
     pub ground: StateSource,
     pub dialer: Dialer,
-    /// What was brought in a moment ago, until the state has it.
+    /// Pins recently fetched images until the cluster state records them.
     pub fresh: RecentImages,
     pub grants: Grants,
 }
@@ -57,10 +57,10 @@ impl Grants {
 }
 
 impl Images {
-    /// Makes sure that the image is here, with what the others have of it.
+    /// Ensures that the image is stored locally, fetching missing blobs from peers.
     ///
     /// # Errors
-    /// Nobody has it, it is not what it should be, or the disk is full.
+    /// No peer has it, it is invalid, or the disk is full.
     pub async fn bring(
         &self,
         image: &Digest,
@@ -81,7 +81,7 @@ impl Images {
         .await
     }
 
-    /// What the image says of itself, from whoever has it.
+    /// Reads the image's manifest and configuration, locally or from a peer.
     ///
     /// # Errors
     /// As [`Images::bring`].
@@ -91,7 +91,7 @@ impl Images {
         blocking(move || store.look_up(&image, &peers, &Limits::default())).await
     }
 
-    /// Has another node hold an image that was just brought in here, in another zone if one can.
+    /// Replicates a newly loaded image to another node, in another zone if possible.
     pub async fn secure(&self, raft: &raft::Handle, image: &Digest, progress: &Progress) -> Secured {
         let mut failures = Vec::new();
         let mut avoid = Avoid::new();
@@ -141,10 +141,10 @@ impl Images {
         self.remote(node).keep(image, &[self.node], |_| {}).await
     }
 
-    /// Frees on every node what nobody needs there.
+    /// Garbage-collects unneeded images on every node.
     ///
     /// # Errors
-    /// Nothing could be freed here.
+    /// Collection failed on this node.
     pub async fn collect_everywhere(&self, raft: &raft::Handle, dry_run: bool) -> Result<Freed, HostError> {
         let state = raft.view().state;
         let others = state.nodes.values().filter(|node| node.id != self.node);
@@ -181,7 +181,7 @@ impl Images {
         RemoteBlobs::new(self.dialer.channel(node.id), name)
     }
 
-    /// Who is asked, in order.
+    /// The peers to fetch from, in order of preference.
     fn peers(&self, image: &Digest, from: &[NodeId]) -> Vec<Arc<dyn Peer>> {
         let Some(raft) = self.ground.store() else { return self.servers(from) };
         let state = raft.view().state;
@@ -195,7 +195,7 @@ impl Images {
         peers.iter().map(|node| Arc::new(self.remote(node)) as Arc<dyn Peer>).collect()
     }
 
-    /// A worker knows servers alone, and each of them fetches for it what it lacks itself.
+    /// A worker's peers. It knows only servers, which fetch on its behalf any blob that they lack.
     fn servers(&self, first: &[NodeId]) -> Vec<Arc<dyn Peer>> {
         let mut known: Vec<_> = self.dialer.known().into_iter().filter(|(id, _)| *id != self.node).collect();
         known.sort_by_key(|(id, _)| !first.contains(id));
@@ -207,8 +207,8 @@ impl Images {
     }
 }
 
-/// Nodes that are up and may have the image: those of the own zone first, then those that are
-/// recorded to hold it, then those that run it, then servers, which may have it from a load.
+/// Live nodes that may have the image. Recorded holders and nodes that run it come first, ordered by zone
+/// (local first), then holders before the rest. Other servers come last; they may have it from a load.
 fn likely_holders(state: &ClusterState, image: &Digest, own: NodeId) -> Vec<Arc<Node>> {
     let zone = state.nodes.get(&own).map(|node| node.zone.clone());
     let holds: BTreeSet<NodeId> = state.holders_of(image).map(|node| node.id).collect();
@@ -227,7 +227,7 @@ fn likely_holders(state: &ClusterState, image: &Digest, own: NodeId) -> Vec<Arc<
     let mut likely: Vec<_> = up
         .filter_map(|node| {
             let rank = rank(node)?;
-            // A guess in the own zone comes after a record in another.
+            // A guess in the local zone ranks below a known copy in another zone.
             Some((rank == 2, Some(&node.zone) != zone.as_ref(), rank, node.clone()))
         })
         .collect();
@@ -262,8 +262,7 @@ impl ImageKeeper for Images {
     async fn collect(&self, keep: BTreeSet<Digest>, dry_run: bool) -> Result<Freed, HostError> {
         self.fresh.keep(None);
         let (store, ground, node) = (self.store.clone(), self.ground.clone(), self.node);
-        // Read when nothing can be published any more: what was recorded since the caller looked
-        // counts too.
+        // Evaluated with publishing blocked, so that images recorded since the caller's read count too.
         let roots = move || &keep | &ground.images_to_keep(node);
         let report = blocking(move || if dry_run { store.gc_plan(roots) } else { store.gc(roots) }).await?;
         Ok(Freed {

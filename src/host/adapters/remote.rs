@@ -20,7 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
-/// Places of instances that are gone, kept for the logs that they left.
+/// How many instance locations are cached, to find the logs of removed instances.
 const PLACES_KEPT: usize = 4096;
 
 pub struct ClusterHost {
@@ -124,7 +124,7 @@ impl Host for ClusterHost {
     }
 
     async fn collect_garbage(&self, keep: BTreeSet<Digest>, dry_run: bool) -> Result<Freed, HostError> {
-        // The caller's is the sum of what all nodes keep; each keeps its own part of it.
+        // The caller's set is the union over all nodes; each node gets its own set instead.
         drop(keep);
         self.images.collect_everywhere(&self.raft, dry_run).await
     }
@@ -133,7 +133,7 @@ impl Host for ClusterHost {
         self.kept_logs_of(&AppKey { tenant: TenantName::default_tenant(), app: app.clone() }).await
     }
 
-    /// Of every node that answers: what one that is down keeps is not known now.
+    /// Collects from every node that responds. Logs on nodes that are down are omitted.
     async fn kept_logs_of(&self, app: &AppKey) -> Result<Vec<LogSource>, HostError> {
         let mut found = self.here.kept_logs_of(app).await?;
         let state = self.raft.view().state;

@@ -13,7 +13,7 @@ pub struct Bridge {
     pub network: Arc<Network>,
     pub egress: Arc<Egress>,
     pub proxy: Arc<Supervisor>,
-    /// Whether names are answered at its gateway.
+    /// Whether DNS is served at the gateway address.
     pub answers_names: bool,
 }
 

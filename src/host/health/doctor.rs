@@ -22,7 +22,7 @@ const CONTROLLERS: [&str; 3] = ["cpu", "memory", "pids"];
 #[derive(Debug)]
 pub struct Options {
     pub data_dir: PathBuf,
-    /// Listen addresses to check unless the data folder has its own; HTTP comes last.
+    /// Listen addresses to check unless the data directory has its own; HTTP comes last.
     pub ports: Vec<SocketAddr>,
     /// Addresses of a server to reach, in addition to those that the node knows.
     pub server: Vec<SocketAddr>,

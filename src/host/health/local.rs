@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// Between collections while the pressure lasts.
+/// Interval between collections while the pressure lasts.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(15);
 /// Pressure begins below the smaller of these: a share suits small disks, an amount large ones.
 const LOW_PERCENT: u64 = 15;

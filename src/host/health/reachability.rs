@@ -20,7 +20,7 @@ use futures_util::future::join_all;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-/// Between rounds, in heartbeats: 2 s on a LAN.
+/// Interval between rounds, in heartbeats: 2 s on a LAN.
 const ROUND_HEARTBEATS: u32 = 4;
 /// Bounds the leader's work in a large cluster, where each node is checked less often.
 const NODES_PER_ROUND: usize = 32;

@@ -11,13 +11,13 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// As often as nodes that are near each other say that they live.
+/// Matches the heartbeat interval on a LAN.
 const EVERY: Duration = Duration::from_millis(500);
 
 /// The latest counters of this node's proxy.
 pub type LocalCounters = watch::Sender<Sums>;
 
-/// Keeps `own` up to date, and on a server that leads the ledger.
+/// Keeps `own` up to date and, on the leader, also the ledger.
 pub fn spawn(
     tasks: &mut Tasks,
     node: NodeId,
@@ -29,7 +29,7 @@ pub fn spawn(
     let work = async move {
         loop {
             tokio::time::sleep(EVERY).await;
-            // Without a proxy that answers there is nothing new to say.
+            // Keep the previous counters if the proxy does not respond.
             if let Ok(sums) = supervisor.counted().await {
                 own.send_if_modified(|held| std::mem::replace(held, sums) != *held);
             }

@@ -12,12 +12,12 @@ use crate::runtime::BootTime;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// A word holds for 15 s, so a dozen questions may be lost.
+/// A lease lasts 15 s, so a dozen renewal requests may be lost.
 const ASK_EVERY: Duration = Duration::from_secs(1);
-/// A question that was not answered by then is asked anew, with a later moment.
+/// Request timeout. The retry carries a later timestamp.
 const ANSWER_WITHIN: Duration = Duration::from_secs(4);
 
-/// Nodes that run nothing exclusive ask nobody.
+/// Nodes without exclusive instances request no leases.
 fn has_exclusive(assigned: &Assignments) -> bool {
     assigned.instances.iter().any(|assignment| {
         assignment.instance.desired == Desired::Run
@@ -53,7 +53,7 @@ async fn run(
     loop {
         let is_asked = has_exclusive(&assignments.borrow_and_update());
         if is_asked {
-            // Before the question, so that whatever it waits for on its way is not lived through twice.
+            // Read the clock before the request, so that delays in transit cannot extend the lease.
             let asked_at = BootTime::now();
             match tokio::time::timeout(ANSWER_WITHIN, ground.confirm(node)).await {
                 Ok(Ok(instances)) => {

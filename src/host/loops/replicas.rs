@@ -13,16 +13,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
-/// Of images, in the whole cluster: repair must not take the network from the apps.
+/// Concurrent image copies in the whole cluster, so that repair leaves bandwidth for apps.
 const COPIES_MAX: usize = 4;
-/// Looked at this often without anything having changed: a node is lost by time alone.
+/// Poll interval when nothing changes: a node can become lost through time alone.
 const LOOK_EVERY: Duration = Duration::from_secs(5);
-/// And not more often than this, however much changes.
+/// Minimum interval between passes, however much changes.
 const REST: Duration = Duration::from_millis(200);
-/// What failed is tried again after the first, doubled each time up to the second.
+/// Retry backoff starts here and doubles up to `RETRY_LAST`.
 const RETRY_FIRST: Duration = Duration::from_secs(5);
 const RETRY_LAST: Duration = Duration::from_secs(600);
-/// Each node is asked this often whether it still holds what it is recorded to hold.
+/// How often each node's recorded images are verified.
 const CHECK_EVERY: Duration = Duration::from_secs(600);
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -47,7 +47,7 @@ struct Holders {
 struct Replicas {
     tasks: JoinSet<Done>,
     under_way: BTreeSet<Work>,
-    /// When what failed may be tried again, and how often it has failed.
+    /// The earliest retry time and the failure count of failed work.
     failed: BTreeMap<Work, (Instant, u32)>,
     checked: BTreeMap<NodeId, Instant>,
 }
@@ -55,7 +55,7 @@ struct Replicas {
 /// Runs until the store closes.
 ///
 /// # Errors
-/// None; what fails is tried again.
+/// Never; failed work is retried.
 pub async fn run(images: Images, raft: raft::Handle) -> anyhow::Result<()> {
     let holders = Holders { images, raft };
     let mut views = holders.raft.subscribe();
@@ -157,7 +157,7 @@ impl Replicas {
         });
     }
 
-    /// Asks nodes that have come up, and all now and then, whether they hold what they should.
+    /// Verifies a node's recorded images when it comes up, and periodically after that.
     fn check(&mut self, holders: &Holders, state: &ClusterState, now: Instant) {
         let is_up = |id: &NodeId| state.nodes.get(id).is_some_and(|node| node.status == NodeStatus::Up);
         self.checked.retain(|id, at| is_up(id) && at.elapsed() < CHECK_EVERY);
@@ -200,7 +200,7 @@ impl Replicas {
     fn done(&mut self, done: Option<Result<Done, tokio::task::JoinError>>) {
         match done {
             None => {}
-            // It is not known which: all are taken for ended, and at worst begun twice.
+            // The failed task is unknown, so treat all as finished. At worst, some work starts twice.
             Some(Err(error)) => {
                 tracing::warn!(%error, "image replication failed");
                 self.under_way.clear();
@@ -230,7 +230,7 @@ impl Replicas {
     }
 }
 
-/// Asks everybody who is up for an image that nobody is known to hold.
+/// Asks every live node for an image that has no known holder.
 async fn find(holders: Holders, state: ClusterState, image: Digest) -> Result<(), HostError> {
     let up = state.nodes.values().filter(|node| node.status == NodeStatus::Up);
     let asked = up.map(|node| {

@@ -1,4 +1,4 @@
-//! Builds archives and layouts, honest and otherwise.
+//! Builds valid and invalid archives and layouts.
 
 use super::super::streams::digest_bytes;
 use ::tar::{EntryType, Header};
@@ -14,7 +14,7 @@ pub const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 pub const INDEX: &str = "application/vnd.oci.image.index.v1+json";
 pub const CONFIG: &str = "application/vnd.oci.image.config.v1+json";
 
-/// A tar archive in the making. Nothing is checked: that is the point.
+/// A tar archive builder that deliberately validates nothing.
 #[derive(Clone, Default)]
 pub struct Tar(pub Vec<u8>);
 
@@ -128,7 +128,7 @@ impl BuiltLayer {
     }
 }
 
-/// A layout's files by name, to be spoiled before they are written out.
+/// A layout's files by name, which tests can corrupt before writing them out.
 #[derive(Clone, Default)]
 pub struct Layout {
     pub files: BTreeMap<String, Vec<u8>>,

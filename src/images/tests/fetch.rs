@@ -1,4 +1,4 @@
-//! Fetching from peers: honest, hostile, dying, at once, on a full disk.
+//! Fetching from honest, hostile and failing peers, concurrently, and onto a full disk.
 
 use super::super::streams::digest_bytes;
 use super::super::{Error, Fetched, Limits, Peer, Store};
@@ -14,16 +14,16 @@ use std::thread;
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Manner {
     Honest,
-    /// Every byte but the first is another.
+    /// Every byte is corrupted.
     WrongBytes,
-    /// Ends well after half of it.
+    /// Ends cleanly halfway through.
     Truncated,
-    /// A byte more than there is.
+    /// Sends one extra byte.
     Longer,
     Endless,
     /// Never gets beyond the middle.
     DiesInTheMiddle,
-    /// Wrong bytes up to the middle, and dies.
+    /// Sends wrong bytes up to the middle, then fails.
     LiesAndDies,
     Absent,
 }
@@ -31,7 +31,7 @@ enum Manner {
 struct TestPeer {
     name: &'static str,
     manner: Manner,
-    /// What it misbehaves with; everything if `None`.
+    /// The blob that the misbehaviour applies to; all blobs if `None`.
     with: Option<Digest>,
     blobs: BTreeMap<Digest, Vec<u8>>,
     asked: Mutex<Vec<(Digest, u64)>>,
@@ -59,7 +59,7 @@ impl TestPeer {
     }
 }
 
-/// Fails as a connection does that breaks.
+/// Fails like a broken connection.
 struct Broken;
 
 impl Read for Broken {
@@ -150,7 +150,7 @@ fn a_fetched_image_is_as_good_as_a_loaded_one_and_nothing_is_fetched_twice() {
     assert_eq!(names_in(&store, "tmp").len(), 0);
     fetch(&store, &manifest, &[&peer]).unwrap();
     assert_eq!(peer.asked().len(), 4, "it is here already");
-    // Another image with one of the layers: only what is new comes.
+    // For another image that shares a layer, only the new blobs are fetched.
     let new = BuiltLayer::new(GZIP, &Tar::new().file("new", b"new").end());
     let noise = BuiltLayer {
         media_type: PLAIN,
@@ -164,7 +164,7 @@ fn a_fetched_image_is_as_good_as_a_loaded_one_and_nothing_is_fetched_twice() {
         (peer.asked().len(), peer.asked_for(&layers[1]), peer.asked_for(&new_layer)),
         (3, vec![], vec![0])
     );
-    // A pin holds all of it, and no longer.
+    // A pin protects the whole image until it is dropped.
     assert_eq!(store.gc(Default::default).unwrap().images_removed, 1, "the other's pin is gone");
     check_whole(&store, &manifest);
     drop(fetched);
@@ -357,7 +357,7 @@ fn a_full_disk_is_told_as_such_and_leaves_no_part() {
         let store = open(&at);
         let (layout, manifest, layers) = shop();
         let peer = TestPeer::new("node-2", Manner::Honest, &layout);
-        // The one that does not fit at all, and the one that does until it is unpacked.
+        // First a layer that fits until it is unpacked, then one that does not fit at all.
         assert!(peer.blobs[&layers[1]].len() < 500_000);
         let error = fetch(&store, &manifest, &[&peer]).unwrap_err();
         assert!(matches!(error, Error::DiskFull { .. }), "{error:?}");
@@ -393,7 +393,7 @@ fn what_is_damaged_here_is_fetched_again() {
     };
     spoil(&config);
     assert!(matches!(store.image(&manifest), Err(Error::Damaged { .. })));
-    // A layer whose folder is gone, and whose blob is not what it was.
+    // A layer whose directory is missing and whose blob is corrupt.
     spoil(&layers[0]);
     let folder = store.unpack(&manifest);
     assert!(folder.is_err());

@@ -74,7 +74,7 @@ fn every_form_of_an_archive_gives_the_same_folders() {
         assert_eq!(image.config.config().as_ref().unwrap().user().as_deref(), Some("1000:1000"), "{form}");
         folders.push(store.unpack(&imported[0].manifest).unwrap());
     }
-    // One folder for each content, whatever it was compressed with.
+    // One directory per diff id, regardless of compression.
     assert!(folders.iter().all(|these| *these == folders[0]), "{folders:?}");
     let [top, bottom] = &folders[0][..] else { panic!("{folders:?}") };
     assert_eq!(std::fs::read(bottom.join("bin/app")).unwrap(), b"#!/bin/sh\n");
@@ -86,7 +86,7 @@ fn every_form_of_an_archive_gives_the_same_folders() {
     assert_eq!(store.usage().unwrap().layers, 2);
 }
 
-/// Loads an image of the one layer and gives its folder.
+/// Loads a single-layer image and returns the layer's directory.
 pub(super) fn unpacked(store: &Store, at: &Path, tar: &[u8]) -> PathBuf {
     let layout = Layout::of(&[BuiltLayer::new(PLAIN, tar)]);
     let imported = import(store, &write(at, "image.tar", &layout.tar())).unwrap();
@@ -299,7 +299,7 @@ fn of_many_platforms_this_machines_is_taken() {
     let mut layout = Layout::new();
     let own = with_platform(layout.image(&[layer("own")], &architecture()), &architecture());
     let mips = with_platform(layout.image(&[layer("mips")], "mips"), "mips");
-    // Builders attest beside each image; and archives of one platform leave out the others.
+    // Builders add an attestation beside each image, and single-platform archives omit other platforms.
     let mut attestation = with_platform(layout.image(&[layer("attestation")], "unknown"), "unknown");
     attestation["annotations"] = json!({"vnd.docker.reference.type": "attestation-manifest"});
     layout.files.remove(&Layout::blob_name(&layer("mips").blob));
@@ -377,7 +377,7 @@ fn a_layer_that_docker_lists_twice_is_a_link_and_is_found() {
     });
     let imported = import(&store, &write(temporary.path(), "image.tar", &tar.end())).unwrap();
     assert_eq!(imported[0].names, ["shop:latest"]);
-    // Overlayfs refuses the same folder twice, and the upper one covers the lower.
+    // Overlayfs refuses a repeated directory, and the upper one covers the lower.
     let folders = store.unpack(&imported[0].manifest).unwrap();
     assert_eq!(folders.len(), 2);
     assert!(folders[0].join("bin/app").exists() && folders[1].join("data/b").exists());

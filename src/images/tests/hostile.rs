@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 /// In place of a reason: the source loads, and the host is still untouched.
 const LOADS: &str = "(loads)";
 
-/// A source to be made in the given folder, and a part of the reason it is refused for.
+/// A source to create in the given directory, and a substring of the expected refusal.
 struct Case {
     name: &'static str,
     reason: &'static str,
@@ -48,14 +48,14 @@ fn limits() -> Limits {
     }
 }
 
-/// Everything below a folder: kind, mode, owner, links, times and content.
+/// Records every entry under a directory: kind, mode, owner, links, times and content.
 fn snapshot(folder: &Path) -> BTreeMap<PathBuf, String> {
     let mut seen = BTreeMap::new();
     let mut pending = vec![folder.to_owned()];
     while let Some(path) = pending.pop() {
         let metadata = std::fs::symlink_metadata(&path).unwrap();
         let content = if metadata.is_file() { std::fs::read(&path).unwrap() } else { Vec::new() };
-        // A folder's time changes when something came and went, which is allowed.
+        // Ignore directory times, which temporary entries may change.
         let time = if metadata.is_dir() { 0 } else { metadata.mtime() };
         let mut fact = format!("{:o} {}:{}", metadata.mode(), metadata.uid(), metadata.gid());
         fact.push_str(&format!(
@@ -85,7 +85,7 @@ fn run(cases: Vec<Case>) {
     std::fs::write(host.join("secret"), "secret").unwrap();
     std::os::unix::fs::symlink("secret", host.join("link")).unwrap();
     let store = open(at);
-    // Not an empty store: what is there must stay as it is.
+    // Start with a stored image, which must stay unchanged.
     let good = Layout::of(&[BuiltLayer::new(GZIP, &Tar::new().file("good", b"good").end())]);
     let good = super::import(&store, &write(at, "good.tar", &good.tar())).unwrap();
     let before = (snapshot(&host), snapshot(&at.join("images")));

@@ -1,5 +1,5 @@
-//! Tests of the room as its callers see it: archives in, folders or refusals out. The
-//! archives are built here, byte by byte where it matters.
+//! Tests of the module's public interface: archives in, directories or refusals out. The archives are built
+//! here, byte by byte where it matters.
 
 mod build;
 mod builders;
@@ -41,8 +41,7 @@ fn import(store: &Store, source: &Path) -> Result<Vec<super::Imported>, super::E
     store.import(source, &Limits::default(), &mut |_| ())
 }
 
-/// Runs `test` on a thread with mounts of its own, which go when the thread ends, however
-/// it ends.
+/// Runs `test` on a thread with its own mount namespace, so that its mounts always end with it.
 fn in_own_mounts(test: impl FnOnce() + Send + 'static) {
     use nix::mount::{MsFlags, mount};
     use nix::sched::{CloneFlags, unshare};

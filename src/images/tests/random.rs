@@ -1,5 +1,5 @@
-//! Random archives of names and links that like to climb: whatever they do, nothing
-//! outside the layer's folder is touched, and nothing panics.
+//! Random archives with names and links that try to escape. Nothing outside the layer's directory may change,
+//! and nothing may panic.
 
 use super::super::streams::digest_bytes;
 use super::super::{Limits, unpack};
@@ -10,8 +10,8 @@ use proptest::prelude::*;
 use std::os::fd::AsFd;
 use std::path::Path;
 
-// Few of each, so that they meet: if the kernel followed a link, this test fails at once. All that
-// leads out leads to the test's own folder, which is where a mistake would write.
+// Few names and targets, so that they collide and a followed link fails the test quickly. Every escape leads
+// into the test's own directory, so a bug writes only there.
 const NAMES: &[&str] = &[
     "a",
     "b",
@@ -49,7 +49,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     (links, others).prop_map(|(links, others)| [links, others].concat())
 }
 
-/// The content and facts of the one file beside the layer's folder, and what is there.
+/// Snapshots the state outside the layer: directory listings and the secret file's content and metadata.
 fn outside(at: &Path) -> (Vec<String>, String) {
     use std::os::unix::fs::MetadataExt;
     let host = at.join("host");
@@ -81,7 +81,7 @@ proptest! {
         std::fs::write(host.join("secret"), "secret").unwrap();
         std::fs::create_dir(at.join("layer")).unwrap();
         let before = outside(at);
-        // Each archive only as far as it is accepted: an early refusal hides what is after.
+        // Keep only accepted entries, because an early refusal would hide later ones.
         let mut good = Tar::new();
         for Step { kind, name, target } in steps {
             let target = target.replace("HOST", host.to_str().unwrap());

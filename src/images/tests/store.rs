@@ -17,7 +17,7 @@ fn archive(at: &Path, name: &str, layers: &[BuiltLayer]) -> PathBuf {
     write(at, name, &Layout::of(layers).tar())
 }
 
-/// The names of all files of the store's own folders.
+/// Lists one of the store's directories.
 fn names_in(store: &Store, folder: &str) -> Vec<String> {
     let entries = std::fs::read_dir(store.root().join(folder)).unwrap();
     entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect()
@@ -137,7 +137,7 @@ fn many_callers_load_and_unpack_the_same_image() {
         loading.into_iter().map(|one| one.join().unwrap()).collect()
     });
     assert!(folders.iter().all(|these| *these == folders[0]));
-    // And when a layer's folder is lost, they restore it together.
+    // Concurrent callers also restore a lost layer directory.
     let manifest = store.list().unwrap().remove(0);
     std::fs::remove_dir_all(&folders[0][1]).unwrap();
     thread::scope(|scope| {
@@ -195,7 +195,7 @@ fn damage_is_told_and_nothing_is_collected_on_its_account() {
         assert!(matches!(collected, Err(Error::Damaged { .. })), "{digest}: {collected:?}");
         std::fs::write(blob(digest), whole).unwrap();
     }
-    // A layer's blob matters when its folder has to be made again.
+    // A layer's blob matters only when it must be unpacked again.
     let folder = store.unpack(&manifest).unwrap().remove(0);
     std::fs::remove_dir_all(&folder).unwrap();
     let whole = spoil(&blob(&image.layers[0].blob));
@@ -235,14 +235,14 @@ fn a_full_disk_is_told_as_such_and_leaves_nothing() {
     });
 }
 
-/// Not a test of its own: what the next one kills.
+/// Not a test: the child process that the next test kills.
 #[test]
 #[ignore = "run by the test below, in a process of its own"]
 fn child_process_loads_and_collects() {
     let Some(at) = std::env::var_os("NODECTL_TEST_FOLDER").map(PathBuf::from) else { return };
     let store = open(&at);
     std::fs::write(at.join("started"), "").unwrap();
-    // The parent kills us long before; should it be gone, we end as well.
+    // The parent kills this process much earlier. The deadline covers a parent that died.
     let until = Instant::now() + Duration::from_secs(60);
     while Instant::now() < until {
         for name in ["a", "b"] {

@@ -1,5 +1,5 @@
-//! Images that other people's tools made: umoci builds one, skopeo converts it, and what
-//! overlayfs shows of our folders is what umoci had.
+//! Images from third-party tools: umoci builds one and skopeo converts it. An overlayfs mount of our unpacked
+//! layers must match umoci's tree.
 
 use super::build::write;
 use super::{has_tool, import, in_own_mounts, is_root, mount, open};
@@ -13,7 +13,7 @@ fn run(program: &str, args: &[&str], folder: &Path) {
     assert!(output.status.success(), "{program} {args:?}: {}", String::from_utf8_lossy(&output.stderr));
 }
 
-/// A file of a whole second, since umoci rounds.
+/// Writes a file with a whole-second mtime, since umoci rounds.
 fn write_dated(root: &Path, name: &str, content: &[u8]) {
     let path = write(root, name, content);
     let then = std::time::UNIX_EPOCH + std::time::Duration::from_secs(1_700_000_000);
@@ -57,8 +57,8 @@ fn build(at: &Path) -> PathBuf {
     root
 }
 
-/// Everything below a folder as facts that must agree; times of folders aside, which
-/// overlayfs's merging does not keep.
+/// Describes every entry under a directory for comparison. Omits directory times, which overlayfs does not
+/// preserve when merging.
 fn tree(root: &Path) -> BTreeMap<PathBuf, String> {
     let mut seen = BTreeMap::new();
     let mut pending = vec![root.to_owned()];

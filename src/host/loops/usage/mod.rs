@@ -47,7 +47,7 @@ pub(crate) fn spawn(tasks: &mut Tasks, host: &LocalHost, cluster: Option<&Cluste
     }
 }
 
-/// This node's ways to the servers.
+/// This node's connections to the servers.
 #[derive(Clone)]
 struct Servers {
     node: NodeId,

@@ -1,4 +1,4 @@
-//! What is wrong around the layers: digests, sizes, documents, the archive itself.
+//! Faults outside the layers: digests, sizes, documents and the outer archive.
 
 use super::super::build::*;
 use super::{Case, LOADS, case};
@@ -66,7 +66,7 @@ fn descriptor(name: &'static str, reason: &'static str, change: impl Fn(&mut Val
     })
 }
 
-/// The blob that holds these bytes gets others of the same length.
+/// Corrupts the blob that holds `bytes`, keeping its length.
 fn spoil_blob(layout: &mut Layout, bytes: &[u8]) {
     let blob = layout.files.get_mut(&Layout::blob_name(bytes)).expect("the blob is there");
     let last = blob.len() - 1;
@@ -235,7 +235,7 @@ fn documents() -> Vec<Case> {
 }
 
 impl Case {
-    /// The same key twice in a configuration: which one counts?
+    /// A configuration with a duplicate key, which is ambiguous.
     fn into_duplicate(self) -> Case {
         manifest(self.name, "duplicate field", |layout, manifest| {
             let text = config(&[one()], &architecture()).to_string();
@@ -300,7 +300,7 @@ fn platforms() -> Vec<Case> {
     ]
 }
 
-/// The same as folders, where links of the file system come in.
+/// Layouts as directories, where file system links matter.
 fn folders() -> Vec<Case> {
     vec![
         case("a blob that is a link", "symbolic link", |at| {
@@ -413,7 +413,7 @@ fn with_linked_layer(target: &str) -> Vec<u8> {
     tar.end()
 }
 
-/// The file that is given, before anything is known of it.
+/// A case whose source is a file with arbitrary bytes.
 fn file(name: &'static str, reason: &'static str, bytes: impl Fn() -> Vec<u8> + 'static) -> Case {
     case(name, reason, move |at| write(at, "file", &bytes()))
 }

@@ -1,15 +1,15 @@
-//! What is wrong inside one layer: its names, links, kinds, sizes, compression.
+//! Faults inside one layer: names, links, entry types, sizes and compression.
 
 use super::super::build::*;
 use super::{Case, LOADS, layer};
 use ::tar::{EntryType, Header};
 use std::path::Path;
 
-/// A path that leads from a layer's folder to the host's, or to where it would be.
+/// A relative path that escapes a layer's directory towards the test's `host` directory.
 const OUT: &str = "../../../host/secret";
 
 fn host(at: &Path) -> String {
-    // `at` is a folder beside the host's.
+    // `at` is a sibling of the `host` directory.
     at.parent().unwrap().join("host").display().to_string()
 }
 
@@ -47,7 +47,7 @@ fn names() -> Vec<Case> {
             Tar::new().long_name(&b"d/".repeat(1000)).folder("x").end()
         }),
         layer("folders whose paths fill the memory", "the paths of its directories", |_| {
-            // One entry, 250 implied folders, each path longer by sixteen bytes.
+            // One entry, 250 implied directories, each path longer by sixteen bytes.
             let deep: Vec<u8> = [b"d".repeat(15), b"/".to_vec()].concat().repeat(250);
             Tar::new().long_name(&deep).folder("x").end()
         }),
@@ -73,12 +73,12 @@ fn links() -> Vec<Case> {
             Tar::new().symlink("a", &host(at)).file("a/secret", b"x").end()
         }),
         layer("an absolute link to the root as a parent", LOADS, |at| {
-            // All of these would land in the folder that is compared, not elsewhere.
+            // An escape would land in the `host` directory, which the test compares.
             let inside = format!("a{}/x", host(at));
             Tar::new().symlink("a", "/").long_name(inside.as_bytes()).file("x", b"x").end()
         }),
         layer("links that climb together as a parent", LOADS, |_| {
-            // By its text `c` stays inside; followed, it is the root's own parent.
+            // Lexically `c` stays inside, but resolved it is the root's parent.
             Tar::new().folder("a").symlink("a/b", "..").symlink("c", "a/b/..").file("c/x", b"x").end()
         }),
         layer("a loop of links as a parent", "loop of symbolic links", |_| {
@@ -357,7 +357,7 @@ fn sparse() -> Vec<Case> {
     ]
 }
 
-/// As an image of the layer, whose blob was changed after its diff id was taken.
+/// A single-layer image whose blob was changed after its diff id was computed.
 fn packed(
     name: &'static str,
     reason: &'static str,
