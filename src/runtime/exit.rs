@@ -13,7 +13,7 @@ pub enum Exit {
     Signal { number: i32 },
     /// The kernel killed it for going over its memory limit.
     OutOfMemory { limit_bytes: u64 },
-    /// It must not run twice, and the servers had not confirmed for too long that it may.
+    /// It was killed because its exclusive lease expired without renewal.
     Unconfirmed,
     /// Its shim died, and it was killed with it; the true status is unknown.
     ShimLost,
@@ -22,7 +22,7 @@ pub enum Exit {
 }
 
 impl Exit {
-    /// The status as a shell tells it: 128 + n for signals, 127 for what never ran.
+    /// The shell-style status: 128 + n for signals, 127 if the container never ran.
     pub fn code(&self) -> i32 {
         match self {
             Exit::Code(code) => *code,
@@ -37,7 +37,7 @@ impl Exit {
     }
 }
 
-/// `SIGTERM` for 15, `signal 40` for what has no name.
+/// `SIGTERM` for 15, `signal 40` for a signal without a name.
 pub fn signal_name(number: i32) -> String {
     Signal::try_from(number).map_or_else(|_| format!("signal {number}"), |signal| signal.to_string())
 }

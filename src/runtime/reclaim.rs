@@ -19,12 +19,12 @@ pub(crate) struct Leftovers {
 }
 
 impl Leftovers {
-    /// Kills what still runs, and removes all of it; idempotent. Blocking.
+    /// Kills remaining processes and removes all resources; idempotent. Blocking.
     ///
-    /// The run folder goes last: as long as it is there, a later sweep tries again.
+    /// The run directory is removed last, so that a later sweep retries after a failure.
     ///
     /// # Errors
-    /// A process that the kernel doesn't let die, or a disk that refuses.
+    /// A process cannot be killed, or disk I/O fails.
     pub(crate) fn reclaim(&self) -> io::Result<()> {
         self.cgroup.destroy(Duration::from_secs(10))?;
         remove_all(&self.scratch)?;

@@ -6,7 +6,7 @@ use std::fmt;
 use std::ops::Deref;
 use zeroize::Zeroize;
 
-/// Variables and their values; printed by their names.
+/// Environment variables; `Debug` prints only their names.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Variables(Vec<(String, String)>);
@@ -36,7 +36,7 @@ impl Drop for Variables {
     }
 }
 
-/// A file's content; printed by its length.
+/// A file's content; `Debug` prints only its length.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Content(Vec<u8>);
 
@@ -65,7 +65,7 @@ impl Drop for Content {
     }
 }
 
-/// As hex digits.
+/// Serializes as hex digits.
 impl Serialize for Content {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         to.serialize_str(&hex::encode(&self.0))

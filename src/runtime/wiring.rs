@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use std::os::fd::OwnedFd;
 use std::pin::Pin;
 
-/// Where a container can be reached.
+/// A container's network addresses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Attachment {
     pub address: IpAddr,
@@ -31,7 +31,7 @@ pub trait Wiring: Send + Sync {
     fn detach(&self, key: &str) -> Reply<'_, ()>;
     /// The name server that containers are given.
     fn gateway(&self) -> Option<IpAddr>;
-    /// Whether that one answers. If not, the host's own are named beside it.
+    /// Whether the gateway serves DNS. If not, the host's name servers are listed too.
     fn answers_names(&self) -> bool {
         false
     }

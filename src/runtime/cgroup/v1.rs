@@ -1,10 +1,9 @@
 //! Creates cgroups and sets limits directly on v1 and hybrid hosts.
 //!
-//! libcontainer would look each of twelve controllers up in the mount table, and join each by
-//! `cgroup.procs`, which waits for a grace period of all processors. We make the groups of the
-//! controllers that limit or count something, and the process that makes the container joins
-//! them by `tasks`, which for a thread that moves itself waits for nothing. libcontainer's
-//! manager is shown a tree in which there is nothing left to do ([`hide_from_libcontainer`]).
+//! libcontainer would look up twelve controllers in the mount table and join each through `cgroup.procs`,
+//! which waits for a grace period on all CPUs. This module creates cgroups only for controllers that limit or
+//! account something, and the maker joins them through `tasks`, which does not block for a thread that moves
+//! itself. libcontainer's manager is shown a tree with nothing left to do ([`hide_from_libcontainer`]).
 
 use crate::runtime::cgroup::{CgroupPath, Layout};
 use crate::runtime::host::sys;
@@ -14,14 +13,13 @@ use std::fs;
 use std::io;
 use std::path::Path;
 
-/// What limits (memory, pids, cpu) and what counts (cpuacct).
+/// The controllers for limits (memory, pids, cpu) and accounting (cpuacct).
 const CONTROLLERS: [&str; 4] = ["memory", "cpu", "cpuacct", "pids"];
 
 /// The kernel's own default: long enough to be cheap, short enough not to be felt.
 pub(crate) const PERIOD_US: u64 = 100_000;
 
-/// The shares of a core in thousandths: 1,024 are one core's worth; the kernel takes no fewer
-/// than 2, and no more than 262,144.
+/// Converts thousandths of a core to CPU shares: 1,024 per core, clamped to the kernel's 2 to 262,144.
 pub(crate) fn shares(milli: u32) -> u64 {
     (u64::from(milli) * 1024 / 1000).clamp(2, 262_144)
 }
@@ -34,7 +32,7 @@ pub(crate) fn quota_us(milli: u32) -> u64 {
 /// Makes the group wherever its controllers are mounted.
 ///
 /// # Errors
-/// The kernel refuses.
+/// A directory cannot be created.
 pub(crate) fn make(place: &CgroupPath) -> io::Result<()> {
     for controller in CONTROLLERS {
         if CgroupPath::root(place.layout).file(controller, "tasks").exists() {
@@ -47,7 +45,7 @@ pub(crate) fn make(place: &CgroupPath) -> io::Result<()> {
 /// Moves this process, which has one thread, into the group.
 ///
 /// # Errors
-/// The kernel refuses.
+/// The kernel rejects the move.
 pub(crate) fn join(place: &CgroupPath) -> io::Result<()> {
     for controller in CONTROLLERS {
         match fs::write(place.file(controller, "tasks"), "0") {
@@ -58,8 +56,8 @@ pub(crate) fn join(place: &CgroupPath) -> io::Result<()> {
     Ok(())
 }
 
-/// Moves this process out of where processes are counted, since its end may take longer than
-/// the app's first fork. Best effort: it ends a moment later anyway.
+/// Moves this process out of the pids cgroup, since it may still be exiting at the app's first fork. Best
+/// effort: it exits shortly anyway.
 pub(crate) fn leave(place: &CgroupPath) {
     let _ = fs::write(place.parent().file("pids", "tasks"), "0");
 }
@@ -67,8 +65,7 @@ pub(crate) fn leave(place: &CgroupPath) {
 /// Sets the limits.
 ///
 /// # Errors
-/// The host has no such controller, or the kernel refuses: a memory limit below what is in
-/// use already.
+/// A controller is missing, or the kernel rejects a value, such as a memory limit below current usage.
 pub(crate) fn limit(place: &CgroupPath, limits: &Resources) -> io::Result<()> {
     let counts_sockets = place.file("memory", "memory.kmem.tcp.limit_in_bytes").exists();
     for (controller, file, value) in settings(limits, place.counts_swap(), counts_sockets) {
@@ -100,7 +97,7 @@ fn settings(
         }
     }
     if let (Some(bytes), true) = (limits.memory_bytes, counts_sockets) {
-        // What waits in sockets is not in the above.
+        // Socket buffers do not count against the limits above.
         settings.push(("memory", "memory.kmem.tcp.limit_in_bytes", bytes));
     }
     if let Some(max) = limits.pids_max {
@@ -109,24 +106,24 @@ fn settings(
     settings
 }
 
-/// Whether this is a hybrid host, where libcontainer can be shown something else.
+/// Whether this is a hybrid host, where libcontainer can be shown a decoy v2 tree.
 pub(crate) fn has_v2_tree() -> bool {
     CgroupPath::root(Layout::V1).file("unified", "cgroup.controllers").exists()
 }
 
-/// Lays the node's own empty v2 group over /sys/fs/cgroup of this process's mount namespace,
-/// with a plain file as its `cgroup.procs`: libcontainer takes it for a v2 host whose group is
-/// there, and joins it by a write that moves nobody. The path that it is to be told; `None`
-/// when this host has no v2 tree: then libcontainer goes its own way.
+/// Mounts the node's empty v2 cgroup over /sys/fs/cgroup in this mount namespace, with a plain file as
+/// `cgroup.procs`. libcontainer then sees a v2 host with an existing cgroup, and its write to join moves no
+/// process. Returns the path to give libcontainer; `None` if the host has no v2 tree, in which case
+/// libcontainer manages the cgroups itself.
 ///
 /// # Errors
-/// The kernel refuses.
+/// A mount or file operation fails.
 pub(crate) fn hide_from_libcontainer(place: &CgroupPath, stage: &Stage) -> io::Result<Option<&'static str>> {
     let unified = CgroupPath { layout: Layout::V1, path: place.parent().path }.file("unified", "");
     if !has_v2_tree() {
         return Ok(None);
     }
-    // Not the tree's root: should libcontainer fail, it kills what is in the group that it sees.
+    // Not the root cgroup: on failure, libcontainer kills every process in the cgroup that it sees.
     fs::create_dir_all(&unified)?;
     let tree = sys::open_tree(&unified)?;
     stage.write("procs", "").map_err(io::Error::other)?;

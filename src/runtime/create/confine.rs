@@ -1,11 +1,11 @@
 //! Applies capabilities, no_new_privs and seccomp filters just before exec, for both a container's
 //! first process and later ones.
 //!
-//! The order matters. Without no_new_privs only CAP_SYS_ADMIN may install a filter, and a filter
-//! may forbid whatever comes after it: so capabilities go first, all but that one, then the
-//! filters, and nothing between them and execve. What is left of CAP_SYS_ADMIN goes with execve,
-//! by which the kernel takes permitted capabilities anew from the bounding set (for root) or from
-//! the ambient one (capabilities(7), "Transformation of capabilities during execve").
+//! The order matters. Without `no_new_privs`, installing a filter needs `CAP_SYS_ADMIN`, and a filter may
+//! block any later step. So all other capabilities are dropped first, then the filters are installed,
+//! immediately before execve. execve drops `CAP_SYS_ADMIN`, because the kernel recomputes the permitted set
+//! from the bounding set (for root) or the ambient set (capabilities(7), "Transformation of capabilities
+//! during execve").
 
 use crate::runtime::seccomp::{self, Filters};
 use oci_spec::runtime::{Capabilities, LinuxCapabilities};
@@ -38,7 +38,7 @@ impl CapabilitySets {
         }
     }
 
-    /// Adds some to what is held.
+    /// Adds capabilities to the bounding, effective and permitted sets.
     pub(crate) fn add(&mut self, capabilities: &Capabilities) {
         let more = bits(capabilities);
         self.bounding |= more;
@@ -46,7 +46,7 @@ impl CapabilitySets {
         self.permitted |= more;
     }
 
-    /// Those in the bounding set that are held as well, or not: as root holds them, or a user.
+    /// Puts `numbers` in the bounding set and, if `held` (for root), in the permitted and effective sets.
     pub(crate) fn bounded(numbers: &[u8], held: bool) -> Self {
         let bounding = numbers.iter().fold(0, |all, number| all | 1 << number);
         let permitted = if held { bounding } else { 0 };
@@ -62,7 +62,7 @@ fn bits(set: &Capabilities) -> u64 {
     set.iter().filter_map(number).fold(0, |all, bit| all | bit)
 }
 
-/// All of it for one process.
+/// The complete confinement of one process.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Confinement {
     pub held: CapabilitySets,
@@ -71,12 +71,12 @@ pub(crate) struct Confinement {
 }
 
 impl Confinement {
-    /// Leaves this process what it is to hold. What the host does not let us have it can't get.
+    /// Reduces this process's capabilities to the configured sets, limited to those that it already has.
     ///
     /// # Errors
-    /// The kernel refuses.
+    /// A system call fails.
     pub(crate) fn drop_capabilities(&self) -> io::Result<()> {
-        // A change of user leaves them permitted and not in effect.
+        // A uid change keeps capabilities permitted but clears the effective set.
         raise()?;
         let has = permitted()?;
         bound(self.held.bounding)?;
@@ -84,7 +84,7 @@ impl Confinement {
         let admin = if needs_admin { SYS_ADMIN & has } else { 0 };
         let permitted = self.held.permitted & has | admin;
         let effective = self.held.effective & permitted | admin;
-        // The kernel lets nothing be inherited that is not in the bounding set.
+        // The kernel requires inheritable capabilities to be in the bounding set.
         let inheritable = self.held.inheritable & self.held.bounding & has;
         set(effective, permitted, inheritable)?;
         raise_ambient(self.held.ambient & permitted & inheritable)
@@ -93,22 +93,22 @@ impl Confinement {
     /// The last step before execve.
     ///
     /// # Errors
-    /// The kernel refuses.
+    /// A filter cannot be installed.
     pub(crate) fn filter(&self) -> Result<(), seccomp::Error> {
         seccomp::install(&self.filters)
     }
 }
 
-/// Everything that this process may hold is in effect, and nothing is inherited.
+/// Makes all permitted capabilities effective and clears the inheritable set.
 ///
 /// # Errors
-/// The kernel refuses.
+/// A system call fails.
 pub(crate) fn raise() -> io::Result<()> {
     let has = permitted()?;
     set(has, has, 0)
 }
 
-/// Takes from the bounding set what is not in `keep`; for good.
+/// Irreversibly drops from the bounding set every capability not in `keep`.
 fn bound(keep: u64) -> io::Result<()> {
     for capability in 0..=63_u8 {
         if keep & 1 << capability != 0 {

@@ -1,7 +1,7 @@
 //! Forks a process that creates a container, reports its PID and exits.
 //!
-//! A process of its own, since making changes the one that makes. The container's first process is
-//! not its child but ours (`as_sibling`), so that it can be waited for and outlives it.
+//! Creation needs a separate process because it changes the caller's state. The container's first process is
+//! a child of this process (`as_sibling`), so it outlives the forked one and can be waited for.
 
 use crate::runtime::host::sys;
 use crate::runtime::shim::chain;
@@ -9,19 +9,19 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
-/// PIPE_BUF: what one write to a pipe carries undivided.
+/// `PIPE_BUF`: the largest atomic write to a pipe.
 const MESSAGE_MAX: usize = 4096;
 
-/// The forked process, at work.
+/// A handle to the forked process.
 pub(crate) struct Maker {
     pid: i32,
     told: OwnedFd,
 }
 
-/// Forks; `make` runs in the child alone, which has everything that this process had.
+/// Forks and runs `make` in the child, which inherits this process's state.
 ///
 /// # Errors
-/// The kernel has no room for another process.
+/// The kernel cannot create another process.
 pub(crate) fn fork<E: std::error::Error>(make: impl FnOnce() -> Result<i32, E>) -> io::Result<Maker> {
     let (told, tell) = sys::pipe()?;
     assert_eq!(sys::thread_count(), 1, "it forks: it must have one thread");
@@ -44,11 +44,11 @@ pub(crate) fn fork<E: std::error::Error>(make: impl FnOnce() -> Result<i32, E>) 
 }
 
 impl Maker {
-    /// What it tells, in one write and at most a page of it; it has ended when that was no
-    /// success. Not until the pipe's end: the container's process has a copy of it.
+    /// Reads the maker's result, a single write of at most a page; on failure, also reaps the maker. Does not
+    /// wait for EOF, because the container's process holds a copy of the pipe.
     ///
     /// # Errors
-    /// Why there is no container, for people.
+    /// Creation failed; the text is user-facing.
     pub(crate) fn hear(&self) -> Result<i32, String> {
         let mut page = [0; MESSAGE_MAX];
         let length = self
@@ -69,21 +69,21 @@ impl Maker {
         })
     }
 
-    /// Until it has ended: it has told by then, or never will.
+    /// Waits for the maker to exit. Any result has been written by then.
     pub(crate) fn wait(&self) {
         // SAFETY: our own child; without an address nothing is written.
         unsafe { libc::waitpid(self.pid, std::ptr::null_mut(), 0) };
     }
 
-    /// Until there is something to read, or the maker is dead.
+    /// Waits until the result is readable or the maker has exited.
     fn wait_to_hear(&self) -> io::Result<()> {
         self.wait_beside(&[]).map(drop)
     }
 
-    /// Until it has told or is dead (`None`), or one of these is readable or at its end: which.
+    /// Waits until the maker reports or exits (`None`), or one of `others` is readable or at EOF (its index).
     ///
     /// # Errors
-    /// The kernel refuses.
+    /// A system call fails.
     pub(crate) fn wait_beside(&self, others: &[BorrowedFd<'_>]) -> io::Result<Option<usize>> {
         let maker = sys::pidfd_open(self.pid)?;
         let own = [self.told.as_fd(), maker.as_fd()];

@@ -13,7 +13,7 @@ use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
-/// Why hooks did not all do their work.
+/// Why a hook failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
     #[error("hook {path} could not be run")]
@@ -24,15 +24,15 @@ pub(crate) enum Error {
     Slow { path: String, seconds: i64 },
 }
 
-/// Runs them in their order, each to its end; the first that fails is the last.
+/// Runs the hooks one after another, stopping at the first failure.
 ///
 /// # Errors
-/// One can't be executed, ends with another status than 0, or is not done in time.
+/// A hook cannot be executed, exits with a non-zero status, or times out.
 pub(crate) fn run(hooks: &[Hook], state: &Value) -> Result<(), Error> {
     hooks.iter().try_for_each(|hook| run_one(hook, state))
 }
 
-/// Runs all of them, whatever becomes of each: a failure is only worth a warning.
+/// Runs all hooks, passing each failure to `warn`.
 pub(crate) fn run_all(hooks: &[Hook], state: &Value, warn: impl Fn(&Error)) {
     for hook in hooks {
         if let Err(error) = run_one(hook, state) {
@@ -61,15 +61,15 @@ fn run_one(hook: &Hook, state: &Value) -> Result<(), Error> {
     }
 }
 
-/// With all that it has started: they are one process group.
+/// Kills the hook's whole process group.
 fn kill(child: &mut Child) {
     // SAFETY: plain integers; the child is not yet waited for, so the group is its.
     unsafe { libc::kill(-(child.id() as i32), libc::SIGKILL) };
     let _ = child.wait();
 }
 
-/// `args` has the name that the program is to find as its own; `env` is all that it gets. It runs in the bundle,
-/// where it is told in a place that has one.
+/// Builds a hook's command. `args` includes `argv[0]`; `env` is the entire environment. The working directory
+/// is the bundle, if it is visible in this namespace.
 fn command(hook: &Hook, state: &Value) -> Command {
     let mut command = Command::new(hook.path());
     if let Some(bundle) = state["bundle"].as_str().map(Path::new).filter(|bundle| bundle.is_dir()) {
@@ -81,14 +81,14 @@ fn command(hook: &Hook, state: &Value) -> Command {
     command.env_clear();
     command.envs(hook.env().iter().flatten().filter_map(|entry| entry.split_once('=')));
     command.stdin(Stdio::piped()).process_group(0);
-    // SAFETY: in the child between fork and execve: a system call that touches no memory. A hook
-    // goes on for nobody when who waits for it is killed.
+    // SAFETY: runs in the child between fork and execve, and makes one system call that touches no memory. It
+    // keeps the hook from running on after its waiting parent is killed.
     unsafe { command.pre_exec(sys::die_with_parent) };
     command
 }
 
-/// Writes the state to it and waits for its end: its status, or `None` when it is still there at the
-/// deadline. A hook that does not read its input is none the worse for it, and has no more time.
+/// Writes the state to the hook and waits for its exit status; `None` on timeout. A hook need not read its
+/// input, and the deadline applies either way.
 fn tell_and_wait(
     child: &mut Child,
     state: &[u8],

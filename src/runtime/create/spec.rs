@@ -18,25 +18,25 @@ use oci_spec::runtime::{
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 
-/// What the order can't say, since only the maker sees it.
+/// Spec inputs that are not in the configuration because only the maker knows them.
 pub struct Scene<'a> {
     pub rootfs: &'a Path,
     pub identity: &'a Identity,
     /// Path of a namespace to join; `None` is the host's.
     pub user_namespace: Option<PathBuf>,
-    /// The most open files that this process may pass on.
+    /// The highest open-file limit that this process can pass on.
     pub max_open_files: u64,
-    /// This process's own, which must not go below.
+    /// This process's own `oom_score_adj`; the container's must not be lower.
     pub oom_score_adj: i32,
     pub groups: Groups<'a>,
 }
 
-/// Who makes the control group, and what the container sees of it.
+/// How the cgroup is created, and what the container sees of it.
 pub enum Groups<'a> {
-    /// libcontainer makes it, in the one tree that there is.
+    /// libcontainer creates it in the unified hierarchy.
     Libcontainer { counts_swap: bool },
-    /// It is made, and this process in it. `path` is for libcontainer to look at, `view` is
-    /// what the container sees as /sys/fs/cgroup.
+    /// The cgroup already exists, with this process in it. `path` is passed to libcontainer; `view` is
+    /// mounted as the container's /sys/fs/cgroup.
     Made { path: &'a str, view: PathBuf },
 }
 
@@ -80,7 +80,7 @@ const READ_ONLY: [&str; 5] = ["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys",
 /// Builds the spec.
 ///
 /// # Errors
-/// A builder refuses a value: a fault of this module.
+/// A builder rejects a value, which is a bug in this module.
 pub fn build(order: &ContainerConfig, scene: &Scene<'_>) -> Result<Spec, OciSpecError> {
     SpecBuilder::default()
         .version("1.0.2")
@@ -130,8 +130,8 @@ fn rlimit(typ: PosixRlimitType, value: u64) -> Result<oci_spec::runtime::PosixRl
 
 /// `NAME=value` for each, with HOME from the image's passwd and HOSTNAME where unset.
 ///
-/// An empty HOME is none: libcontainer would ask libc for another, in the container and before
-/// the filters, and libc would load what the image's nsswitch.conf names.
+/// An empty HOME counts as unset. Otherwise libcontainer would look it up through libc, inside the container
+/// and before seccomp applies, and libc would load modules named in the image's nsswitch.conf.
 pub fn environment(env: &[(String, String)], identity: &Identity, hostname: &str) -> Vec<String> {
     let env: Vec<_> = env.iter().filter(|(name, value)| name != "HOME" || !value.is_empty()).collect();
     let mut all: Vec<String> = env.iter().map(|(name, value)| format!("{name}={value}")).collect();
@@ -145,9 +145,9 @@ pub fn environment(env: &[(String, String)], identity: &Identity, hostname: &str
     all
 }
 
-/// What needs the container's own namespaces; the rest is there by now (`inner_mounts`).
+/// The mounts that need the container's namespaces; `inner_mounts` has already made the rest.
 fn mounts(groups: &Groups<'_>) -> Result<Vec<Mount>, OciSpecError> {
-    // The host has some 3,000 terminals for all.
+    // Limit the terminals: the whole host has only about 3,000.
     let devpts = ["nosuid", "noexec", "newinstance", "ptmxmode=0666", "mode=0620", "gid=5", "max=256"];
     Ok(vec![
         mount("/proc", "proc", Path::new("proc"), &["nosuid", "noexec", "nodev"])?,
@@ -204,8 +204,8 @@ fn linux(order: &ContainerConfig, scene: &Scene<'_>) -> Result<Linux, OciSpecErr
         .build()
 }
 
-/// All but the number of processes, which the shim limits when those that make it are gone, and the weight, which
-/// it sets as well: libcontainer's for a tenth of a processor is a sixth of that for one.
+/// All limits except two that the shim sets: the pid limit, after the setup processes exit, and the CPU
+/// weight, because libcontainer gives a tenth of a core a sixth of one core's weight.
 fn resources(limits: &Resources, counts_swap: bool) -> Result<LinuxResources, OciSpecError> {
     let mut cpu = LinuxCpuBuilder::default();
     if let Some(milli) = limits.cpu_max_milli {

@@ -4,12 +4,12 @@ use crate::runtime::host::sys;
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 
-/// A container's process, and the namespaces of it that are to be joined: never none.
+/// A container's process and the non-empty set of its namespaces to join.
 #[derive(Debug)]
 pub(crate) struct Target {
     process: OwnedFd,
     namespaces: libc::c_int,
-    /// Where it has no mount namespace of its own.
+    /// The root to chroot into, if the container has no mount namespace of its own.
     root: Option<OwnedFd>,
 }
 
@@ -28,7 +28,7 @@ const NAMESPACES: [(&str, libc::c_int); 8] = [
 /// CLONE_NEWTIME of linux/sched.h.
 const CLONE_NEWTIME: libc::c_int = 0x80;
 
-/// What each container of a node has of its own.
+/// The namespaces that every node-managed container has.
 const OF_A_NODE: libc::c_int = libc::CLONE_NEWPID
     | libc::CLONE_NEWNS
     | libc::CLONE_NEWNET
@@ -39,22 +39,22 @@ const OF_A_NODE: libc::c_int = libc::CLONE_NEWPID
 const ENDED: &str = "the container has ended";
 
 impl Target {
-    /// Opens the process that started then and has had this pid since, of one of a node's own
-    /// containers, which all have the same kinds of namespaces.
+    /// Opens the process of a node-managed container by pid and start time. All such containers have the same
+    /// kinds of namespaces.
     ///
     /// # Errors
-    /// It has ended.
+    /// The process has exited.
     pub(crate) fn of_node(pid: i32, start_time: u64, has_user_namespace: bool) -> Result<Self, String> {
         let process = open(pid, start_time)?;
         let user = if has_user_namespace { libc::CLONE_NEWUSER } else { 0 };
         Ok(Self { process, namespaces: OF_A_NODE | user, root: None })
     }
 
-    /// Likewise of a container whose bundle says which namespaces it has: those that this process
-    /// is not in.
+    /// Opens the process of an OCI bundle's container, selecting the namespaces that differ from this
+    /// process's.
     ///
     /// # Errors
-    /// It has ended, or its root is this process's own.
+    /// The process has exited, or its root is the same as this process's.
     pub(crate) fn of_bundle(pid: i32, start_time: u64) -> Result<Self, String> {
         let process = open(pid, start_time)?;
         let mut namespaces = 0;
@@ -65,7 +65,7 @@ impl Target {
         }
         let has_mounts = namespaces & libc::CLONE_NEWNS != 0;
         let root = if has_mounts { None } else { Some(root_of(pid)?) };
-        // Still this process, so what was read was of it.
+        // Rule out pid reuse during the reads above.
         if !sys::is_alive(pid, start_time) {
             return Err(ENDED.to_owned());
         }
@@ -76,7 +76,7 @@ impl Target {
     /// to come first: from inside this container's user namespace, the kernel would refuse it.
     ///
     /// # Errors
-    /// The other container has ended, or the kernel refuses.
+    /// The other container has exited, or `setns` fails.
     pub(crate) fn enter_network_of(&mut self, pid: i32, start_time: u64) -> Result<(), String> {
         nix::sched::setns(open(pid, start_time)?, nix::sched::CloneFlags::CLONE_NEWNET)
             .map_err(|error| format!("could not enter the instance's network: {error}"))?;
@@ -84,10 +84,10 @@ impl Target {
         Ok(())
     }
 
-    /// Joins them, and becomes the root of the container's user namespace.
+    /// Joins the namespaces and becomes root in the container's user namespace.
     ///
     /// # Errors
-    /// It has ended, or the kernel refuses.
+    /// The container has exited, or a system call fails.
     pub(crate) fn enter(&self) -> Result<(), String> {
         // SAFETY: a descriptor and flags; all or none of the namespaces are entered.
         if unsafe { libc::setns(self.process.as_raw_fd(), self.namespaces) } < 0 {
@@ -97,16 +97,16 @@ impl Target {
             let entered = rustix::process::fchdir(root).and_then(|()| rustix::process::chroot("."));
             entered.map_err(|error| format!("could not enter the container's root: {error}"))?;
         }
-        // From the host's root, which the container's user namespace doesn't know, to its own.
+        // Switch from the host's root, which is unmapped in the user namespace, to the container's root.
         become_user(0, 0, &[]).map_err(|e| format!("could not become the container's root: {e}"))
     }
 }
 
-/// Joins the mounts of a container that is being made, and owns files as its root. To all else this process stays who
-/// it was.
+/// Joins the mount namespace of a container being created, and sets fsuid and fsgid to its root. The other
+/// ids are unchanged.
 ///
 /// # Errors
-/// It has ended, or the kernel refuses.
+/// The container has exited, or a system call fails.
 pub(crate) fn enter_mounts(pid: i32) -> io::Result<()> {
     use nix::sched::CloneFlags;
     let mut namespaces = CloneFlags::CLONE_NEWNS;
@@ -119,15 +119,15 @@ pub(crate) fn enter_mounts(pid: i32) -> io::Result<()> {
 
 fn open(pid: i32, start_time: u64) -> Result<OwnedFd, String> {
     let process = sys::pidfd_open(pid).map_err(|_| ENDED.to_owned())?;
-    // It may be a zombie, or another process may have the pid: the descriptor keeps that from
-    // happening later, this tells that it has not happened before.
+    // The process may be a zombie, or the pid may have been reused. The pidfd guards against later reuse;
+    // this check detects earlier reuse.
     match sys::is_alive(pid, start_time) {
         true => Ok(process),
         false => Err(ENDED.to_owned()),
     }
 }
 
-/// What has none but the host's is not confined.
+/// Opens the process's root. Fails if it is the host's root, which would confine nothing.
 fn root_of(pid: i32) -> Result<OwnedFd, String> {
     let open = |path: &str| std::fs::File::open(path).map_err(|_| ENDED.to_owned());
     let (theirs, ours) = (open(&format!("/proc/{pid}/root"))?, open("/")?);
@@ -141,9 +141,9 @@ fn root_of(pid: i32) -> Result<OwnedFd, String> {
     }
 }
 
-/// Whether a process has another namespace of this kind than this one. What can't be read is the
-/// end of that process (a zombie has no namespaces any more), and not a kind that is not there:
-/// unless this process has no such file either, since the kernel knows no such kind.
+/// Whether a process's namespace of this kind differs from this process's. An unreadable link means that the
+/// process has exited (a zombie has no namespaces), unless this process lacks the link too, in which case the
+/// kernel does not support the kind.
 fn differs(pid: i32, name: &str) -> Result<bool, String> {
     let of = |whose: &str| std::fs::read_link(format!("/proc/{whose}/ns/{name}"));
     match (of(&pid.to_string()), of("self")) {

@@ -1,7 +1,7 @@
 //! The helper process: joins a container and executes one command there.
 //!
 //! `nodectl exec-helper FOLDER PID START_TIME`, with a socket as standard input. One thread.
-//! [`enter`](super::enter) is its way in, [`command`](super::command) what it puts on again.
+//! [`enter`](super::enter) joins the container; [`command`](super::command) reapplies its confinement.
 
 use super::client::{receive, send_order};
 use super::command::{Command, Stopped, Streams, c_strings};
@@ -27,7 +27,7 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::ExitCode;
 
-/// The hidden verb; `argv` is what follows it.
+/// Runs the hidden subcommand; `argv` holds its arguments.
 pub fn main(argv: &[OsString]) -> ExitCode {
     let parsed = match argv {
         [folder, pid, start] => {
@@ -40,7 +40,7 @@ pub fn main(argv: &[OsString]) -> ExitCode {
         return ExitCode::from(2);
     };
     assert_eq!(sys::thread_count(), 1, "this forks and joins namespaces: it must have one thread");
-    // Not the node's part: a static binary that is to be spawned in a folder is forked.
+    // Done here, not by the node: spawning a static binary with a working directory needs a full fork.
     let away = std::env::set_current_dir("/").and_then(|()| take_stdin());
     let Ok(socket) = away else { return ExitCode::FAILURE };
     let mut socket = UnixStream::from(socket);
@@ -74,7 +74,7 @@ fn run(socket: &mut UnixStream, folder: &Path, pid: i32, start_time: u64) -> Res
     let private = container.id_base.is_some();
     let root = Root::open(Path::new("/"), 0).map_err(|e| chain(&e))?;
     let user = if order.user.is_empty() { &container.user } else { &order.user };
-    // Without a name to be found there it needs neither: an app must not lock its operators out by what it puts there.
+    // Numeric ids need neither file, so an app cannot lock operators out by corrupting them.
     let is_named = user.split(':').any(|part| !part.is_empty() && part.parse::<u32>().is_err());
     let text = |path| match root.read(path) {
         Err(error) if is_named => Err(chain(&error)),
@@ -103,7 +103,7 @@ fn run(socket: &mut UnixStream, folder: &Path, pid: i32, start_time: u64) -> Res
     let child = match unsafe { libc::fork() } {
         0 => {
             let streams = Streams { fds: [&stdin, &stdout, &stderr], is_terminal: order.terminal };
-            // Not this helper: what the container may use is its own, and so is who dies for want of it.
+            // Only the child joins the cgroup: the helper must not count against its limits or be OOM-killed.
             let entered = group.enter().map_err(into_group);
             // SAFETY: only `errors_write` is used between this and `_exit`.
             let execute = |()| unsafe { command.execute(Some(&streams), &errors_write) };
@@ -149,7 +149,7 @@ fn receive_order(socket: &UnixStream) -> io::Result<(ExecConfig, Vec<OwnedFd>)> 
     }
 }
 
-/// What is to be executed, as the container's own processes are held.
+/// Builds the command, with the same confinement as the container's own processes.
 fn command(
     order: &ExecConfig,
     container: &launch::ContainerConfig,
@@ -177,7 +177,7 @@ fn command(
         // No core files, as for the container's own processes.
         rlimits: vec![(Resource::RLIMIT_CORE, 0, 0)],
         confinement: Confinement {
-            // Root keeps the container's capabilities, anybody else none.
+            // Root keeps the container's capabilities; other users get none.
             held: CapabilitySets::bounded(&spec::CAPABILITY_NUMBERS, identity.uid == 0),
             no_new_privileges: !(container.options.allow_setuid && container.id_base.is_some()),
             filters: container.seccomp.clone().into(),
@@ -187,7 +187,7 @@ fn command(
     })
 }
 
-/// Passes signals on until the process ends; kills it when the node lets go.
+/// Forwards signals until the process exits; kills it if the node disconnects.
 fn watch(socket: &UnixStream, child: i32) -> i32 {
     let Ok(pidfd) = sys::pidfd_open(child) else { return wait(child) };
     let mut buffer = Vec::new();
@@ -225,7 +225,7 @@ fn send_signal(child: i32, number: i32) {
     unsafe { libc::kill(child, number) };
 }
 
-/// The status of a child once it has ended, 128 and its signal's number for a killed one.
+/// Waits for a child and returns its exit status, or 128 plus the signal number if it was killed.
 pub(crate) fn wait(child: i32) -> i32 {
     let pid = rustix::process::Pid::from_raw(child);
     loop {

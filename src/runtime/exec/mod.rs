@@ -19,7 +19,7 @@ pub use client::{ExecSession, ExecSpec, OpenError};
 pub(crate) struct ExecConfig {
     #[prost(string, repeated, tag = "1")]
     pub args: Vec<String>,
-    /// `NAME=value`, over the container's own.
+    /// `NAME=value` entries that override the container's environment.
     #[prost(string, repeated, tag = "2")]
     pub env: Vec<String>,
     /// Empty: the image's.
@@ -41,7 +41,7 @@ pub(crate) struct ExecConfig {
     pub network_start_time: u64,
 }
 
-/// One word in either direction.
+/// One message in either direction.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct Word {
     #[prost(oneof = "Say", tags = "1, 2, 3, 4, 5")]
@@ -50,7 +50,7 @@ pub(crate) struct Word {
 
 #[derive(Clone, PartialEq, prost::Oneof)]
 pub(crate) enum Say {
-    /// Helper: it runs; a terminal's master comes with this word.
+    /// Helper: the command is running. A terminal's master descriptor comes with this message.
     #[prost(bool, tag = "1")]
     Started(bool),
     /// Helper: it could not be executed.
@@ -62,7 +62,7 @@ pub(crate) enum Say {
     /// Node: send it this signal.
     #[prost(int32, tag = "4")]
     Signal(i32),
-    /// Helper: the container has no such command, or it is none that can be executed.
+    /// Helper: the command is missing or not executable.
     #[prost(message, tag = "5")]
     Refused(Refused),
 }
@@ -72,7 +72,7 @@ pub(crate) enum Say {
 pub(crate) struct Refused {
     #[prost(int32, tag = "1")]
     pub status: i32,
-    /// What follows the container's name: ``has no command `foo` ``.
+    /// The message text after the container's name: ``has no command `foo` ``.
     #[prost(string, tag = "2")]
     pub why: String,
 }

@@ -20,7 +20,7 @@ impl BootTime {
         Self(self.0.saturating_add(u64::try_from(by.as_millis()).unwrap_or(u64::MAX)))
     }
 
-    /// How long ago it was; zero for what is to come.
+    /// The time elapsed since this instant; zero if it is in the future.
     pub fn age(self) -> Duration {
         Duration::from_millis(Self::now().0.saturating_sub(self.0))
     }

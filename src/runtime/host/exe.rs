@@ -1,9 +1,8 @@
-//! This binary as a sealed memfd, from which shims and exec helpers are executed, and the node
-//! itself: its pages are in memory once.
+//! This binary as a sealed memfd, from which the node, shims and exec helpers are executed.
 //!
-//! A container that gets hold of `/proc/PID/exe` of a process of ours (CVE-2019-5736) finds
-//! an anonymous file that nobody can write to: neither the binary on disk nor the pages that
-//! all shims share can be changed through it. One memfd for all, so those pages are shared.
+//! A container that opens `/proc/PID/exe` of one of these processes (CVE-2019-5736) gets an immutable
+//! anonymous file, so it can change neither the binary on disk nor the shims' shared pages. All processes use
+//! one memfd, so its pages are in memory only once.
 
 use crate::runtime::host::sys;
 use rustix::fs::{MemfdFlags, SealFlags};
@@ -50,15 +49,15 @@ impl SealedExe {
         Ok(Self { memfd: Arc::new(keep_clear_of_stdio(copy.into())?) })
     }
 
-    /// What to execute. Valid in this process and in a child until it executes it.
+    /// The path to execute. Valid in this process, and in a child until its execve.
     pub fn path(&self) -> PathBuf {
         format!("/proc/self/fd/{}", self.memfd.as_raw_fd()).into()
     }
 }
 
-/// Starts this program anew from a sealed copy of itself, with the same arguments, in the same
-/// process. Returns if it runs from one already, or if the host does not allow it: then the
-/// program's file and the copy that containers are started from are in memory side by side.
+/// Re-executes this program from a sealed copy, with the same arguments. Returns if it already runs from one,
+/// or if the host forbids it; in that case both the program's file and the copy used for containers occupy
+/// memory.
 pub fn run_from_sealed_copy() {
     if File::open("/proc/self/exe").is_ok_and(|running| is_sealed(&running)) {
         return;
@@ -69,9 +68,9 @@ pub fn run_from_sealed_copy() {
     tracing::debug!(%error, "running from the file itself");
 }
 
-/// Starts this program anew from its own file on a mount that nobody else has and that can't be
-/// written through, with the same arguments, in the same process. For what runs once and ends: it
-/// copies nothing. Where the host can't, from a sealed copy. Returns when it runs from either.
+/// Re-executes this program from a private read-only mount of its file, with the same arguments. This copies
+/// nothing, which suits short-lived commands. Falls back to a sealed copy. Returns if it already runs from
+/// either.
 ///
 /// # Errors
 /// The host allows neither: a container could write to this program's file.
@@ -96,7 +95,7 @@ fn read_only_tree() -> io::Result<OwnedFd> {
     keep_clear_of_stdio(tree)
 }
 
-/// Returns only with why not.
+/// Re-executes as `program`; returns only on failure.
 fn run_anew(program: &Path) -> io::Error {
     same_arguments(program).exec()
 }

@@ -4,11 +4,11 @@
 
 use std::net::IpAddr;
 
-/// More than these a resolver does not read (MAXNS of resolv.h).
+/// Resolvers read at most this many servers (`MAXNS` of resolv.h).
 const READ_BY_RESOLVERS: usize = 3;
 
-/// Where a host says whom it asks. With systemd-resolved the first names only its own stub
-/// on loopback, which no container can reach; the second says who is behind it.
+/// The host's resolver configuration. With systemd-resolved, the first file names only a loopback stub, which
+/// containers cannot reach; the second lists the upstream servers.
 const FILES: [&str; 2] = ["/etc/resolv.conf", "/run/systemd/resolve/resolv.conf"];
 
 /// The name servers of this host that are not on its loopback.

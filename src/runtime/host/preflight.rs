@@ -6,7 +6,7 @@ use crate::runtime::{Error, SealedExe};
 use std::io;
 use std::path::Path;
 
-/// The reason why containers with data under `folder` cannot have user namespaces, if any.
+/// Why containers with data under `folder` cannot have user namespaces; `None` if they can.
 pub(crate) async fn why_no_user_namespaces(folder: &Path) -> Result<Option<String>, Error> {
     spawn::probe(&SealedExe::of_self().map_err(Error::Spawn)?, folder).await
 }

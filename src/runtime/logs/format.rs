@@ -3,7 +3,7 @@
 use jiff::Timestamp;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// Which of a container's outputs.
+/// A container's output stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Stream {
     Stdout,
@@ -74,7 +74,7 @@ impl Cutter {
         }
     }
 
-    /// The stream ended: what was not yet a line becomes one.
+    /// Flushes an unterminated last line at the end of the stream.
     pub fn finish(&mut self, time: &str, out: &mut Vec<u8>) {
         if !self.pending.is_empty() {
             self.entry(b"", b'F', time, out);
@@ -109,9 +109,9 @@ pub struct Entry {
     pub stream: Stream,
     /// As written by the app, without the line's end; invalid UTF-8 is replaced.
     pub text: String,
-    /// The line goes on with this stream's next entry.
+    /// The line continues in this stream's next entry.
     pub partial: bool,
-    /// Of the instance that wrote it; the file's name says which.
+    /// The attempt of the instance that wrote the line, taken from the file name.
     pub attempt: u32,
 }
 

@@ -7,14 +7,14 @@ use std::path::{Path, PathBuf};
 /// An instance whose log is kept.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Source {
-    /// When its first file was begun; sorts by age.
+    /// When the instance's first file was started; sorts by age.
     pub start_ms: u64,
     pub instance: u64,
     pub process: String,
     pub slot: u32,
 }
 
-/// The instances of an app whose logs are kept, those that are gone too, oldest first.
+/// An app's instances with retained logs, including removed instances, oldest first.
 pub fn sources(data_dir: &Path, app: &str) -> Vec<Source> {
     let mut found = Vec::new();
     for (process, slot, dir) in slots(&data_dir.join("logs").join(app)) {
@@ -29,7 +29,7 @@ pub fn sources(data_dir: &Path, app: &str) -> Vec<Source> {
     found
 }
 
-/// The folder in which `instance` writes; `None` while it has written nothing.
+/// The log directory of `instance`; `None` until it has written a line.
 pub fn dir_of(data_dir: &Path, instance: u64) -> Option<PathBuf> {
     let apps = std::fs::read_dir(data_dir.join("logs")).into_iter().flatten().flatten();
     let mut slots = apps.flat_map(|app| slots(&app.path()));
@@ -37,7 +37,7 @@ pub fn dir_of(data_dir: &Path, instance: u64) -> Option<PathBuf> {
     slots.find(|(_, _, dir)| files(dir).iter().any(is_its)).map(|(_, _, dir)| dir)
 }
 
-/// (process, slot, folder) below an app's folder.
+/// Lists (process, slot, directory) below an app's log directory.
 fn slots(app: &Path) -> Vec<(String, u32, PathBuf)> {
     let folders = |dir: &Path| {
         let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();

@@ -1,5 +1,5 @@
-//! The shim's end of the logs: cut, stamp, append, rotate. Never blocks the app for long,
-//! never fails it: on a full disk lines are lost, and counted.
+//! The shim's log writer: splits, timestamps, appends and rotates. It never blocks the app for long and never
+//! fails it: on a full disk, lines are dropped and counted.
 
 use super::format::{Cutter, Stream, timestamp};
 use super::{FileName, files};
@@ -25,7 +25,7 @@ pub struct Writer {
 }
 
 impl Writer {
-    /// Files appear with the first line.
+    /// No file is created until the first line.
     pub fn new(dir: PathBuf, key: &str, limits: LogLimits, now: SystemTime) -> Self {
         let start_ms = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
         let start_ms = u64::try_from(start_ms).unwrap_or(u64::MAX);
@@ -42,7 +42,7 @@ impl Writer {
         }
     }
 
-    /// Takes what the container wrote.
+    /// Appends container output.
     pub fn feed(&mut self, stream: Stream, bytes: &[u8], now: SystemTime) {
         let time = timestamp(now);
         let mut buffer = std::mem::take(&mut self.buffer);
@@ -52,7 +52,7 @@ impl Writer {
         self.buffer = buffer;
     }
 
-    /// The container's end of the stream is closed.
+    /// Flushes a stream that the container has closed.
     pub fn finish(&mut self, stream: Stream, now: SystemTime) {
         let mut buffer = Vec::new();
         self.cutter(stream).finish(&timestamp(now), &mut buffer);
@@ -88,7 +88,7 @@ impl Writer {
         let path = self.dir.join(self.name.to_string());
         self.file = OpenOptions::new().append(true).create(true).mode(0o600).open(path).ok();
         self.written = self.file.as_ref().and_then(|f| f.metadata().ok()).map_or(0, |meta| meta.len());
-        // The bound is the slot's, whoever wrote the files: the oldest go.
+        // The limit applies to the whole slot, across containers: delete the oldest files.
         let all = files(&self.dir);
         let surplus = all.len().saturating_sub(self.limits.files.max(1) as usize);
         for old in all.into_iter().take(surplus).filter(|old| *old != self.name) {
@@ -96,7 +96,7 @@ impl Writer {
         }
     }
 
-    /// Writes that the disk refused.
+    /// The number of failed writes.
     pub fn lost(&self) -> u64 {
         self.lost
     }

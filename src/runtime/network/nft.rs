@@ -1,8 +1,7 @@
 //! Encodes nftables objects as nfnetlink messages: tables, chains, sets (and `rule`s).
 //!
-//! Which rules there are is `rules`; this file only knows how the kernel wants them spelled
-//! (linux/netfilter/nf_tables.h). No `nft` program is needed, but `nft list ruleset` shows what
-//! was made here in the words in which it would have made it itself.
+//! `rules` defines the rules; this file only encodes them (linux/netfilter/nf_tables.h). The `nft` program is
+//! not needed, but `nft list ruleset` shows the result as if `nft` had created it.
 
 use std::io;
 
@@ -42,7 +41,7 @@ pub enum Hook {
     Postrouting = 4,
 }
 
-/// Where a base chain is hooked in. Policy is always accept: what is dropped is dropped by a rule.
+/// A base chain's hook. The policy is always accept; only rules drop packets.
 #[derive(Debug, Clone, Copy)]
 pub struct Base {
     pub kind: &'static str,
@@ -57,14 +56,13 @@ pub struct Chain {
     pub rules: Vec<Rule>,
 }
 
-/// A set of fixed-size keys. `key_types` are nft's own numbers for its data types; they matter
-/// only to those who list the set.
+/// A set of fixed-size keys. `key_types` are nft's data type numbers, used only when listing the set.
 #[derive(Debug, Clone)]
 pub struct Set {
     pub name: &'static str,
     pub key_types: &'static [u32],
     pub key_len: u32,
-    /// `None`: whatever it holds stays.
+    /// `None` keeps the current elements.
     pub elements: Option<Vec<Vec<u8>>>,
 }
 
@@ -76,7 +74,7 @@ pub struct Table {
     pub chains: Vec<Chain>,
 }
 
-/// A chain that hooks into packets' way, whoever made it, as a dump tells it.
+/// A base chain of any owner, as reported by a dump.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HookedChain {
     pub family: u8,
@@ -86,12 +84,11 @@ pub struct HookedChain {
     pub drops_by_default: bool,
 }
 
-/// Makes the tables what is given, all in one transaction: each packet meets the old rules or the
-/// new ones, never none and never half.
+/// Writes the tables in one transaction, so each packet sees either all the old rules or all the new.
 ///
-/// Tables that are there are emptied and filled again. Replacing them instead would hook a second
-/// chain in beside the first for a moment, and a packet that came between the two at the instant
-/// of the change could miss both. It is left for tables of another make (another version's).
+/// Existing tables are flushed and refilled. Recreating them would briefly hook a second chain next to the
+/// first, and a packet between the two could miss both. Recreating is only the fallback for tables with
+/// another layout (from another version).
 pub fn put(socket: &mut Socket, tables: &[Table]) -> io::Result<()> {
     let refilled = transact(socket, tables.iter().flat_map(|table| fill(table, Start::Refill)).collect());
     refilled
@@ -106,7 +103,7 @@ enum Start {
 
 /// Deletes a table; it is no error if there is none.
 pub fn delete(socket: &mut Socket, family: Family, name: &str) -> io::Result<()> {
-    // Creating it first makes the deletion unconditional: DESTROYTABLE is younger than Debian 12.
+    // Create it first so that the deletion cannot fail: Debian 12's kernel lacks DESTROYTABLE.
     transact(socket, vec![table(family, NEW_TABLE, CREATE, name), table(family, DELETE_TABLE, 0, name)])
 }
 
@@ -120,7 +117,7 @@ pub fn add_elements(
     transact(socket, vec![elements(family, NEW_ELEMENTS, CREATE, table, set, keys)])
 }
 
-/// Makes these all of a set's elements, at once.
+/// Atomically replaces a set's elements.
 pub fn set_elements(
     socket: &mut Socket,
     family: Family,
@@ -158,14 +155,14 @@ pub fn hooked_chains(socket: &mut Socket) -> io::Result<Vec<HookedChain>> {
     Ok(found.iter().filter_map(|payload| parse_chain(payload)).collect())
 }
 
-/// Whether a table holds as many rules as it was given. One that is gone holds none.
+/// Whether a table has the expected number of rules. A missing table has none.
 pub fn is_whole(socket: &mut Socket, wanted: &Table) -> io::Result<bool> {
     let request = message(wanted.family, GET_RULE, 0).string(1, &wanted.name);
     let found = socket.dump(request)?;
     Ok(found.len() == wanted.chains.iter().map(|chain| chain.rules.len()).sum::<usize>())
 }
 
-/// Whether a message of this type, heard from the kernel, tells of a table, chain or rule.
+/// Whether a kernel notification of this type concerns a table, chain or rule.
 pub fn changes_rules(message_type: u16) -> bool {
     let kinds = [NEW_TABLE, DELETE_TABLE, NEW_CHAIN, DELETE_CHAIN, NEW_RULE, DELETE_RULES];
     message_type >> 8 == SUBSYSTEM && kinds.contains(&(message_type & 0xff))
@@ -186,7 +183,7 @@ fn parse_chain(payload: &[u8]) -> Option<HookedChain> {
 }
 
 fn transact(socket: &mut Socket, messages: Vec<Message>) -> io::Result<()> {
-    // The brackets carry the subsystem that the transaction belongs to, big-endian.
+    // The batch begin and end messages carry the subsystem id, big-endian.
     let bracket = [0, 0, 0, SUBSYSTEM as u8];
     socket.batch(Message::new(BATCH_BEGIN, 0, &bracket), messages, Message::new(BATCH_END, 0, &bracket))
 }
@@ -215,7 +212,7 @@ fn fill(wanted: &Table, start: Start) -> Vec<Message> {
     if start == Start::Recreate {
         messages.extend([table(family, DELETE_TABLE, 0, &wanted.name), create()]);
     }
-    // All sets and chains first: a rule may look into or jump to any of them.
+    // Create all sets and chains first: a rule may refer to any of them.
     messages.extend(wanted.sets.iter().zip(1..).map(|(set, id)| new_set(wanted, set, id)));
     messages.extend(wanted.chains.iter().map(|chain| new_chain(wanted, chain)));
     messages.push(message(family, DELETE_RULES, 0).string(1, &wanted.name));
@@ -231,7 +228,7 @@ fn fill(wanted: &Table, start: Start) -> Vec<Message> {
 }
 
 fn refill(family: Family, table: &str, set: &str, keys: &[Vec<u8>]) -> Vec<Message> {
-    // Without a list of elements: all of them.
+    // A delete without an element list flushes the set.
     let mut messages = vec![message(family, DELETE_ELEMENTS, 0).string(1, table).string(2, set)];
     for keys in keys.chunks(ELEMENTS_PER_MESSAGE) {
         messages.push(elements(family, NEW_ELEMENTS, CREATE, table, set, keys));

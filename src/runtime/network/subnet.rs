@@ -1,8 +1,7 @@
 //! Selects a node's subnet and allocates addresses in it. Pure.
 //!
-//! A container is known to the kernel by one number, its slot: the host part of its address.
-//! The address, the MAC and the name of the veth all follow from it, so that nothing but
-//! (key, slot) has to be written down.
+//! A container's slot is the host part of its address. The address, MAC and veth name all derive from it, so
+//! only (key, slot) has to be stored.
 
 use std::fmt;
 use std::net::Ipv4Addr;
@@ -17,7 +16,7 @@ const POOLS: [(Ipv4Addr, u8); 3] = [
     (Ipv4Addr::new(172, 29, 0, 0), 16),
     (Ipv4Addr::new(192, 168, 208, 0), 20),
 ];
-/// Tried in turn: the roomy size first.
+/// Tried in order, the larger subnet first.
 const PREFIX_LENS: [u8; 2] = [20, 22];
 
 /// An IPv4 network. The gateway (the node's own address in it) is its first host.
@@ -28,7 +27,7 @@ pub struct Subnet {
 }
 
 impl Subnet {
-    /// The network of this size that `address` lies in; sizes above 32 count as 32.
+    /// The network with this prefix length that contains `address`; lengths above 32 count as 32.
     pub fn containing(address: Ipv4Addr, prefix_len: u8) -> Subnet {
         let prefix_len = prefix_len.min(32);
         Subnet { base: u32::from(address) & mask(prefix_len), prefix_len }
@@ -125,8 +124,8 @@ fn candidates() -> impl Iterator<Item = Subnet> {
     })
 }
 
-/// The first free slot from `next` on, round and round: a freed address rests as long as it can,
-/// so that a late packet of its last owner's finds nobody instead of a stranger.
+/// The first free slot from `next`, wrapping around. This delays address reuse as long as possible, so that a
+/// late packet for the previous owner does not reach another container.
 pub fn next_free(subnet: Subnet, next: u32, is_taken: impl Fn(u32) -> bool) -> Option<u32> {
     let slots = subnet.slots();
     let start = if slots.contains(&next) { next } else { slots.start };

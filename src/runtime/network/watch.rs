@@ -1,8 +1,7 @@
 //! Watches for external firewall changes, such as Docker starting, `iptables -F` or `nft flush
 //! ruleset`.
 //!
-//! What is then missing is found by looking, in `host`: a change that is noticed late, twice or
-//! by the clock alone does no harm.
+//! `host` then checks which rules are missing, so a late, duplicate or timer-only wake-up is harmless.
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -19,11 +18,11 @@ use super::nft::changes_rules;
 
 /// NFNLGRP_NFTABLES, the seventh group.
 const GROUP_NFTABLES: u32 = 1 << 6;
-/// A firewall writes rule after rule: look when it has paused.
+/// Debounce interval: firewalls write their rules one at a time.
 const PAUSE: Duration = Duration::from_millis(100);
-/// Legacy iptables tells nobody of its changes.
+/// Poll interval: legacy iptables sends no change notifications.
 const LATEST: Duration = Duration::from_secs(30);
-/// A firewall that never pauses is looked at all the same.
+/// The longest debounce, for a firewall that changes continuously.
 const BUSY_AT_MOST: Duration = Duration::from_secs(2);
 
 /// Changes of nftables' tables, chains and rules in one network namespace.
@@ -32,7 +31,7 @@ pub struct Changes {
     socket: AsyncFd<OwnedFd>,
 }
 
-/// A socket that hears of changes in the calling thread's network namespace.
+/// Opens a socket subscribed to nftables changes in the calling thread's network namespace.
 pub fn listen() -> io::Result<OwnedFd> {
     let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
     let fd = socket(AddressFamily::Netlink, SockType::Raw, flags, SockProtocol::NetlinkNetFilter)?;
@@ -48,7 +47,7 @@ impl Changes {
         Ok(Changes { socket })
     }
 
-    /// Returns when something changed and has settled, and at times though nothing did.
+    /// Returns once a change has settled, or periodically without one.
     pub async fn next(&self) -> io::Result<()> {
         let began = Instant::now();
         if self.before(began + LATEST).await? {
@@ -69,13 +68,12 @@ impl Changes {
             if let Ok(Err(error)) = read {
                 return Err(error);
             }
-            // Else: set elements, which come and go with containers, or nothing at all.
+            // Otherwise nothing changed, or only set elements, which change with containers.
         }
     }
 }
 
-/// Empties the socket: whether anything in it is a change of rules. `WouldBlock` when it was
-/// empty already.
+/// Drains the socket and returns whether any message is a rule change. `WouldBlock` if it was empty.
 fn read_all(fd: &OwnedFd) -> io::Result<bool> {
     let mut buffer = vec![0; 64 * 1024];
     let mut any = false;
@@ -86,7 +84,7 @@ fn read_all(fd: &OwnedFd) -> io::Result<bool> {
                 any = true;
                 found |= frames(&buffer[..length]).any(|(kind, _, _)| changes_rules(kind));
             }
-            // More than the socket holds: certainly a change.
+            // The socket overflowed, so assume a change.
             Err(nix::Error::ENOBUFS) => return Ok(true),
             Err(nix::Error::EINTR) => {}
             Err(nix::Error::EAGAIN) if found => return Ok(true),

@@ -12,22 +12,22 @@ use std::io;
 use std::net::Ipv4Addr;
 use std::os::fd::AsRawFd;
 
-/// How packets to a machine get lost.
+/// How a partition loses packets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Cut {
-    /// In silence, as where a cable is pulled out behind a switch.
+    /// Silently, like an unplugged cable behind a switch.
     Drop,
-    /// With an error at once, as where a router knows no way.
+    /// With an immediate error, like a router without a route.
     Reject,
 }
 
-/// A MAC that no machine has. What is sent to it goes nowhere, and nobody is told.
+/// A MAC that no machine has; frames sent to it are silently lost.
 const NOBODY: Mac = [0x02, 0, 0, 0, 0, 0];
 
-/// Makes the switch, up, with an address by which its own namespace reaches the machines.
+/// Creates the switch and brings it up, with an address through which its namespace reaches the machines.
 ///
 /// # Errors
-/// The kernel refuses.
+/// A netlink request fails.
 pub fn make_switch(name: &str, address: Ipv4Addr, prefix_len: u8) -> io::Result<()> {
     let mut socket = Socket::route()?;
     let loopback = index(&mut socket, "lo")?;
@@ -38,11 +38,11 @@ pub fn make_switch(name: &str, address: Ipv4Addr, prefix_len: u8) -> io::Result<
     links::set_up(&mut socket, bridge)
 }
 
-/// Lays a cable called `cable` from the switch to `eth0` in the namespace of process `pid`, which
-/// has none yet. It goes when either namespace does.
+/// Creates a veth named `cable` from the switch to a new `eth0` in the namespace of process `pid`. It
+/// disappears with either namespace.
 ///
 /// # Errors
-/// The kernel refuses.
+/// A netlink request fails.
 pub fn plug(switch: &str, cable: &str, pid: i32, address: Ipv4Addr, prefix_len: u8) -> io::Result<()> {
     let mut socket = Socket::route()?;
     let namespace = Namespace::of_process(pid)?;
@@ -73,11 +73,10 @@ pub(crate) fn unplug(cable: &str) -> io::Result<()> {
     links::delete(&mut Socket::route()?, cable)
 }
 
-/// From now on what the machine of process `pid` sends to `peer` is lost. The other direction is
-/// a cut of its own.
+/// Drops packets from the machine of process `pid` to `peer`. The reverse direction needs its own cut.
 ///
 /// # Errors
-/// The kernel refuses.
+/// A netlink request fails.
 pub fn cut(pid: i32, peer: Ipv4Addr, how: Cut) -> io::Result<()> {
     within(&Namespace::of_process(pid)?, |inside| match how {
         Cut::Drop => {
@@ -104,7 +103,7 @@ pub fn mend(pid: i32, peer: Ipv4Addr) -> io::Result<()> {
 /// returned value is told later holds as well. What was on its way is lost.
 ///
 /// # Errors
-/// The kernel refuses.
+/// A netlink request or a packet socket fails.
 pub fn slow(switch: &str, cable: &str, lag: Lag, seed: u64) -> io::Result<Detour> {
     let mut socket = Socket::route()?;
     let (bridge, old) = (index(&mut socket, switch)?, index(&mut socket, cable)?);
@@ -125,7 +124,7 @@ fn index(socket: &mut Socket, name: &str) -> io::Result<u32> {
     links::index_of(socket, name)?.ok_or_else(|| io::Error::from_raw_os_error(libc::ENODEV))
 }
 
-/// On a thread of its own, which `setns` changes for good.
+/// Runs `work` in the namespace, on a new thread because `setns` changes the thread permanently.
 fn within(namespace: &Namespace, work: impl FnOnce(&mut Socket) -> io::Result<()> + Send) -> io::Result<()> {
     std::thread::scope(|scope| {
         let inside = scope.spawn(|| {

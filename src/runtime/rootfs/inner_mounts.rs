@@ -1,10 +1,9 @@
-//! The mounts of a container that need none of its namespaces: /dev, /dev/shm and our files
-//! of /etc. Made on its root before libcontainer sees it.
+//! Creates the mounts that need no container namespace (/dev, /dev/shm and the node's files in /etc) before
+//! libcontainer runs.
 //!
-//! libcontainer could make them from the spec, and did: its walk to each mount point, guarded
-//! against a root that changes meanwhile, costs some 90 system calls. Nothing runs in this
-//! root yet, and each mount point is opened without following anything. What needs the pid,
-//! network or ipc namespace (/proc, /sys, /dev/mqueue, /dev/pts) is in the spec.
+//! libcontainer could create them from the spec, but its race-safe walk to each mount point costs about 90
+//! system calls. Nothing runs in this root yet, and each mount point is opened without following symlinks.
+//! Mounts that need the pid, network or ipc namespace (/proc, /sys, /dev/mqueue, /dev/pts) are in the spec.
 
 use crate::runtime::host::sys;
 use crate::runtime::launch::ContainerConfig;
@@ -17,14 +16,14 @@ use rustix::process::{Gid, Uid};
 use std::io;
 use std::path::Path;
 
-/// What bind mounts from the host get: nothing but reading.
+/// Attributes of read-only bind mounts from the host.
 pub(crate) const READ_ONLY: u64 =
     libc::MOUNT_ATTR_RDONLY | libc::MOUNT_ATTR_NOSUID | libc::MOUNT_ATTR_NODEV | libc::MOUNT_ATTR_NOEXEC;
 
 /// Docker's size for /dev and /dev/shm.
 const DEFAULT_TMPFS_BYTES: u64 = 64 << 20;
 
-/// Lays /dev, /dev/shm and the files of /etc over an image's.
+/// Mounts /dev, /dev/shm and the /etc files over the image's.
 pub(crate) fn make(root: &Root, stage: &Stage, order: &ContainerConfig) -> Result<(), Error> {
     let owner = order.id_base.unwrap_or(0);
     // Entrypoint scripts append to /etc/hosts. Each container has its own copy of these files.
@@ -43,11 +42,12 @@ pub(crate) fn make(root: &Root, stage: &Stage, order: &ContainerConfig) -> Resul
         .map_err(io_error("mount /dev"))
 }
 
-/// Lays devices of the container's own over this process's view of the host's, which libcontainer binds where a user
-/// namespace lets nobody make any. Else whoever watches /dev/null (inotify(7)) slows down all that use it on the host.
+/// Mounts private device nodes over this process's view of the host's, which libcontainer bind-mounts when a
+/// user namespace forbids mknod. Otherwise an inotify(7) watch on /dev/null would slow down all its users on
+/// the host.
 pub(crate) fn cover_devices(folder: &Path) -> Result<(), Error> {
     let lay = || -> io::Result<()> {
-        // Not without execution: some map /dev/zero to run what they put there.
+        // No `noexec`: some programs map /dev/zero as executable memory.
         let devices =
             staging::tmpfs(&[("mode", "0755"), ("size", "64k")], MountAttrFlags::MOUNT_ATTR_NOSUID)?;
         sys::move_mount(&devices, folder)?;
@@ -55,20 +55,20 @@ pub(crate) fn cover_devices(folder: &Path) -> Result<(), Error> {
             let path = folder.join(name);
             let mode = Mode::from_raw_mode(0o666);
             rustix::fs::mknodat(CWD, &path, FileType::CharacterDevice, mode, makedev(major, minor))?;
-            // Whatever the umask is.
+            // Override the umask.
             rustix::fs::chmod(&path, mode)?;
             sys::move_mount(&sys::open_tree(&path)?, &Path::new("/dev").join(name))?;
         }
         Ok(())
     };
     match lay() {
-        // A node that may make none has the host's.
+        // A node that may not create devices uses the host's.
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
         other => other.map_err(io_error("make devices")),
     }
 }
 
-/// Those that every container has ("Default Devices" of config-linux.md), with their numbers.
+/// The devices that every container has ("Default Devices" of config-linux.md), with their numbers.
 pub(crate) const DEVICES: [(&str, u32, u32); 6] =
     [("null", 1, 3), ("zero", 1, 5), ("full", 1, 7), ("random", 1, 8), ("urandom", 1, 9), ("tty", 5, 0)];
 
@@ -94,7 +94,7 @@ fn make_dev(target: &impl std::os::fd::AsFd, owner: u32, shm_bytes: u64) -> Resu
         let (uid, gid) = (Uid::from_raw(owner), Gid::from_raw(owner));
         rustix::fs::chownat(&dev, name, Some(uid), Some(gid), AtFlags::SYMLINK_NOFOLLOW)?;
     }
-    // The outer one first: kernels before 6.15 mount nothing on what is attached nowhere.
+    // Attach /dev first: kernels before 6.15 cannot mount onto a detached mount.
     staging::mount_over(&dev, target)?;
     let shm = sys::open_folder(&dev, "shm")?;
     staging::mount_over(&mount("1777", shm_bytes, common)?, shm)

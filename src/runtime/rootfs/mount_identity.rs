@@ -1,8 +1,8 @@
 //! Records the identity of a configured mount so that it can be verified later.
 //!
-//! libcontainer mounts, and keeps no descriptor. By the time that all is mounted a destination may lead to another
-//! mount: by an image's link below a later one, or since somebody who shares the root has renamed a folder. What is
-//! copied to it, or masked in it, is therefore done by [`Placed::open`] (docs/design/0010).
+//! libcontainer keeps no descriptors for its mounts. Once all are made, a destination may resolve to another
+//! mount, through an image's symlink below a later mount or because a process that shares the root renamed a
+//! directory. Copying and masking therefore go through [`Placed::open`] (docs/design/0010).
 
 use rustix::fs::{AtFlags, CWD, FsWord, Mode, OFlags, ResolveFlags, StatxAttributes, StatxFlags};
 use std::io;
@@ -16,31 +16,32 @@ pub(crate) struct Placed {
     pub mark: Mark,
 }
 
-/// What tells it from the container's other mounts.
+/// The property that distinguishes a mount from the container's other mounts.
 #[derive(Clone, Debug)]
 pub(crate) enum Mark {
     /// Device and inode of its source.
     Bound(u64, u64),
-    /// A file system that was made for it: its number of statfs(2), and the devices of the host's that could be taken
-    /// for it.
+    /// A newly created file system: its statfs(2) type, and the devices of host file systems that could be
+    /// mistaken for it.
     Fresh { kind: FsWord, others: Vec<u64> },
     /// The top of a sysfs, of which a network namespace has only one.
     Sysfs,
-    /// Only that it is a mount.
+    /// Any mount root matches.
     None,
 }
 
 impl Placed {
-    /// [`Self::open`], for what must not be left undone.
+    /// Like [`Self::open`], for steps that must not be skipped.
     ///
     /// # Errors
-    /// It is not at its destination.
+    /// The mount is not at its destination.
     pub(crate) fn require(&self) -> io::Result<OwnedFd> {
         let why = "is not what was mounted there: a link of the image leads elsewhere, or somebody changes the root";
         self.open().ok_or_else(|| io::Error::other(format!("{} {why}", self.path.display())))
     }
 
-    /// Inside the container's root. `None`: its path leads to something else, or to nothing.
+    /// Opens the mount, from inside the container's root; `None` if its path is missing or resolves
+    /// elsewhere.
     pub(crate) fn open(&self) -> Option<OwnedFd> {
         let flags = OFlags::PATH | OFlags::CLOEXEC;
         let place =

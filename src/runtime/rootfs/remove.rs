@@ -8,11 +8,11 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::path::Path;
 
-/// Removes what is there, a folder with all that is in it; nothing is no error. Follows no link,
-/// and holds two folders open at a time: what is deep is moved up first.
+/// Removes a file or directory tree; a missing path is not an error. Follows no symlinks, and keeps only two
+/// directories open at a time by moving nested ones up to the top.
 ///
 /// # Errors
-/// The disk's, or something is mounted in it.
+/// Disk I/O fails, or the tree contains a mount.
 pub(crate) fn remove_all(path: &Path) -> io::Result<()> {
     match std::fs::symlink_metadata(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -22,7 +22,7 @@ pub(crate) fn remove_all(path: &Path) -> io::Result<()> {
     }
     let root = open(CWD, path)?;
     let mut moved = 0;
-    // Again until nothing is found: what is moved up may come before or after where one reads.
+    // Repeat until empty: a directory that was moved up may land before the read position.
     while each(&root, |name| remove(&root, name, &mut moved))? > 0 {}
     drop(root);
     std::fs::remove_dir(path)
@@ -32,7 +32,7 @@ fn open(at: impl std::os::fd::AsFd, name: impl rustix::path::Arg) -> rustix::io:
     openat(at, name, OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())
 }
 
-/// How many there were.
+/// Calls `of` for each entry and returns the number of entries.
 fn each(folder: &OwnedFd, mut of: impl FnMut(&CStr) -> io::Result<()>) -> io::Result<u64> {
     let mut count = 0;
     for entry in Dir::read_from(folder)? {
@@ -45,11 +45,11 @@ fn each(folder: &OwnedFd, mut of: impl FnMut(&CStr) -> io::Result<()>) -> io::Re
     Ok(count)
 }
 
-/// Whether it is gone; `false`: it is a folder with something in it.
+/// Removes an entry; returns `false` if it is a non-empty directory.
 fn try_remove(folder: &OwnedFd, name: &CStr) -> io::Result<bool> {
     match unlinkat(folder, name, AtFlags::empty()) {
         Ok(()) | Err(Errno::NOENT) => return Ok(true),
-        // What Linux says of a folder, and what POSIX has others say.
+        // For a directory, Linux returns `EISDIR` and POSIX specifies `EPERM`.
         Err(Errno::ISDIR | Errno::PERM) => {}
         Err(error) => return Err(error.into()),
     }
@@ -60,7 +60,7 @@ fn try_remove(folder: &OwnedFd, name: &CStr) -> io::Result<bool> {
     }
 }
 
-/// Removes an entry of `root`; the folders in it that are not empty become entries of `root`.
+/// Removes an entry of `root`, moving its non-empty subdirectories up into `root`.
 fn remove(root: &OwnedFd, name: &CStr, moved: &mut u64) -> io::Result<()> {
     while !try_remove(root, name)? {
         let folder = open(root, name)?;
@@ -77,7 +77,7 @@ fn move_up(from: &OwnedFd, name: &CStr, to: &OwnedFd, moved: &mut u64) -> io::Re
         *moved += 1;
         match renameat(from, name, to, &fresh) {
             Ok(()) => return Ok(()),
-            // It has one of that name.
+            // The name is taken; try the next.
             Err(Errno::NOTEMPTY | Errno::EXIST | Errno::NOTDIR) => {}
             Err(error) => return Err(error.into()),
         }

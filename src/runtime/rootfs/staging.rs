@@ -1,10 +1,9 @@
 //! A container's private tmpfs: its bundle, libcontainer's state, the files for its /etc, and
 //! a bottom layer that every root has.
 //!
-//! It begins as a mount that is attached nowhere, so that the shim can fill it and keep it
-//! open without mounts of its own; the process that makes the container lays it over a folder
-//! of the host in its own mount namespace. Nobody else ever sees it, and it is gone with the
-//! last process that has it open.
+//! It starts as a detached mount, so the shim can fill it and hold it open without having mounts of its own.
+//! The maker attaches it over a host directory in its own mount namespace. It is invisible to other processes
+//! and disappears with the last process that holds it open.
 
 use crate::runtime::host::sys;
 use crate::runtime::rootfs::rootdir::{Error, io_error};
@@ -16,12 +15,12 @@ use std::io::{self, Write};
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
-/// Where it may lie: folders that every host has, and that neither we nor libcontainer open
-/// by path from then on.
+/// Candidate mount points: directories that every host has, and that neither the runtime nor libcontainer
+/// opens by path afterwards.
 const PLACES: [&str; 3] = ["/run", "/mnt", "/tmp"];
 
-/// The bottom layer: mount points, so that no image needs them, and no disk is written to
-/// make them.
+/// The bottom layer. It provides the mount points, so images need not, and creating them writes nothing to
+/// disk.
 pub(crate) const BASE_LAYER: &str = "layers/base";
 
 /// A tmpfs with `rootfs`, `etc`, `layers`, `bundle`, `state`, `cgroup` and `devices`.
@@ -73,7 +72,7 @@ impl Stage {
         rustix::fs::openat(&self.mount, name, flags, Mode::from_raw_mode(0o644))
     }
 
-    /// A new file, still open.
+    /// Creates a file with `text` and returns it open.
     pub(crate) fn write(&self, name: &str, text: &str) -> Result<File, Error> {
         let wrap = || io_error::<io::Error>("write the files for /etc");
         let mut file = File::from(self.create(name).map_err(|errno| wrap()(errno.into()))?);
@@ -81,13 +80,13 @@ impl Stage {
         Ok(file)
     }
 
-    /// A path to something in it, for this process and its children, attached or not.
+    /// A path inside the stage, valid for this process and its children even while it is detached.
     pub(crate) fn path(&self, name: &str) -> PathBuf {
         sys::fd_path(&self.mount).join(name)
     }
 
-    /// Lays it over a folder of this process's mount namespace; that folder's path. Whatever
-    /// is needed from below must be open.
+    /// Mounts the stage over a directory in this mount namespace and returns that path. Anything needed from
+    /// the covered directory must already be open.
     pub(crate) fn attach(&self) -> Result<PathBuf, Error> {
         let place = PLACES.iter().map(Path::new).find(|path| path.is_dir()).ok_or_else(|| {
             io_error::<io::Error>("find a directory for the bundle (/run, /mnt and /tmp are missing)")(
@@ -100,10 +99,10 @@ impl Stage {
     }
 }
 
-/// The files of a container's /etc that are ours: bind mounts over what the image has there.
+/// The files in a container's /etc that the node bind-mounts over the image's.
 pub(crate) const ETC_FILES: [&str; 3] = ["hosts", "resolv.conf", "hostname"];
 
-/// A tmpfs that is attached nowhere yet.
+/// Creates a detached tmpfs.
 pub(crate) fn tmpfs(
     options: &[(&str, &str)],
     attributes: MountAttrFlags,
@@ -117,7 +116,7 @@ pub(crate) fn tmpfs(
     rustix::mount::fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, attributes)
 }
 
-/// Attaches a detached mount over an open folder or file, whatever its path leads to.
+/// Attaches a detached mount over an open directory or file, without resolving a path.
 pub(crate) fn mount_over(tree: &OwnedFd, target: impl AsFd) -> Result<(), rustix::io::Errno> {
     let flags = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH;
     rustix::mount::move_mount(tree, "", target, "", flags)

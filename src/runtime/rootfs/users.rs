@@ -23,7 +23,7 @@ pub enum Error {
     Nobody,
 }
 
-/// Whoever asked to become this would stay root: setresuid(2).
+/// setresuid(2) treats this id as "no change", so a process that switched to it would stay root.
 pub const NOBODY: u32 = u32::MAX;
 
 /// Ids in a private user namespace: 0 to 65,535.

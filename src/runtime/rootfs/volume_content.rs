@@ -2,8 +2,8 @@
 //! volumes. Owners, modes, times, links and `user.` attributes come along; sockets and devices
 //! don't: a volume is mounted without devices.
 //!
-//! Nothing runs in the image's root yet. Nothing in it is followed all the same: each name is
-//! opened in its open parent.
+//! Nothing runs in the image's root yet. Even so, no symlinks are followed: each name is opened relative to
+//! its parent's descriptor.
 
 use rustix::fs::{
     AtFlags, Dir, FileType, Gid, Mode, OFlags, ResolveFlags, Stat, Timestamps, Uid, XattrFlags,
@@ -15,27 +15,27 @@ use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 
-/// Each level keeps two descriptors open; nobody's program has so many folders in each other.
+/// Each level keeps two descriptors open; no real image nests directories this deeply.
 const DEPTH_MAX: usize = 200;
 
-/// Copies what is in `from`, and its owner and mode, to the folder `to`. Ids from `id_base` on are the container's 0
-/// and on. What is there already, or mounted there, stays.
+/// Copies the content, owner and mode of `from` to the directory `to`. Host ids from `id_base` up become
+/// container ids from 0 up. Existing files and mounts in `to` are kept.
 ///
 /// # Errors
-/// The disk's, or folders without end.
+/// Disk I/O fails, or directories are nested too deeply.
 pub(crate) fn copy(from: &OwnedFd, to: &OwnedFd, id_base: Option<u32>) -> io::Result<()> {
     Copier { id_base, links: BTreeMap::new(), root: to.try_clone()? }.folder(from, to, &mut Vec::new())
 }
 
 struct Copier {
     id_base: Option<u32>,
-    /// Where the first name of a file with several was copied to, by (device, inode).
+    /// The first copy of each hard-linked file, by (device, inode).
     links: BTreeMap<(u64, u64), CString>,
     root: OwnedFd,
 }
 
 impl Copier {
-    /// `path`: the names that lead to it.
+    /// Copies one directory; `path` holds its path components.
     fn folder(&mut self, from: &OwnedFd, to: &OwnedFd, path: &mut Vec<CString>) -> io::Result<()> {
         if path.len() > DEPTH_MAX {
             return Err(io::Error::other("the image's directories are nested too deeply"));
@@ -57,7 +57,7 @@ impl Copier {
     }
 
     /// # Errors
-    /// `AlreadyExists`: something else has its name.
+    /// `AlreadyExists`: the name is taken in `to`.
     fn entry(
         &mut self,
         from: &OwnedFd,
@@ -111,7 +111,7 @@ impl Copier {
         }
     }
 
-    /// The container's id of one of the host's; what is none of its stays nobody's.
+    /// Converts a host id to a container id; ids below the container's range are unchanged.
     fn unshifted(&self, id: u32) -> u32 {
         self.id_base.map_or(id, |base| id.checked_sub(base).unwrap_or(id))
     }
@@ -127,7 +127,7 @@ impl Copier {
         Ok(rustix::fs::utimensat(to, name, &times(stat), AtFlags::SYMLINK_NOFOLLOW)?)
     }
 
-    /// The owner first: a change of it takes set-uid bits away.
+    /// Copies metadata. The owner is set before the mode, because chown clears set-uid bits.
     fn attributes(&self, from: impl AsFd, to: impl AsFd) -> io::Result<()> {
         let stat = rustix::fs::fstat(&from)?;
         copy_xattrs(&from, &to)?;
@@ -151,7 +151,7 @@ fn times(stat: &Stat) -> Timestamps {
     }
 }
 
-/// Capabilities of files stay behind: nothing in a container gains any by executing a file.
+/// Copies `user.` attributes. File capabilities are omitted: execve grants none in a container.
 fn copy_xattrs(from: impl AsFd, to: impl AsFd) -> io::Result<()> {
     let mut names = vec![0u8; 64 << 10];
     let length = match rustix::fs::flistxattr(&from, names.as_mut_slice()) {

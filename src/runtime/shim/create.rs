@@ -22,13 +22,13 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 
-/// libcontainer's folder in the stage.
+/// libcontainer's state directory in the stage.
 pub(super) const STATE: &str = "state";
 
-/// Its only container's name there.
+/// The id of the only container in that directory.
 pub(super) const APP: &str = "app";
 
-/// Why there is no container.
+/// Why container creation failed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Error {
     #[error(transparent)]
@@ -41,7 +41,7 @@ pub(super) enum Error {
     Bundle(#[from] bundle::Error),
     #[error("could not {what}")]
     Io { what: &'static str, source: io::Error },
-    /// What the maker said.
+    /// The error reported by the maker process.
     #[error("{0}")]
     Maker(String),
 }
@@ -63,7 +63,7 @@ pub(super) struct Created {
     pub pid: i32,
     pub stdout: OwnedFd,
     pub stderr: OwnedFd,
-    /// Ends when the app is executed; before that, carries the reason why it can't be.
+    /// Reaches EOF when the app is executed; otherwise carries the error.
     pub executed: OwnedFd,
     pub log_dir: Option<(PathBuf, OwnedFd)>,
     /// Its /etc/hosts, still empty.
@@ -72,7 +72,7 @@ pub(super) struct Created {
 }
 
 impl Created {
-    /// Lets it go on to its app.
+    /// Lets the container execute its app.
     pub(super) fn start(&self) -> Result<(), String> {
         let socket = bundle::start_socket(&self.stage.path(STATE), APP);
         NotifySocket::new(socket).notify_container_start().map_err(|error| super::chain(&error))
@@ -102,13 +102,14 @@ pub(super) fn create(order: &ContainerConfig) -> Result<Created, Error> {
         maker::make(order, &stage, outputs, shim)
     })
     .map_err(io_error("fork"))?;
-    // A disk that takes no logs stops no app.
+    // A log directory failure must not stop the app.
     let log_dir = logs::make_folder(&order.log_dir).and_then(|()| File::open(&order.log_dir)).ok();
     protect_from_oom();
-    // The order holds the environment, which may hold secrets: no core file of it. The maker
-    // and the container's process are made so by libcontainer.
+    // Disable core dumps: the configuration holds the environment, which may hold secrets. libcontainer does
+    // the same for the maker and the container's process.
     let _ = nix::sys::prctl::set_dumpable(false);
-    // Meanwhile, but for the number of processes: an app may be one alone, its makers are three.
+    // Apply limits while the maker runs, except the pid limit: it may be 1, and creation needs three
+    // processes.
     let limit = |resources| v1::limit(&order.cgroup, &resources).map_err(io_error("limit the container"));
     let limited = match makes_group {
         true => limit(Resources { pids_max: None, ..order.resources }),
@@ -118,10 +119,10 @@ pub(super) fn create(order: &ContainerConfig) -> Result<Created, Error> {
     limited?;
     if pid.is_ok() {
         if order.resources.pids_max.is_some_and(|max| max < MAKERS_MATTER_BELOW) {
-            // It has told and ends now; until it is waited for it counts as one of the container's.
+            // The maker is exiting, but counts against the pid limit until it is reaped.
             maker.wait();
         }
-        // Of the same name on v2.
+        // `pids.max` has the same name on v2.
         limit(Resources { pids_max: order.resources.pids_max, ..Resources::default() })?;
         if let (false, Some(milli)) = (makes_group, order.resources.cpu_milli) {
             order.cgroup.set_cpu(milli).map_err(io_error("set the container's CPU weight"))?;
@@ -140,11 +141,11 @@ pub(super) fn create(order: &ContainerConfig) -> Result<Created, Error> {
     })
 }
 
-/// A container that may have more processes than this does not feel its makers' last moment.
+/// With a pid limit of at least this, the exiting setup processes do not affect the container.
 const MAKERS_MATTER_BELOW: u32 = 16;
 
-/// When the host runs out of memory the container goes before its shim, which would take the
-/// container's exit status with it. Best effort: it needs CAP_SYS_RESOURCE.
+/// Makes the OOM killer choose the container before its shim, which holds the exit status. Best effort: it
+/// needs `CAP_SYS_RESOURCE`.
 fn protect_from_oom() {
     let _ = fs::write("/proc/self/oom_score_adj", "-900");
 }

@@ -1,9 +1,9 @@
 //! Enforces an exclusive container's lease in the shim, so that it expires even if the node process
 //! fails.
 //!
-//! What counts is when the servers were *asked*, not when their answer came: a renewal carries
-//! that moment, and an older one than is known changes nothing. The timer is in CLOCK_BOOTTIME,
-//! so a machine that was suspended past the deadline wakes up to it.
+//! The lease runs from when the servers were *asked*, not from their response. A renewal carries that time,
+//! and an older one is ignored. The timer uses `CLOCK_BOOTTIME`, so it fires on resume if the machine was
+//! suspended past the deadline.
 
 use crate::model::app::placement::EXCLUSIVE_LIFE;
 use crate::runtime::host::boottime::BootTime;
@@ -27,9 +27,9 @@ impl Lease {
         Ok(lease)
     }
 
-    /// Lives on, if the servers were asked later than is known.
+    /// Extends the lease if `asked_at` is later than the current request time.
     pub(super) fn renew(&mut self, asked_at: BootTime) -> io::Result<()> {
-        // Nobody can have asked in the future.
+        // Clamp a request time that is in the future.
         let asked_at = asked_at.min(BootTime::now());
         if asked_at > self.asked_at {
             self.asked_at = asked_at;
@@ -52,7 +52,7 @@ impl Lease {
     }
 }
 
-/// Readable once it may be over.
+/// Becomes readable when the lease may have expired.
 impl AsFd for Lease {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.timer.as_fd()

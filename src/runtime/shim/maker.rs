@@ -1,11 +1,11 @@
 //! The short-lived setup process: builds the root and spec, and calls libcontainer.
 //!
-//! A process of its own, since making changes the one that makes: its mounts, its control
-//! groups, and by libcontainer 0.7 also its oom_score_adj, dumpable flag and working folder.
-//! The container's first process is a child of the shim all the same (`as_sibling`).
+//! It is a separate process because creation changes the caller's mounts and cgroups, and libcontainer 0.7
+//! also changes its `oom_score_adj`, dumpable flag and working directory. The container's first process is
+//! still a child of the shim (`as_sibling`).
 //!
-//! libcontainer asks for systemd's cgroups when it makes a user namespace itself: so we make it.
-//! Its other habits are `bundle`'s to know.
+//! The user namespace is created here, because libcontainer asks for systemd's cgroups when it creates one
+//! itself. `bundle` handles libcontainer's other quirks.
 
 use super::create::{APP, Error, Outputs, STATE, io_error};
 use crate::runtime::cgroup::Layout;
@@ -23,7 +23,7 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::path::Path;
 
-/// Makes the container; the pid of its first process, which waits for the start.
+/// Creates the container and returns the pid of its first process, which waits for the start.
 pub(super) fn make(
     order: &ContainerConfig,
     stage: &Stage,
@@ -49,7 +49,7 @@ pub(super) fn make(
         &root.read("etc/group")?,
         order.id_base.is_some(),
     )?;
-    // Before anything is made in the root: what an image has is what a new volume begins with.
+    // Seed new volumes before modifying the root, so that they get only the image's content.
     for volume in &volumes {
         volume.fill(&root, &identity, order.id_base)?;
     }
@@ -106,20 +106,20 @@ pub(super) fn make(
     Ok(pid)
 }
 
-/// On a hybrid host: joins the container's group, so that all that comes of this process is in it.
+/// Sets up the container's cgroup view. On a hybrid host, also joins the cgroup so that children inherit it.
 fn groups<'a>(order: &'a ContainerConfig, stage: &Stage, place: &Path) -> Result<Groups<'a>, Error> {
     let group = &order.cgroup;
     if group.layout == Layout::V2 {
         return Ok(Groups::Libcontainer { counts_swap: group.counts_swap() });
     }
-    // Without a v2 tree libcontainer moves what it makes into the group itself, and kills all
-    // that is in it when it fails: this process has to stay out to tell why.
+    // Without a v2 tree, libcontainer moves its processes into the cgroup itself and kills the whole cgroup
+    // on failure. This process must stay outside to report the error.
     if v1::has_v2_tree() {
         v1::join(group).map_err(io_error("enter the container's control group"))?;
     }
     let wrap = || io_error::<io::Error>("show the container its control group");
-    // libcontainer would show every hierarchy, writable. What language runtimes read their
-    // limits from is enough.
+    // libcontainer would expose every hierarchy, writable. Expose only those from which language runtimes
+    // read their limits.
     let view = place.join("cgroup");
     for controller in ["cpu", "memory"] {
         let source = group.file(controller, "");
@@ -134,7 +134,7 @@ fn groups<'a>(order: &'a ContainerConfig, stage: &Stage, place: &Path) -> Result
     Ok(Groups::Made { path: decoy.unwrap_or(&group.path), view })
 }
 
-/// This process's own limit, and no more than Docker gives.
+/// This process's hard limit on open files, capped at Docker's.
 fn max_open_files() -> u64 {
     const MOST: u64 = 1 << 20;
     let own = rustix::process::getrlimit(rustix::process::Resource::Nofile);

@@ -1,9 +1,9 @@
 //! The shim: a small per-container process that creates the container, supervises it and exits with
 //! it.
 //!
-//! `nodectl shim FOLDER`, executed by the node from the sealed memfd, with one end of a
-//! socket as standard input. One thread, no async runtime: it forks, and joins namespaces.
-//! It outlives the node: own session, own control group, deaf to SIGHUP and SIGPIPE.
+//! The node executes `nodectl shim FOLDER` from the sealed memfd, with a socket as standard input. The shim
+//! has one thread and no async runtime, because it forks and joins namespaces. To outlive the node it has its
+//! own session and cgroup, and ignores SIGHUP and SIGPIPE.
 //!
 //! ```text
 //!  main ─ daemonise ─ create (in a maker of its own: rootdir, spec, libcontainer)
@@ -31,15 +31,15 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-/// The names in a container's run folder.
+/// File names in a container's run directory.
 pub(crate) const ORDER: &str = "order";
-/// The group of all shims, beside their containers' (v2).
+/// The cgroup of all shims, a sibling of the containers' cgroups (v2).
 pub(crate) const GROUP: &str = "shims";
 pub(crate) const SOCKET: &str = "socket";
 pub(crate) const EXIT_RECORD: &str = "exit";
 pub(crate) const SHIM_LOG: &str = "shim.log";
 
-/// The hidden verb. Returns when the container is gone; `argv` is what follows the verb.
+/// Runs the hidden subcommand until the container is gone; `argv` holds its arguments.
 pub fn main(argv: &[std::ffi::OsString]) -> ExitCode {
     let folder = match argv {
         [verb, folder] if verb == "--probe" => return probe::main(Path::new(folder)),
@@ -80,7 +80,7 @@ fn run(folder: &Path) -> io::Result<()> {
     let mut shim = match result {
         Ok(shim) => shim,
         Err(why) => {
-            // Whoever ordered this hears why, and removes the folder.
+            // Report the failure to the node, which removes the run directory.
             return protocol::send(&mut node, &Reply { id: 0, answer: Some(Answer::Failed(why)) });
         }
     };
@@ -100,8 +100,7 @@ impl ShimDirectory {
         self.path.join(name)
     }
 
-    /// Writes a file so that readers see all of it or nothing. The folder is on a tmpfs:
-    /// a sync would gain nothing.
+    /// Writes a file atomically. No sync is needed, since the directory is on a tmpfs.
     fn write(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
         let temporary = self.file(&format!("{name}.new"));
         fs::write(&temporary, bytes)?;
@@ -113,11 +112,11 @@ impl ShimDirectory {
     }
 }
 
-/// Leaves the node's session and everything else that would end this process with it.
+/// Detaches from the node's session so that this process survives the node.
 /// Returns the connection to the node.
 fn daemonise() -> io::Result<UnixStream> {
     let node = take_stdin()?;
-    // Descriptors of the node that slipped through its fork: none of our business.
+    // Close descriptors inherited from the node.
     close_others(node.as_raw_fd());
     let _ = rustix::process::setsid();
     std::env::set_current_dir("/")?;
@@ -150,7 +149,7 @@ fn close_others(keep: i32) {
     sys::close_from(keep + 1);
 }
 
-/// From an order on disk to a created container; the text of a failure is for people.
+/// Creates the container from its configuration on disk. The error text is user-facing.
 fn start_up(folder: &Path) -> Result<serve::Shim, String> {
     let at_home = |what: &str| {
         let what = format!("could not {what} in {}", folder.display());
@@ -161,7 +160,7 @@ fn start_up(folder: &Path) -> Result<serve::Shim, String> {
     let order = fs::read(home.file(ORDER)).map_err(at_home("read the order"))?;
     let order: ContainerConfig =
         serde_json::from_slice(&order).map_err(|error| format!("could not read the order: {error}"))?;
-    // First of all, so that a node that comes back sees that this container has a shim.
+    // Bind first, so that a restarted node sees that this container has a shim.
     let listener = UnixListener::bind(home.file(SOCKET)).map_err(at_home("listen"))?;
     if order.cgroup.layout == crate::runtime::cgroup::Layout::V2 {
         let shims = order.cgroup.parent().child(GROUP);

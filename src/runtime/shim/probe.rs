@@ -1,4 +1,4 @@
-//! `nodectl shim --probe FOLDER`: whether this host can do what containers need.
+//! `nodectl shim --probe FOLDER`: checks whether this host can run containers.
 
 use crate::runtime::rootfs::rootdir;
 use crate::runtime::rootfs::staging::Stage;
@@ -6,9 +6,8 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::Path;
 use std::process::ExitCode;
 
-/// `nodectl shim --probe LOWER`: whether this host can do what containers need, in its own
-/// process so that a node with threads need not unshare anything. The answer is a word on
-/// standard output: `ok`, `no-idmap: …`, `no-overlay: …`.
+/// Runs the probe, in a separate process so that the multithreaded node need not unshare anything. Prints the
+/// result to standard output: `ok`, `no-idmap: …` or `no-overlay: …`.
 pub(super) fn main(folder: &Path) -> ExitCode {
     let answer = match try_probe(folder) {
         Ok(()) => "ok".to_owned(),

@@ -7,15 +7,15 @@
 use prost::Message;
 use std::io::{Read, Write};
 
-/// The protocol that this binary speaks; told in [`Snapshot`]. 2: `Renew`.
+/// The protocol version of this binary, reported in [`Snapshot`]. Version 2 added `Renew`.
 pub const VERSION: u32 = 2;
 
-/// No message is near this; a longer frame is a fault.
+/// Far above any real message; a longer frame is an error.
 const MAX_FRAME: usize = 1 << 20;
 
 #[derive(Clone, PartialEq, Message)]
 pub struct Request {
-    /// Comes back in the reply. 0 is never used.
+    /// Echoed in the reply. 0 is never used.
     #[prost(uint64, tag = "1")]
     pub id: u64,
     #[prost(oneof = "Verb", tags = "2, 3, 4, 5, 6, 7")]
@@ -24,21 +24,21 @@ pub struct Request {
 
 #[derive(Clone, PartialEq, prost::Oneof)]
 pub enum Verb {
-    /// How are you? Also: tell me when it ends, on this connection.
+    /// Requests a snapshot. The container's exit is also reported on this connection.
     #[prost(message, tag = "2")]
     Hello(Hello),
-    /// Let the created container run.
+    /// Starts the created container.
     #[prost(message, tag = "3")]
     Start(Start),
     #[prost(message, tag = "4")]
     Signal(Signal),
-    /// Signal, wait, kill.
+    /// Sends a signal, waits for the grace period, then kills.
     #[prost(message, tag = "5")]
     Stop(Stop),
-    /// Kill everything in it now; also ends one that was never started.
+    /// Kills all processes immediately, even if the container was never started.
     #[prost(message, tag = "6")]
     Kill(Kill),
-    /// The servers have confirmed that it may run.
+    /// Renews the exclusive lease after the servers confirmed it.
     #[prost(message, tag = "7")]
     Renew(Renew),
 }
@@ -60,7 +60,7 @@ pub struct Start {
 pub struct Signal {
     #[prost(int32, tag = "1")]
     pub number: i32,
-    /// To every process in it rather than its first.
+    /// Signal every process in the container rather than only the first.
     #[prost(bool, tag = "2")]
     pub all: bool,
 }
@@ -78,14 +78,14 @@ pub struct Kill {}
 
 #[derive(Clone, PartialEq, Message)]
 pub struct Renew {
-    /// When they were asked, milliseconds of CLOCK_BOOTTIME.
+    /// When the renewal was requested from the servers, in milliseconds of `CLOCK_BOOTTIME`.
     #[prost(uint64, tag = "1")]
     pub asked_at_ms: u64,
 }
 
 #[derive(Clone, PartialEq, Message)]
 pub struct Reply {
-    /// Of the request; 0 for what the shim says unasked.
+    /// The request's id; 0 for an unsolicited message.
     #[prost(uint64, tag = "1")]
     pub id: u64,
     #[prost(oneof = "Answer", tags = "2, 3, 4, 5")]
@@ -98,7 +98,7 @@ pub enum Answer {
     Snapshot(Snapshot),
     #[prost(message, tag = "3")]
     Done(Done),
-    /// It could not be done: the text says why.
+    /// The request failed, with this reason.
     #[prost(string, tag = "4")]
     Failed(String),
     /// The container ended.
@@ -109,7 +109,7 @@ pub enum Answer {
 #[derive(Clone, PartialEq, Message)]
 pub struct Done {}
 
-/// How a container is.
+/// A container's current state.
 #[derive(Clone, PartialEq, Message)]
 pub struct Snapshot {
     #[prost(uint32, tag = "1")]
@@ -138,7 +138,7 @@ pub enum Cause {
     Code(i32),
     #[prost(int32, tag = "2")]
     Signal(i32),
-    /// The limit that it went over.
+    /// The memory limit that was exceeded, in bytes.
     #[prost(uint64, tag = "3")]
     OutOfMemory(u64),
     #[prost(string, tag = "4")]
@@ -187,7 +187,7 @@ pub fn frame(message: &impl Message) -> Vec<u8> {
 /// Takes the first whole message out of `buffer`; `None` needs more bytes.
 ///
 /// # Errors
-/// The bytes are no message: give the connection up.
+/// The bytes are not a valid message; close the connection.
 pub fn take<M: Message + Default>(buffer: &mut Vec<u8>) -> std::io::Result<Option<M>> {
     let Some(head) = buffer.first_chunk::<4>() else { return Ok(None) };
     let length = u32::from_be_bytes(*head) as usize;
@@ -200,18 +200,18 @@ pub fn take<M: Message + Default>(buffer: &mut Vec<u8>) -> std::io::Result<Optio
     Ok(Some(message))
 }
 
-/// Writes one message; for blocking ends.
+/// Writes one message, blocking.
 ///
 /// # Errors
-/// The other end is gone.
+/// The peer has disconnected.
 pub fn send(to: &mut impl Write, message: &impl Message) -> std::io::Result<()> {
     to.write_all(&frame(message))
 }
 
-/// Reads one message; for blocking ends.
+/// Reads one message, blocking.
 ///
 /// # Errors
-/// The other end is gone or speaks something else.
+/// The peer has disconnected or sent an invalid message.
 pub fn receive<M: Message + Default>(from: &mut impl Read) -> std::io::Result<M> {
     let mut head = [0; 4];
     from.read_exact(&mut head)?;

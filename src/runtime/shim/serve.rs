@@ -19,12 +19,11 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::time::{Duration, Instant, SystemTime};
 
-/// A client that doesn't read its replies is dropped after this, not waited for.
+/// Write timeout: a client that does not read its replies is disconnected after this.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// After output was read, more of it waits this long, in milliseconds: an app that floods its log
-/// with short lines wakes us a thousand times a second, not once for each line, and with a pipe of
-/// 64 KiB may still write 64 MB/s.
+/// Milliseconds to wait between output reads. An app that floods its log with short lines then wakes the shim
+/// 1,000 times a second instead of once per line, and with a 64 KiB pipe can still write 64 MB/s.
 const OUTPUT_REST_MS: u16 = 1;
 
 struct Connection {
@@ -47,11 +46,11 @@ impl Connection {
     }
 }
 
-/// How far the container has come.
+/// The container's startup phase.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Phase {
     Created,
-    /// Told to go on; not yet executed. The request to answer: (connection, id).
+    /// Start was requested, but execve has not completed. `starter` holds the pending request.
     Starting,
     Running,
 }
@@ -64,12 +63,12 @@ pub(super) struct Shim {
     created: Created,
     stdout: Option<OwnedFd>,
     stderr: Option<OwnedFd>,
-    /// Output came in the last turn: see [`OUTPUT_REST_MS`].
+    /// Output was read in the last iteration: see [`OUTPUT_REST_MS`].
     output_rests: bool,
     logs: Writer,
     connections: Vec<Connection>,
     phase: Phase,
-    /// (connection, request) that waits to hear that the app was executed.
+    /// The (connection, request id) to answer once the app is executed.
     starter: Option<(usize, u64)>,
     executing: bool,
     start_error: String,
@@ -78,7 +77,7 @@ pub(super) struct Shim {
     kill_at: Option<Instant>,
     lease: Option<Lease>,
     is_overdue: bool,
-    /// We sent SIGKILL ourselves: it was not the kernel's want of memory.
+    /// The shim sent SIGKILL itself, so the exit is not an OOM kill.
     killed: bool,
     _log_dir: Option<OwnedFd>,
 }
@@ -134,7 +133,7 @@ impl Shim {
         })
     }
 
-    /// Tells the node that the container is created; it is the first connection.
+    /// Tells the node, over the first connection, that the container is created.
     pub(super) fn announce(&mut self, node: UnixStream) {
         let mut connection = Connection::new(node);
         connection.tell(0, Answer::Snapshot(self.snapshot()));
@@ -151,7 +150,7 @@ impl Shim {
         }
     }
 
-    /// Runs until the container has ended and everything of it is gone.
+    /// Runs until the container has exited and is cleaned up.
     pub(super) fn serve(mut self) -> io::Result<()> {
         let exit = loop {
             self.wait()?;
@@ -179,7 +178,7 @@ impl Shim {
         let rest = self.output_rests.then_some(OUTPUT_REST_MS);
         let timeout = until_kill.into_iter().chain(rest).min().map_or(PollTimeout::NONE, PollTimeout::from);
         let mut fds = vec![self.signals.as_fd(), self.listener.as_fd()];
-        // Once it is over, its timer stays readable.
+        // An expired lease's timer stays readable, so stop polling it.
         fds.extend(self.lease.as_ref().filter(|_| !self.is_overdue).map(AsFd::as_fd));
         if !self.output_rests {
             fds.extend(self.stdout.as_ref().map(AsFd::as_fd));
@@ -201,7 +200,7 @@ impl Shim {
                 Stream::Stdout => &mut self.stdout,
                 Stream::Stderr => &mut self.stderr,
             };
-            // A bound for each turn, so that a chatty app can't keep us from our other work.
+            // Bound the reads per iteration so that a noisy app cannot starve other work.
             let mut buffer = [0u8; 16 * 1024];
             for _ in 0..16 {
                 let Some(fd) = pipe.as_ref() else { break };
@@ -213,7 +212,7 @@ impl Shim {
                     Ok(n) => {
                         self.output_rests = true;
                         self.logs.feed(stream, &buffer[..n], SystemTime::now());
-                        // That was all there was: what comes meanwhile goes with the next turn.
+                        // A short read drained the pipe; later output waits for the next iteration.
                         if n < buffer.len() {
                             break;
                         }
@@ -225,7 +224,7 @@ impl Shim {
         }
     }
 
-    /// The pipe that execve closes: then the app runs, or we know why not.
+    /// Reads the pipe that execve closes, to learn whether the app started or why it failed.
     fn read_executed(&mut self) {
         if !self.executing {
             return;
@@ -304,7 +303,7 @@ impl Shim {
                 }
             }
         }
-        // Slots stay in place while one is remembered as the starter.
+        // Keep connection indices stable while `starter` refers to one.
         if self.starter.is_none() {
             self.connections.retain(|connection| !connection.gone);
         }
@@ -345,13 +344,13 @@ impl Shim {
     fn renew(&mut self, asked_at: BootTime) -> Result<(), String> {
         match &mut self.lease {
             None => Err("it was started without a deadline".to_owned()),
-            // Being killed: too late.
+            // The container is already being killed.
             Some(_) if self.is_overdue => Err("its deadline has passed".to_owned()),
             Some(lease) => lease.renew(asked_at).map_err(|error| error.to_string()),
         }
     }
 
-    /// Kills what was not renewed in time. Asked in each turn, so no turn goes by after the end.
+    /// Kills the container if its lease has expired. Called on every loop iteration.
     fn keep_deadline(&mut self) {
         if !self.is_overdue && self.lease.as_ref().is_some_and(Lease::is_over) {
             self.is_overdue = true;
@@ -398,13 +397,13 @@ impl Shim {
     fn kill(&mut self) {
         self.killed = true;
         self.kill_at = None;
-        // The end of a pid namespace's first process is the end of all in it; the group
-        // has the same processes, and is what remains should there be no such namespace.
+        // Killing a pid namespace's first process kills all the others. The cgroup has the same processes,
+        // and is the fallback if there is no pid namespace.
         let _ = self.signal(libc::SIGKILL, false);
         self.order.cgroup.kill();
     }
 
-    /// Reaps whatever has ended; the status when it was the container.
+    /// Reaps exited children; returns the status if the container's first process is among them.
     fn reap(&mut self) -> Option<WaitStatus> {
         while let Ok(Some(signal)) = self.signals.read_signal() {
             if signal.ssi_signo != Signal::SIGCHLD as u32 {
@@ -412,7 +411,7 @@ impl Shim {
             }
         }
         loop {
-            // Also what was orphaned inside and came to us, the subreaper.
+            // Also reaps orphans that were reparented to the shim as subreaper.
             let (pid, status) = rustix::process::wait(WaitOptions::NOHANG).ok().flatten()?;
             if pid.as_raw_nonzero().get() == self.created.pid {
                 return Some(status);
@@ -420,7 +419,7 @@ impl Shim {
         }
     }
 
-    /// Created, never started, and nobody left who could: the node died in between.
+    /// Kills a container that was never started because the node died after creating it.
     fn abandon_if_orphaned(&mut self) {
         if self.phase == Phase::Created && self.connections.is_empty() && !self.killed {
             self.kill();
@@ -450,7 +449,7 @@ impl Shim {
         }
     }
 
-    /// Everything in the pid namespace is dead by now: what is in the pipes is all there is.
+    /// Drains the pipes, records the exit and cleans up. The pid namespace is empty by now.
     fn finish(mut self, exit: &Exit) -> io::Result<()> {
         // Bounded: an app could have passed the pipe's end to a process outside.
         for _ in 0..64 {

@@ -14,7 +14,7 @@ use std::time::Duration;
 use tokio::net::UnixStream;
 use tokio::task::JoinHandle;
 
-/// Executes a shim for a run folder; the connection to it, and what waits for its end.
+/// Spawns a shim for a run directory; returns the connection and a task that waits for its exit.
 pub(in crate::runtime) fn shim(exe: &SealedExe, folder: &Path) -> io::Result<(UnixStream, JoinHandle<()>)> {
     let (ours, its) = std::os::unix::net::UnixStream::pair()?;
     ours.set_nonblocking(true)?;
@@ -23,25 +23,25 @@ pub(in crate::runtime) fn shim(exe: &SealedExe, folder: &Path) -> io::Result<(Un
         .arg0("nodectl")
         .arg("shim")
         .arg(folder)
-        // Nothing of ours: libcontainer would read LISTEN_FDS, and secrets don't belong there.
+        // libcontainer would read `LISTEN_FDS`, and the node's secrets must not reach the shim.
         .env_clear()
-        // No current_dir: with one a static binary is not spawned by vfork but forked, and to
-        // copy a node's page tables takes milliseconds. The shim leaves the folder itself.
+        // No `current_dir`: it makes a static binary spawn with fork instead of vfork, and copying a node's
+        // page tables takes milliseconds. The shim changes directory itself.
         .stdin(Stdio::from(std::os::fd::OwnedFd::from(its)))
         .stdout(Stdio::null())
         .stderr(Stdio::from(log))
         .kill_on_drop(false)
         .spawn()?;
-    // Reaps it, if it ends before we do.
+    // Reaps the shim if it exits before the node.
     let ended = tokio::spawn(async move {
         let _ = child.wait().await;
     });
     Ok((UnixStream::from_std(ours)?, ended))
 }
 
-/// A shim that answers for this run folder.
+/// Connects to the shim of a run directory; `None` if it does not respond.
 pub(in crate::runtime) async fn connect(folder: &Path) -> Option<(UnixStream, Vec<u8>, Snapshot)> {
-    // Through a descriptor: a socket's path may have 107 bytes, a data folder's more.
+    // Connect through a descriptor: socket paths are limited to 107 bytes, and this one may be longer.
     let dir = File::open(folder).ok()?;
     let path = sys::fd_path(&dir).join(shim::SOCKET);
     let mut socket = UnixStream::connect(path).await.ok()?;
@@ -56,7 +56,7 @@ pub(in crate::runtime) async fn connect(folder: &Path) -> Option<(UnixStream, Ve
     Some((socket, buffer, snapshot))
 }
 
-/// Asks a helper process what this host can do; `Some` says why it can't map ids.
+/// Probes the host's capabilities in a helper process; `Some` is the reason that id mapping fails.
 pub(in crate::runtime) async fn probe(exe: &SealedExe, data_dir: &Path) -> Result<Option<String>, Error> {
     let folder = data_dir.join(format!("probe-{}", std::process::id()));
     let lower = folder.join("lower");
