@@ -1,9 +1,9 @@
 //! Decides how to answer one DNS query. Pure.
 //!
-//! Answers are built from the question's own bytes, so its case comes back as it was asked (0x20),
-//! and carry no compressed names: they have a handful of records. What RFC 1035 lets a server
-//! refuse is refused in words (FORMERR, NOTIMP, REFUSED), never by silence, unless the bytes may
-//! be an answer themselves: two servers must not talk to each other forever.
+//! Responses are built from the query's own bytes, which preserves its letter case (0x20 encoding). They hold
+//! only a few records, so names are not compressed. Queries that RFC 1035 lets a server reject get an error
+//! (FORMERR, NOTIMP, REFUSED). Only input that may itself be a response is dropped silently, so that two
+//! servers cannot loop forever.
 
 use super::names::{Found, Names, zone_of};
 use crate::model::routes::internal::DOMAIN;
@@ -14,27 +14,27 @@ use domain::base::name::ToLabelIter;
 use domain::base::{CharStr, Message, MessageBuilder, Name, Serial, Ttl};
 use domain::rdata::{A, Hinfo, Ns, Ptr, Soa, Srv};
 
-/// Of answers: the address never changes while the app is there, but another app may have its name
-/// the next moment.
+/// Short, because an app's address never changes but its name can pass to another app at any time.
 const TTL: Ttl = Ttl::from_secs(5);
-/// Of what is not there, which may be deployed the next moment (RFC 2308 §5).
+/// Short, because a missing app may be deployed at any time (RFC 2308 §5).
 const NEGATIVE_TTL: Ttl = Ttl::from_secs(1);
-/// As flag day 2020 has it: fits any path, and no fragments.
+/// From DNS Flag Day 2020: fits any path without fragmentation.
 const UDP_BYTES: u16 = 1232;
 /// RFC 1035 §4.2.1.
 const PLAIN_UDP_BYTES: usize = 512;
 
-/// What becomes of a question.
+/// The decision for one query.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Verdict {
     Answer(Vec<u8>),
-    /// It is for the host's name servers.
+    /// Forward the query to the host's name servers.
     Forward,
-    /// Not a question.
+    /// The input is not a query; send nothing.
     Silence,
 }
 
-/// `names` is `None` while there is no table, and `caller` for an unknown source. `stream`: it came over TCP.
+/// Decides on one query. `names` is `None` before the first table, and `caller` for an unknown source.
+/// `stream` is true for TCP.
 pub fn answer(names: Option<&Names>, caller: Option<&Caller>, question: &[u8], stream: bool) -> Verdict {
     let Ok(message) = Message::from_octets(question) else { return Verdict::Silence };
     if message.header().qr() {
@@ -67,7 +67,7 @@ fn judge(
         .filter(|label| !label.is_empty())
         .collect();
     let (class, kind) = (question.qclass(), question.qtype());
-    // Zones are not handed out, and of other classes there are only a server's own secrets.
+    // No zone transfers, and other classes would only reveal details of the server.
     if class != Class::IN || matches!(kind, Rtype::AXFR | Rtype::IXFR) {
         return Err(Rcode::REFUSED);
     }
@@ -93,14 +93,14 @@ fn judge(
     Ok(Verdict::Answer(truncated(message, edns.is_some())))
 }
 
-/// What a question's OPT record says (RFC 6891).
+/// The fields of a query's OPT record (RFC 6891).
 struct Edns {
     size: u16,
     version: u8,
 }
 
 /// # Errors
-/// A record behind the question makes no sense, or there are two OPTs (RFC 6891 §6.1.1).
+/// A record after the question is malformed, or there are two OPT records (RFC 6891 §6.1.1).
 fn edns(message: &Message<&[u8]>) -> Result<Option<Edns>, Rcode> {
     let mut edns = None;
     let bad = |_| Rcode::FORMERR;
@@ -174,7 +174,7 @@ fn finish(authority: AuthorityBuilder<Vec<u8>>, edns: bool, rcode: OptRcode) -> 
     Ok(additional.finish())
 }
 
-/// An answer that says no more than that.
+/// Builds a response that carries only `rcode`.
 pub fn refuse(message: &Message<&[u8]>, rcode: Rcode) -> Vec<u8> {
     let mut answer = MessageBuilder::new_vec().start_error(message, rcode);
     answer.header_mut().set_ra(true);
@@ -194,7 +194,7 @@ fn truncated(message: &Message<&[u8]>, edns: bool) -> Vec<u8> {
     finish(answer.authority(), edns, OptRcode::NOERROR).unwrap_or_default()
 }
 
-/// An answer in place of one that could not be had.
+/// Builds the SERVFAIL response for a query that could not be forwarded or got no response.
 pub fn failed(question: &[u8]) -> Option<Vec<u8>> {
     let message = Message::from_octets(question).ok()?;
     Some(refuse(&message, Rcode::SERVFAIL))

@@ -6,9 +6,9 @@
 //!                                    │           └──────── not ours ► upstream.rs: the host's servers
 //!                                    └ UDP, and tcp.rs
 //! ```
-//! An answer is never stale: what a name means is the app's address, which it keeps; where its
-//! instances are is for the proxy, at each connection (docs/design/0004). The decisions are in
-//! `names.rs` and `answer.rs`, pure. What listens where, and how packets get here, is not known here.
+//! Answers never go stale: a name resolves to the app's address, which does not change, and the proxy picks
+//! an instance for each connection. The decisions are pure, in `names.rs` and `answer.rs`. This module does
+//! not know which addresses it listens on or how packets reach them.
 
 mod answer;
 mod names;
@@ -24,19 +24,19 @@ pub use serve::{Sockets, run};
 
 use std::time::Duration;
 
-/// What may be asked at a time, and for how long.
+/// Concurrency limits and timeouts.
 #[derive(Clone, Debug)]
 pub struct Limits {
-    /// Questions that wait for the host's name servers.
+    /// Maximum queries waiting for the host's name servers.
     pub waiting: usize,
-    /// Of one container.
+    /// The same limit per container.
     pub waiting_of_one: usize,
-    /// TCP connections.
+    /// Maximum TCP connections.
     pub connections: usize,
     pub connections_of_one: usize,
-    /// For a question over TCP to come as a whole, and for the next one to begin.
+    /// Time allowed for the next TCP query to arrive in full.
     pub idle: Duration,
-    /// For one name server to answer.
+    /// Time allowed for one name server to respond.
     pub server: Duration,
 }
 
@@ -48,9 +48,9 @@ impl Default for Limits {
             waiting_of_one: 256,
             connections: 256,
             connections_of_one: 16,
-            // RFC 7766 leaves it to the server; resolvers ask at once and close.
+            // RFC 7766 leaves this to the server; resolvers send their query at once and close.
             idle: Duration::from_secs(5),
-            // glibc asks again after five seconds: two servers are tried before that.
+            // glibc retries after five seconds, so two servers can be tried before that.
             server: Duration::from_secs(2),
         }
     }

@@ -22,16 +22,16 @@ pub struct Names {
 struct App {
     address: Ipv4Addr,
     callers: CallerPolicy,
-    /// Each process that serves, with the port of the app's address that leads to it, if one does.
+    /// Each serving process, with the port on the app's address that routes to it, if any.
     processes: BTreeMap<String, Option<u16>>,
 }
 
-/// What stands behind a name that is ours to answer.
+/// The result of looking up a name in our zones.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Found {
     /// There is no such name.
     Nothing,
-    /// There is, but nothing behind it of any type; or there is below it.
+    /// The name exists but has no records, or only names below it do.
     Empty,
     /// `internal.` itself, or the apps' addresses' reverse zone.
     Apex,
@@ -77,7 +77,7 @@ impl Names {
         if *last != DOMAIN.as_bytes() {
             return None;
         }
-        // What is no text is no name of ours.
+        // A label that is not UTF-8 cannot be one of our names.
         let Ok(rest) = rest.iter().map(|label| std::str::from_utf8(label)).collect::<Result<Vec<_>, _>>()
         else {
             return Some(Found::Nothing);
@@ -105,7 +105,7 @@ impl Names {
         Some((app, host_for(caller, &key)))
     }
 
-    /// `host` as far as it is given.
+    /// Reverse lookup. `host` holds the address's host octets, as many as the name gives.
     fn pointer(&self, caller: Option<&Caller>, host: Vec<u8>) -> Found {
         let name = |key: &AppKey| {
             let caller = caller?;
@@ -152,16 +152,16 @@ fn host_for(caller: &Caller, key: &AppKey) -> String {
     }
 }
 
-/// The port of the app's address that leads to a process: its TCP service, else HTTP's if it is
-/// the one that the app's name means.
+/// Returns the port on the app's address that routes to a process: its TCP service's port, or else the HTTP
+/// port if it is the main process.
 fn port_of(internal: &Internal, process: &str) -> Option<u16> {
     let tcp = internal.tcp.iter().find(|(_, to)| to.as_str() == process).map(|(port, _)| *port);
     let is_main = internal.main.as_ref().is_some_and(|main| main.as_str() == process);
     tcp.or(is_main.then_some(crate::model::routes::internal::HTTP_PORT))
 }
 
-/// The host's part of a name in the reverse zone of the apps' addresses (RFC 1035 §3.5), in the
-/// order of an address; three numbers, which no address has left, if it is none.
+/// Parses a name in the reverse zone of app addresses (RFC 1035 §3.5) into its host octets, in address order.
+/// Invalid labels yield three octets, which match no address.
 fn reverse(labels: &[&[u8]]) -> Option<Vec<u8>> {
     let [one, two, ..] = range().0.octets();
     let suffix = [two.to_string(), one.to_string(), "in-addr".into(), "arpa".into()];
@@ -179,7 +179,7 @@ fn reverse(labels: &[&[u8]]) -> Option<Vec<u8>> {
     Some(numbers.unwrap_or_else(|| vec![0; 3]))
 }
 
-/// The zone that a name is in, as its SOA is named.
+/// Returns the zone of a name, which is the owner name of its SOA record.
 pub fn zone_of(labels: &[Vec<u8>]) -> String {
     let [one, two, ..] = range().0.octets();
     match labels.last().map(Vec::as_slice) {

@@ -16,8 +16,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// Where questions come in; made by the node, since low ports and others' addresses are not for
-/// an unprivileged process.
+/// The DNS listening sockets. The node creates them, because an unprivileged process cannot bind low ports or
+/// foreign addresses.
 #[derive(Debug, Default)]
 pub struct Sockets {
     pub udp: Vec<std::net::UdpSocket>,
@@ -34,10 +34,10 @@ pub(super) struct Resolver {
     pub connections: Rc<Count>,
 }
 
-/// Answers for a cluster without tenants, until the table's sender is gone. Call it in a `LocalSet`.
+/// Serves DNS for a cluster without tenants, until the table's sender is dropped. Call it in a `LocalSet`.
 ///
 /// # Errors
-/// A socket can't be watched.
+/// A socket cannot be registered with the runtime.
 pub async fn run(
     sockets: Sockets,
     table: watch::Receiver<Option<Arc<RoutingTable>>>,
@@ -92,12 +92,12 @@ pub(super) async fn serve(
 }
 
 async fn packets(desk: Rc<Resolver>, socket: Rc<tokio::net::UdpSocket>) {
-    // More than a question has; what is longer is cut, and is none.
+    // Larger than any query. A longer packet is truncated, and is not a valid query anyway.
     let mut buffer = vec![0; 4096];
     loop {
         let (length, from) = match socket.recv_from(&mut buffer).await {
             Ok(received) => received,
-            // An ICMP error of an earlier answer, or no memory: neither ends this.
+            // An ICMP error for an earlier response, or no memory; neither is fatal.
             Err(error) => {
                 tracing::debug!(%error, "could not receive a DNS query");
                 tokio::time::sleep(Duration::from_millis(10)).await;
@@ -126,7 +126,7 @@ async fn packets(desk: Rc<Resolver>, socket: Rc<tokio::net::UdpSocket>) {
 
 async fn send(socket: &tokio::net::UdpSocket, answer: &[u8], to: SocketAddr) {
     if !answer.is_empty() {
-        // Who asked may have gone.
+        // The client may be gone.
         let _ = socket.send_to(answer, to).await;
     }
 }
@@ -138,20 +138,20 @@ impl Resolver {
         answer::answer(names.as_deref(), caller.as_deref(), question, stream)
     }
 
-    /// The host's name servers' answer, or one that says that there is none.
+    /// Returns the response of the host's name servers, or SERVFAIL if there is none.
     pub async fn forward(&self, question: &[u8], stream: bool) -> Option<Vec<u8>> {
         let servers = self.servers.now();
         let asked = upstream::ask(&servers, question, stream, self.limits.server).await;
         asked.or_else(|| answer::failed(question))
     }
 
-    /// A question over a stream that is to be forwarded takes its place among those that wait.
+    /// Reserves a forwarding slot for a TCP query.
     pub fn wait(&self, of: IpAddr) -> Option<Taken> {
         self.waiting.take(of)
     }
 }
 
-/// So many at a time, and so many of one address.
+/// A concurrency limit, both in total and per address.
 #[derive(Debug)]
 pub(super) struct Count {
     most: usize,
@@ -164,7 +164,7 @@ impl Count {
         Self { most, most_of_one, of: RefCell::default() }
     }
 
-    /// A place, given back when it is dropped; `None`: there is none.
+    /// Reserves a slot, which is released on drop; `None` at either limit.
     pub fn take(self: &Rc<Self>, address: IpAddr) -> Option<Taken> {
         let mut of = self.of.borrow_mut();
         let of_one = of.1.get(&address).copied().unwrap_or(0);

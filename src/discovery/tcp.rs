@@ -9,19 +9,19 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
-/// A question is a name and a few options.
+/// A query holds only a name and a few options.
 const QUESTION_BYTES_MAX: u16 = 4096;
 
 pub(super) async fn accept(desk: Rc<Resolver>, listener: TcpListener) {
     loop {
         match listener.accept().await {
             Ok((stream, from)) => {
-                // One too many is sent away: others of its container are in its place.
+                // Over the global or per-container limit: close the connection.
                 let Some(taken) = desk.connections.take(from.ip()) else { continue };
                 let desk = Rc::clone(&desk);
                 tokio::task::spawn_local(async move {
                     let _taken = taken;
-                    // How a connection ends is the client's business.
+                    // Connection errors are the client's concern.
                     let _ = converse(&desk, stream, from.ip()).await;
                 });
             }
@@ -36,7 +36,7 @@ pub(super) async fn accept(desk: Rc<Resolver>, listener: TcpListener) {
 async fn converse(desk: &Resolver, mut stream: TcpStream, from: IpAddr) -> io::Result<()> {
     loop {
         let late = |_| io::Error::from(io::ErrorKind::TimedOut);
-        // The whole question has one deadline: a byte now and then does not move it.
+        // The whole query has one deadline, which a trickle of bytes does not extend.
         let question = tokio::time::timeout(desk.limits.idle, read(&mut stream)).await.map_err(late)??;
         let answer = match desk.judge(from, &question, true) {
             Verdict::Answer(answer) => Some(answer),

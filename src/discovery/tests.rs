@@ -1,4 +1,4 @@
-//! DNS as clients meet it: the verdicts on single messages, and the sockets.
+//! DNS from a client's point of view: verdicts on single messages, and the sockets.
 
 use super::answer::Verdict;
 use super::names::Names;
@@ -304,7 +304,7 @@ fn local<F: Future<Output = ()>>(test: impl FnOnce() -> F) {
     set.block_on(&runtime, async move { test().await });
 }
 
-/// A name server that answers each question with one address, after strangers' answers.
+/// A name server that answers each query with one address, after sending forged responses.
 async fn upstream_with_forgers() -> SocketAddr {
     let socket = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let address = socket.local_addr().unwrap();
@@ -355,7 +355,7 @@ fn without_a_server_that_answers_the_client_hears_so() {
         let place = open(None, Limits::default());
         let answer = ask(place.udp, &question("example.com.", Rtype::A)).await;
         assert_eq!(answer.header().rcode(), Rcode::SERVFAIL);
-        // One that never says anything.
+        // A server that never responds.
         let silent = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let limits = Limits { server: Duration::from_millis(50), ..Limits::default() };
         let place = open(Some(silent.local_addr().unwrap()), limits);
@@ -415,12 +415,12 @@ fn streams_carry_several_questions_and_end_for_who_is_slow_or_too_long() {
             stream.read_exact(&mut answer).await.unwrap();
             assert_eq!(first(&Message::from_octets(answer).unwrap()), expected);
         }
-        // One that promises more than a question has, and one that says two bytes and no more.
+        // One client announces an oversized query, and one sends two bytes and then stalls.
         let mut long = tokio::net::TcpStream::connect(place.tcp).await.unwrap();
         long.write_all(&[0xff, 0xff, 1, 2]).await.unwrap();
         let mut slow = tokio::net::TcpStream::connect(place.tcp).await.unwrap();
         slow.write_all(&[0, 20, 1]).await.unwrap();
-        // And one more than one may have.
+        // One connection beyond the per-container limit.
         let mut fourth = tokio::net::TcpStream::connect(place.tcp).await.unwrap();
         for stream in [&mut fourth, &mut long, &mut slow, &mut stream] {
             let ended = tokio::time::timeout(Duration::from_secs(10), stream.read_u8()).await;

@@ -1,8 +1,7 @@
 //! Finds the host's name servers and forwards queries to them.
 //!
-//! Each question has a socket and an id of its own, so that who wants to answer in a server's place
-//! has to guess both (RFC 5452); an answer counts when its source, id and question are right. Nothing
-//! is kept: the host's own servers do that.
+//! Each query has its own socket and id, so a spoofer has to guess both (RFC 5452). A response is accepted
+//! only if its source, id and question match. Nothing is cached; the host's own servers do that.
 
 use crate::clock;
 use domain::base::iana::Rcode;
@@ -15,25 +14,25 @@ use std::time::{Duration, SystemTime};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket};
 
-/// Where a host says whom it asks: the second, of systemd-resolved, for when its stub in the first
-/// does not answer.
+/// The files that list the host's name servers. The second is systemd-resolved's, for when its stub in the
+/// first does not respond.
 const FILES: [&str; 2] = ["/etc/resolv.conf", "/run/systemd/resolve/resolv.conf"];
-/// More than a resolver reads (MAXNS of resolv.h) of either.
+/// More than a resolver reads from either file (`MAXNS` in resolv.h).
 const SERVERS_MAX: usize = 4;
 const DNS_PORT: u16 = 53;
-/// Four times what anybody asks for; what fills it was cut.
+/// Four times the largest size that clients advertise. A packet that fills it was truncated.
 const PACKET_BYTES: usize = 16 * 1024;
 
-/// Whom to ask, as the host's files say at the moment.
+/// The name servers that the host's files currently list.
 #[derive(Debug)]
 pub struct Servers {
     files: Vec<PathBuf>,
-    /// This node's own DNS: asking it would go round in circles.
+    /// This node's own DNS address, skipped to avoid a forwarding loop.
     own: Option<IpAddr>,
     read: RefCell<(Vec<Option<Stamp>>, Vec<SocketAddr>)>,
 }
 
-/// Tells one content of a file from another.
+/// A file's modification time and size, to detect changes.
 type Stamp = (SystemTime, u64);
 
 impl Servers {
@@ -45,13 +44,13 @@ impl Servers {
         Self { files, own, read: RefCell::default() }
     }
 
-    /// For tests: it, whatever the host's files say.
+    /// For tests: always uses `server`, ignoring the host's files.
     #[cfg(test)]
     pub fn fixed(server: Option<SocketAddr>) -> Self {
         Self { files: Vec::new(), own: None, read: RefCell::new((Vec::new(), Vec::from_iter(server))) }
     }
 
-    /// In the order in which they are asked. The files are read again when they changed.
+    /// Returns the servers in the order to try them, rereading the files if they changed.
     pub fn now(&self) -> Vec<SocketAddr> {
         let stamp = |file: &PathBuf| {
             let meta = std::fs::metadata(file).ok()?;
@@ -80,11 +79,11 @@ fn listed(text: &str) -> Vec<SocketAddr> {
     named.filter_map(|rest| rest.trim().parse::<IpAddr>().ok()).map(|ip| (ip, DNS_PORT).into()).collect()
 }
 
-/// The answer of the first server that has one, with the question's own id. One that can't say
-/// (SERVFAIL, REFUSED, …) is believed only if nobody can.
+/// Returns the first conclusive response, with the query's original id. An error response (SERVFAIL, REFUSED,
+/// …) is returned only if no server does better.
 ///
 /// # Cancel safety
-/// Dropping it gives the question up.
+/// Dropping the future abandons the query.
 pub async fn ask(
     servers: &[SocketAddr],
     question: &[u8],
@@ -122,7 +121,7 @@ async fn ask_by_packet(server: SocketAddr, question: &[u8]) -> io::Result<Vec<u8
     let any: IpAddr =
         if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind((any, 0)).await?;
-    // From here on the kernel drops what comes from elsewhere, and picks the port by chance.
+    // The kernel picks a random source port, and from here on drops packets from other sources.
     socket.connect(server).await?;
     socket.send(question).await?;
     let mut buffer = vec![0; PACKET_BYTES];
@@ -148,7 +147,7 @@ async fn ask_by_stream(server: SocketAddr, question: &[u8]) -> io::Result<Vec<u8
     }
 }
 
-/// Whether it answers that question: the same id, and the same question in whatever case.
+/// Whether the response matches the query: the same id, and the same question ignoring case.
 fn is_answer(question: &[u8], answer: &[u8]) -> bool {
     let (Ok(asked), Ok(said)) = (Message::from_octets(question), Message::from_octets(answer)) else {
         return false;

@@ -10,16 +10,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-/// Releases that are remembered after their last instance has gone: one that crashes has not answered
-/// less for it.
+/// Releases remembered after their last instance has gone, so that a crash does not erase their counts.
 const REMEMBERED: usize = 8;
-/// A client that leaves after so long without an answer has got none; who leaves earlier may have changed
-/// its mind.
+/// A client that disconnects after waiting this long counts as a failure. An earlier one may just have
+/// cancelled.
 const GIVES_UP_AFTER: Duration = Duration::from_secs(2);
-/// Whole seconds of [`tick::now_ms`], of which the first may have been half over.
+/// In whole seconds of [`tick::now_ms`], plus one because the first may be partly over.
 const LATELY: u64 = LATE_AFTER.as_secs() + 1;
 
-/// What one release has answered.
+/// The response counts and latency of one release.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReleaseStats {
     pub counted: Counted,
@@ -39,9 +38,9 @@ struct Cells {
     errors: Cell<u64>,
     latency: [Cell<u64>; LATENCY_BUCKETS],
     latency_sum_us: Cell<u64>,
-    /// All who wait, however long.
+    /// All requests that are waiting for a response.
     waiting: Cell<u64>,
-    /// Of those: how many came in each of the last seconds, with that second.
+    /// (second, count) of the waiting requests that started in each recent second.
     lately: [Cell<(u64, u64)>; LATELY as usize],
 }
 
@@ -61,7 +60,7 @@ impl Cells {
         }
     }
 
-    /// How many have waited for [`LATE_AFTER`].
+    /// Returns the number of requests that have waited at least [`LATE_AFTER`].
     fn late(&self, now: u64) -> u64 {
         let lately = self.lately.iter().map(Cell::get).filter(|(second, _)| now < second + LATELY);
         self.waiting.get() - lately.map(|(_, number)| number).sum::<u64>()
@@ -83,12 +82,12 @@ fn second() -> u64 {
     tick::now_ms() / 1000
 }
 
-/// One service's, in one worker. The newest release last.
+/// One service's counters in one worker, newest release last.
 #[derive(Debug, Default)]
 pub struct ByRelease(RefCell<Vec<(ReleaseNumber, Rc<Cells>)>>);
 
 impl ByRelease {
-    /// There are instances of these.
+    /// Tracks the releases that have instances, and evicts the oldest others beyond the limit.
     pub fn has(&self, listed: &BTreeSet<ReleaseNumber>) {
         let mut releases = self.0.borrow_mut();
         for release in listed {
@@ -104,7 +103,7 @@ impl ByRelease {
         }
     }
 
-    /// A request goes to a release. `since`: when it did; `None` where it is not counted.
+    /// Starts an attempt at a release. `since` is its start time, or `None` if this proxy does not count it.
     pub fn attempt(&self, release: ReleaseNumber, since: Option<Instant>, uploads: bool) -> Attempt {
         let Some(since) = since else { return Attempt::default() };
         let releases = self.0.borrow();
@@ -150,16 +149,16 @@ impl Drop for InFlightRequest {
     }
 }
 
-/// A request at a release, until it is known what came of it. One that is dropped has lost its client.
+/// One attempt at a release, until its outcome is known. Dropping it means that the client disconnected.
 #[derive(Debug, Default)]
 pub struct Attempt {
     counts: Option<(Rc<Cells>, Instant)>,
-    /// `None`: its client owes a body, and may be who is slow.
+    /// `None` if the request has a body, since the client may then be the slow side.
     waits: Option<InFlightRequest>,
 }
 
 impl Attempt {
-    /// The head of its answer came.
+    /// Records the arrival of the response head.
     pub fn answered(mut self, status: http::StatusCode, now: Instant) {
         if let Some((cells, since)) = self.counts.take() {
             count(&cells.requests, 1);
@@ -168,14 +167,14 @@ impl Attempt {
         }
     }
 
-    /// The app has had it, and has not answered.
+    /// Records that the app received the request and did not respond.
     pub fn failed(mut self) {
         if let Some((cells, _)) = self.counts.take() {
             cells.failed();
         }
     }
 
-    /// It has not answered in time.
+    /// Records a timeout.
     pub fn late(mut self) {
         if let Some((cells, since)) = self.counts.take() {
             cells.failed();
@@ -183,7 +182,7 @@ impl Attempt {
         }
     }
 
-    /// It says nothing of the release: it never came there, or its client is to blame.
+    /// Discards an attempt that never reached the release, or failed because of the client.
     pub fn forget(mut self) {
         self.counts = None;
     }

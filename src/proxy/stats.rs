@@ -15,11 +15,11 @@ pub use crate::model::routes::counted::{LATENCY_BOUNDS_US, LATENCY_BUCKETS as BU
 /// 1xx, 2xx, 3xx, 4xx, 5xx.
 const CLASSES: usize = 5;
 
-/// Everything, summed over the workers.
+/// All metrics, summed over the workers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Stats {
     pub services: BTreeMap<ProcessKey, ServiceStats>,
-    /// By (instance, attempt), of those that the table lists.
+    /// By (instance, attempt), for local instances in the table.
     pub instances: BTreeMap<(InstanceId, u32), InstanceStats>,
     /// Clients connected now.
     pub connections: u64,
@@ -27,29 +27,29 @@ pub struct Stats {
     pub unrouted: u64,
     /// Requests and TCP connections of containers that the network policy denied.
     pub denied: u64,
-    /// Nodes that the proxy takes not to be there, by its own pings.
+    /// Nodes that this proxy's pings suggest are down.
     pub suspected: BTreeSet<NodeId>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ServiceStats {
-    /// Answers by class: 1xx (101), 2xx, 3xx, 4xx, 5xx.
+    /// Responses by class: 1xx (101), 2xx, 3xx, 4xx, 5xx.
     pub by_class: [u64; CLASSES],
     pub in_flight: u64,
     /// Requests by time to the head of the response, in the buckets of [`LATENCY_BOUNDS_US`].
     pub latency: [u64; BUCKETS],
     pub latency_sum_us: u64,
-    /// Bodies as they passed, without heads.
+    /// Body bytes, excluding heads.
     pub bytes_in: u64,
     pub bytes_out: u64,
     /// Attempts after the first.
     pub retries: u64,
-    /// Requests that wait for an instance now, and that ever did.
+    /// Requests waiting for an instance now, and the total that ever waited.
     pub waiting: u64,
     pub waited: u64,
-    /// Times that an instance was left out since it failed where others did not.
+    /// Outlier ejections.
     pub left_out: u64,
-    /// By release, of those that were here lately.
+    /// By release, for current and recent releases.
     pub releases: BTreeMap<ReleaseNumber, ReleaseStats>,
 }
 
@@ -60,7 +60,7 @@ pub struct InstanceStats {
 }
 
 impl Stats {
-    /// What a stranger sent beyond our buckets is left out; a key that is none is skipped.
+    /// Ignores extra buckets, and skips services with an invalid key.
     pub(super) fn from_wire(stats: wire::Stats) -> Self {
         let service = |service: wire::ServiceStats| {
             let mut into = ServiceStats {
@@ -173,7 +173,7 @@ pub(super) struct ServiceCounters {
     pub waited: Cell<u64>,
     pub left_out: Cell<u64>,
     pub releases: ByRelease,
-    /// Requests without an answer; answers of instances; and since when there was none for them.
+    /// Requests awaiting a response, responses from instances, and the start of the current wait without one.
     pub unanswered: Cell<u64>,
     pub answers: Cell<u64>,
     pub silent_since_ms: Cell<u64>,
@@ -209,7 +209,7 @@ pub(super) fn count(cell: &Cell<u64>, more: u64) {
 }
 
 impl ServiceCounters {
-    /// One answer: its status and how long its head took.
+    /// Records one response: its status and the time to its head.
     pub fn answered(&self, status: http::StatusCode, took: Duration) {
         let class = usize::from(status.as_u16() / 100).clamp(1, CLASSES) - 1;
         count(&self.by_class[class], 1);

@@ -4,7 +4,7 @@
 use std::cell::Cell;
 use std::time::{Duration, Instant};
 
-/// How often the sweep runs, and so how late a timeout may come.
+/// The sweep interval, and so the most that a timeout can fire late.
 pub const EVERY: Duration = Duration::from_millis(100);
 
 thread_local! {
@@ -12,7 +12,7 @@ thread_local! {
     static BEGAN: Instant = Instant::now();
 }
 
-/// Never 0, which stands for "not".
+/// Never returns 0, which callers use for "unset".
 pub fn now_ms() -> u64 {
     NOW_MS.get()
 }

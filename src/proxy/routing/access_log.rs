@@ -1,6 +1,6 @@
 //! The access log: each worker keeps the latest requests of each service in memory, and the node asks for them.
 //!
-//! Recording copies a few fields into a reused buffer. JSON is produced only when somebody reads the log.
+//! Recording copies a few fields into a reused buffer. JSON is produced only when the log is read.
 
 use super::forwarded::Origin;
 use super::trace;

@@ -55,7 +55,7 @@ impl Shard {
         Ok(())
     }
 
-    /// Forgets the half of the clients that lose the least by it.
+    /// Evicts the half of the clients whose bursts are closest to refilled.
     fn evict(&mut self) {
         let mut times: Vec<Instant> = self.0.values().copied().collect();
         let median = *times.select_nth_unstable(self.0.len() / 2).1;

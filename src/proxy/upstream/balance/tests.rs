@@ -1,4 +1,4 @@
-//! Who is picked, how often, and who is not.
+//! Tests of backend selection and traffic shares.
 
 use super::*;
 use crate::model::ids::{InstanceId, NodeId, Zone};
@@ -11,7 +11,7 @@ fn listed(id: u64, release: u64, place: BackendLocation) -> routes::Backend {
     routes::Backend { instance: InstanceId(id), attempt: 0, place, release: ReleaseNumber(release) }
 }
 
-/// (release, in the own zone)
+/// Builds backends from (release, is in this zone) pairs.
 fn backends(of: &[(u64, bool)]) -> Vec<(Rc<Backend>, bool)> {
     let backends = of.iter().enumerate().map(|(at, (release, near))| {
         let address = ([127, 0, 0, 1], 1).into();
@@ -34,7 +34,7 @@ fn by_id(balance: &Balance, id: u64) -> Rc<Backend> {
     balance.iter().find(|backend| backend.key.0.0 == id).unwrap().clone()
 }
 
-/// xorshift64: fixed seed, so that a failure can be looked at again.
+/// xorshift64 with a fixed seed, so that failures are reproducible.
 fn random() -> impl FnMut() -> u64 {
     let state = Cell::new(0x9e37_79b9_7f4a_7c15u64);
     move || {
@@ -57,8 +57,8 @@ fn counts(balance: &Balance, picks: u32) -> Vec<u32> {
     counts
 }
 
-/// Far within the three standard errors of a hundred thousand draws that the figures ask for: each
-/// worker is off by less than one request.
+/// Each worker is off by less than one request, far within the target of three standard errors over 100,000
+/// draws.
 #[test]
 fn a_release_has_its_share_wherever_its_instances_are() {
     for percent in [1, 5, 33, 99] {
@@ -93,7 +93,7 @@ fn a_release_without_a_ready_backend_has_no_share_and_one_without_a_share_waits_
     by_id(&balance, 0).close();
     let two = counts(&balance, 1000);
     assert!(two[1].abs_diff(600) <= 1 && two[1] + two[2] == 1000, "{two:?}");
-    // Refused, and still the one to ask before somebody who has no share.
+    // A backend that refused is still preferred to one whose release has no share.
     by_id(&balance, 1).close();
     by_id(&balance, 2).refused();
     assert_eq!(counts(&balance, 1000), [0, 0, 1000, 0]);
@@ -146,7 +146,7 @@ fn own_zone_is_kept_to_until_it_is_busy_and_its_last_backend_fails() {
     let quiet = counts(&balance, 1000);
     assert_eq!(quiet[2], 0);
     let near = [by_id(&balance, 0), by_id(&balance, 1)];
-    // As busy as they may be at home.
+    // The highest load at which requests stay in this zone.
     let mut leases: Vec<Lease> = Vec::new();
     near.iter().for_each(|backend| leases.extend((0..SPILL_OVER).map(|_| backend.lease())));
     assert_eq!(counts(&balance, 1000)[2], 0);
@@ -159,7 +159,7 @@ fn own_zone_is_kept_to_until_it_is_busy_and_its_last_backend_fails() {
     assert_eq!(counts(&balance, 1000)[2], 1000);
 }
 
-/// Requests that come and never end: the loads that the zones come to have.
+/// The load that each zone reaches when requests never finish.
 #[test]
 fn overflow_of_a_zone_is_shared_with_the_others() {
     let balance = balance(&[(1, true), (1, true), (1, false), (1, false)]);
@@ -226,7 +226,7 @@ fn a_backend_that_fails_where_others_do_not_is_left_out_but_never_more_than_a_pa
     let counts = counts(&balance, 1000);
     assert_eq!((counts[0], counts[1]), (0, 0), "{counts:?}");
     assert!(!fail(&balance, 2), "a third is enough");
-    // One on trial is alone in its release: its judge is to see what it does.
+    // A canary that is alone in its release is not ejected, so that canary analysis sees its failures.
     let trial = shared(&[(1, true), (1, true), (2, true)], &[(1, 95), (2, 5)], 0);
     assert!(!fail(&trial, 2));
     assert!(fail(&trial, 0));
