@@ -11,11 +11,11 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio_stream::Stream;
 use tonic::transport::server::Connected;
 
-/// Long enough not to spin while descriptors are short, short enough not to be noticed.
+/// Long enough not to spin while file descriptors are exhausted, short enough not to be noticed.
 const RETRY: Duration = Duration::from_millis(50);
 
-/// Never ends and never fails: an accept that fails (no descriptors left, a caller who went
-/// away) is tried again, since tonic would stop serving at the first error.
+/// Accepts connections forever. A failed accept (no descriptors left, a client that disconnected) is retried,
+/// since tonic would stop serving at the first error.
 pub(super) fn connections(listener: UnixListener) -> impl Stream<Item = io::Result<UnixStream>> {
     futures_util::stream::unfold(listener, |listener| async move {
         loop {

@@ -8,8 +8,8 @@ use tonic::Status;
 pub(super) type Reply<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 impl Api {
-    /// The stream, ended with a reason when the server stops: a watch would hold it up
-    /// forever, and a client must not take the end for the end of what it watched.
+    /// Wraps a stream so that it ends with an error when the server stops. A watch would otherwise block
+    /// shutdown forever, and a client must not mistake the shutdown for the stream's normal end.
     pub(super) fn until_stopped<T: Send + 'static>(
         &self,
         inner: impl Stream<Item = Result<T, Fault>> + Send + 'static,

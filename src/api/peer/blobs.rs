@@ -30,7 +30,7 @@ const READERS_MAX: usize = 16;
 const PLACE_WITHIN: Duration = Duration::from_secs(10);
 /// A client that reads nothing for this long loses its permit.
 const TAKEN_WITHIN: Duration = Duration::from_secs(30);
-/// How long a worker waits here for an image that this server fetches for it.
+/// Timeout for fetching an image on a worker's behalf.
 const FETCHED_WITHIN: Duration = Duration::from_secs(15);
 /// Interval between `Keep` progress messages. The client gives up after missing several.
 const TELL_EVERY: Duration = Duration::from_secs(1);

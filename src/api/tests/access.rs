@@ -1,5 +1,5 @@
-//! Every call by every kind of caller, over TLS: the table, what the server does, and what is
-//! written here agree, and what nobody thought of is denied.
+//! Every call by every kind of caller, over TLS. The access table, the server's behaviour and the
+//! expectations here must agree, and unlisted calls are denied.
 
 use super::*;
 use crate::api::{
@@ -25,7 +25,7 @@ use tonic::transport::Channel;
 const CLUSTER: u128 = 7;
 
 /// The allowed callers of each service, listed independently of `auth/table.rs`.
-/// `roles.rs` covers the members of tenants.
+/// `roles/` covers the members of tenants.
 fn expected(service: &str, method: &str) -> BTreeSet<CallerKind> {
     let people = BTreeSet::from([CallerKind::Local, CallerKind::Operator]);
     match service.strip_prefix("nodectl.v1.").unwrap_or(service) {
@@ -70,7 +70,7 @@ fn the_table_says_what_was_meant_and_nothing_is_left_out() {
         let table: BTreeSet<CallerKind> =
             allowed(&service, &method).iter().copied().filter(|kind| *kind != CallerKind::User).collect();
         assert_eq!(table, expected(&service, &method), "{service}/{method}");
-        // Chaos is spoken with the parent of a stage of nodes, on its own socket: never with a node.
+        // Chaos is served by the parent process of a local cluster on its own socket, never by a node.
         if service != "nodectl.v1.NoSuchService" && service != "nodectl.v1.Chaos" {
             assert!(!table.is_empty(), "{service}/{method} is of no use to anybody");
         }
@@ -180,7 +180,7 @@ impl World {
     pub async fn channel(&self, credentials: Option<&Credentials>) -> Result<Channel, String> {
         let config = match credentials {
             Some(credentials) => {
-                // One whose certificate has expired still knows the cluster.
+                // A client with an expired certificate still trusts the cluster's CA.
                 client_config(credentials, Expect { roles: vec![Role::Server], id: None }).unwrap()
             }
             None => {
@@ -209,7 +209,7 @@ impl World {
     }
 }
 
-/// Makes the call with an empty message; the status that came of it.
+/// Makes the call with an empty message and returns its status code.
 async fn call(channel: &Channel, service: &str, method: &str) -> Code {
     let mut client = tonic::client::Grpc::new(channel.clone());
     client.ready().await.expect("a connection");
@@ -223,7 +223,8 @@ async fn call(channel: &Channel, service: &str, method: &str) -> Code {
     }
 }
 
-/// A node that is told that it was removed stops, with all that it runs: a server whose clock is wrong must not say so.
+/// A node that is told it was removed stops all its instances, so a server with a wrong clock must not report
+/// an expired certificate that way.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_a_stranger_is_told_that_it_is_one() {
     let world = world().await;
@@ -255,7 +256,7 @@ async fn every_call_by_every_caller_is_let_through_or_denied_as_the_table_says()
             let code = call(&channel, &service, &method).await;
             let denied = matches!(code, Code::PermissionDenied | Code::Unauthenticated);
             let may = expected(&service, &method).contains(who);
-            // A join without a token is refused too, by what it says and not by the table.
+            // A join without a token is refused too, but by the handler and not by the table.
             let own_word = service == "nodectl.v1.Access" && may;
             assert!(own_word || denied != may, "{who:?} {service}/{method}: {code:?}");
             tried += 1;
@@ -344,7 +345,7 @@ async fn metrics_are_for_people_and_for_who_shows_a_token_for_them() {
     let good = make(Kind::Metrics, TokenKind::Metrics, 1, None);
     let old = make(Kind::Metrics, TokenKind::Metrics, 2, Some(1));
     let operators = make(Kind::Operator, TokenKind::Operator, 3, None);
-    // One that says that it is for metrics, by the id and secret of another kind.
+    // A token labelled as a metrics token, with the id and secret of another kind.
     let renamed = operators.replace("operator", "metrics");
     let unknown = Written::new(Kind::Metrics, [9; 25], world.authority.certificate()).unwrap().reveal();
     let ask = async |credentials: Option<&Credentials>, method: &str, path: &str, token: Option<&str>| {
@@ -373,7 +374,7 @@ async fn metrics_are_for_people_and_for_who_shows_a_token_for_them() {
     assert_eq!(ask(None, "GET", "/metrics?node=node-2", Some(&good)).await.status(), 200);
     assert_eq!(ask(None, "GET", "/metrics?node=nobody", Some(&good)).await.status(), 404);
     assert_eq!(ask(None, "POST", "/metrics", Some(&good)).await.status(), 405);
-    // Good for nothing else.
+    // A metrics token authorizes nothing else.
     let channel = world.channel(None).await.unwrap();
     let mut client = v1::cluster_client::ClusterClient::new(channel);
     let mut request = tonic::Request::new(v1::ClusterStatusRequest {});

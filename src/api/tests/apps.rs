@@ -104,7 +104,7 @@ async fn an_image_that_cannot_be_deployed_says_why_and_what_to_do() {
             "there is no image shop:2: did you mean shop:latest? `nodectl image ls` lists all",
         ),
         (
-            // Shares its tag with what there is, and nothing else.
+            // Shares only its tag with the existing images.
             image("sear", "", None),
             Code::NotFound,
             "there is no image sear:latest: list images with `nodectl image ls`, or import one with `nodectl image load FILE`",
@@ -185,7 +185,7 @@ async fn a_deployment_is_followed_to_its_end_and_says_what_it_waits_for() {
     }
     assert!(last.over && last.waiting_for.is_empty());
     assert_eq!(last.deployment.expect("it").status, v1::DeploymentStatus::Done as i32);
-    // Who comes later sees the end, at once.
+    // A late watcher gets the final state at once.
     let mut late = world.apps().watch_deployment(request).await.expect("watches").into_inner();
     assert!(soon("progress", late.next()).await.expect("one").expect("good").over);
     assert!(soon("the end", late.next()).await.is_none());
@@ -218,7 +218,7 @@ async fn status_shows_an_app_and_follows_only_what_changes() {
 
     let mut follow = world.apps().status(request("shop", true)).await.expect("watches").into_inner();
     soon("the first", follow.next()).await.expect("one").expect("good");
-    // What does not concern the app makes no message; what does is the next one.
+    // An unrelated change sends no message, so the next message is the one about the app.
     world.propose(Action::SetImage {
         tenant: crate::model::ids::TenantName::default_tenant(),
         name: "x:latest".into(),
@@ -335,7 +335,7 @@ async fn scale_restart_stop_start_and_remove_do_what_they_say() {
         )
     );
     loop {
-        // The agent says that what was to stop is gone; then the app is forgotten.
+        // The agent reports the stopping instances as stopped; then the app is removed.
         world.plan();
         for instance in world.store.state().instances() {
             world.report(instance, Phase::Stopped, false, "");
@@ -410,7 +410,7 @@ async fn what_cannot_be_is_refused_before_anything_changes() {
     assert_eq!(facts(), before, "something was changed");
 }
 
-/// They could run, were there nothing else.
+/// The instances would fit on an empty node.
 #[tokio::test]
 async fn what_has_no_place_now_is_scaled_to_only_if_it_may_wait() {
     let world = World::new().await;
@@ -431,7 +431,7 @@ async fn what_has_no_place_now_is_scaled_to_only_if_it_may_wait() {
         "{text}"
     );
     assert_eq!(world.store.state().index, before);
-    // What is about to go takes no room.
+    // Instances that are about to stop do not count against capacity.
     world.apps().stop(app("big")).await.expect("stops");
     world.plan();
     assert!(world.apps().scale(scale(false)).await.expect("there is room soon").into_inner().changed);
@@ -469,7 +469,7 @@ fn the_content_hash_is_the_same_everywhere_and_differs_with_every_part() {
     use crate::model::ids::{Digest, ProcessName};
     let digest = |digit: &str| Digest::new(&format!("sha256:{}", digit.repeat(64))).expect("a digest");
     let mut spec = AppSpec::default();
-    // Golden: a change of it would make every equal deploy a new release after an upgrade.
+    // Golden value: if it changed, an identical deploy would create a new release after an upgrade.
     assert_eq!(
         content_hash(&digest("a"), &spec),
         "486d56a27257408bff0c72815d42c6e4ba8c5df3b5665326b74b9b968c90696c"

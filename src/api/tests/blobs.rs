@@ -1,5 +1,4 @@
-//! Blobs between nodes over TLS, with real stores: what a server may fetch, what a worker may,
-//! and keeping an image when told to.
+//! Blob transfers over TLS with real stores: access for servers and workers, and replication on request.
 
 use crate::api::listen::Connection;
 use crate::api::middleware::access::AccessLayer;
@@ -93,7 +92,7 @@ impl World {
         Store::open(&self.dir.path().join(name)).unwrap()
     }
 
-    /// A server with its service; where it listens.
+    /// Starts a server with the Blobs service, and returns its address and keeper.
     async fn serve(
         &self,
         id: u128,
@@ -186,7 +185,7 @@ async fn a_server_fetches_anything_and_a_worker_what_it_is_to_run_alone() {
     assert_eq!(came.load(Ordering::Relaxed), shop.size_bytes);
     let layer = two.image(&shop_id).unwrap().layers.remove(0);
     assert_eq!(two.unpack(&shop_id).unwrap().len(), 1);
-    // From the middle.
+    // Read from an offset.
     let (reader, blob) = (server.clone(), layer.blob.clone());
     let rest = tokio::task::spawn_blocking(move || {
         let mut rest = Vec::new();
@@ -231,7 +230,7 @@ async fn a_node_that_is_told_to_keep_an_image_fetches_it_from_whom_it_is_told() 
     let absent = Digest::new(&format!("sha256:{}", "0".repeat(64))).unwrap();
     let error = told.keep(&absent, &[NodeId(1)], |_| ()).await.unwrap_err().to_string();
     assert!(error.contains("node-1: blob not found"), "{error}");
-    // The first of the two is not there.
+    // The first of the two nodes is unreachable.
     told.keep(&shop.manifest, &[NodeId(3), NodeId(1)], |_| ()).await.unwrap();
     assert!(two.contains(&shop.manifest));
     assert_eq!(keeper.kept.lock().unwrap().len(), 1);

@@ -1,4 +1,4 @@
-//! Configs: set, merged into releases, shown with their origins, and rolled.
+//! Configs: setting them, merging them into releases, showing their origins, and rolling them out.
 
 use super::World;
 use crate::proto::v1;
@@ -109,7 +109,7 @@ async fn a_change_of_an_app_is_a_release_at_once_unless_it_is_to_wait() {
     assert!(told.notes.contains(&"A: config set over [env]".to_owned()), "{:?}", told.notes);
     assert!(told.notes.contains(&"[process.web] overrides: D".to_owned()), "{:?}", told.notes);
     world.settle();
-    // Going back to what it was is the first release again.
+    // Unsetting restores the first release's values, but creates a new release because the origins differ.
     let unset = v1::ChangeConfigRequest {
         unset: ["A", "B", "D"].map(String::from).into(),
         ..change(app("shop"), &[], true)
@@ -238,7 +238,7 @@ async fn two_releases_differ_also_in_where_a_variable_comes_from() {
     assert_eq!(origins, (Some("set common"), Some("config set")));
 }
 
-/// The new instance has to be there before the old one goes.
+/// The new instance must start before the old one stops.
 #[tokio::test]
 async fn a_config_whose_release_has_no_place_is_refused_and_not_noted() {
     let world = World::new().await;

@@ -1,4 +1,4 @@
-//! Events: each once, in order, across resumes; and told when some are gone.
+//! Events arrive once each and in order, also across resumes, and gaps are reported.
 
 use super::{World, soon};
 use crate::model::command::Action;
@@ -10,7 +10,7 @@ fn request(after: (u64, u32), follow: bool) -> v1::WatchEventsRequest {
     v1::WatchEventsRequest { after_index: after.0, after_sub: after.1, follow, ..Default::default() }
 }
 
-/// One event for each call.
+/// Generates `count` events.
 fn happen(world: &World, count: usize) {
     let digest = world.host.add_image("linux/amd64", &[], &["/a"]);
     for n in 0..count {
@@ -32,7 +32,7 @@ async fn a_watch_that_is_broken_off_and_resumed_loses_and_repeats_nothing() {
     let world = World::new().await;
     let mut seen = Vec::new();
     let mut place = (0, 0);
-    // Each round follows for a batch or two while more happens, breaks off, and resumes.
+    // Each round reads a batch or two while more events occur, then disconnects and resumes.
     for round in 0..12 {
         happen(&world, 150);
         let mut stream = world.events().watch(request(place, true)).await.expect("watches").into_inner();
@@ -88,7 +88,7 @@ async fn a_resume_from_what_is_forgotten_says_so_once() {
     let second = soon("a batch", stream.next()).await.expect("one").expect("good");
     assert!(!second.gap);
     assert!(places(&first).last() < places(&second).first());
-    // From the beginning means all that is kept: nothing was promised that is missing.
+    // Reading from the beginning requests only the retained events, so there is no gap.
     let mut stream = world.events().watch(request((0, 0), false)).await.expect("watches").into_inner();
     assert!(!soon("a batch", stream.next()).await.expect("one").expect("good").gap);
 }

@@ -1,7 +1,7 @@
-//! A machine of the tests: images and logs in memory, an exec that echoes.
+//! A fake host: images and logs in memory, and an exec that echoes its input.
 //!
-//! An "archive" is a text: each line names an image (`-` is one without a name); `refuse`
-//! makes the import fail, `hang` makes it wait forever.
+//! An "archive" is text in which each line names an image (`-` for an unnamed one). `refuse` makes the import
+//! fail, and `hang` makes it wait forever.
 
 use crate::api::*;
 use crate::model::app::volume::VolumeRecord;
@@ -20,12 +20,12 @@ pub struct TestHost {
     /// Written by the tests; a follower wakes at each line.
     logs: Mutex<BTreeMap<InstanceId, watch::Sender<Vec<LogLine>>>>,
     pub kept: Mutex<Vec<LogSource>>,
-    /// An instance whose node is away.
+    /// An instance whose node is unreachable.
     pub unreachable: Mutex<Option<InstanceId>>,
     pub collected: Mutex<Option<(BTreeSet<Digest>, bool)>>,
-    /// How many imports have reached the machine, and hang there.
+    /// The number of imports that have reached the host and hang there.
     pub hanging: watch::Sender<u32>,
-    /// How each exec ended that was not ended by its command.
+    /// The number of exec sessions that ended by a hangup rather than by the command's exit.
     pub hung_up: watch::Sender<u32>,
     pub exec: Mutex<Option<ExecRequest>>,
 }
@@ -60,7 +60,7 @@ impl TestHost {
         logs.entry(InstanceId(instance)).or_default().send_modify(|lines| lines.push(line));
     }
 
-    /// The instance is gone: who follows its log comes to its end.
+    /// Simulates the instance's removal, which ends the streams that follow its log.
     pub fn end_log(&self, instance: u64) {
         self.logs.lock().expect("no panic").remove(&InstanceId(instance));
     }

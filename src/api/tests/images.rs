@@ -1,4 +1,4 @@
-//! Images: what is uploaded is named or leaves nothing.
+//! Images: an upload either produces named images or leaves nothing behind.
 
 use super::host::digest_of;
 use super::{World, soon};
@@ -77,7 +77,7 @@ async fn an_archive_without_a_name_takes_the_given_one_or_asks_for_it() {
 #[tokio::test]
 async fn an_upload_that_breaks_off_leaves_nothing() {
     let world = World::new().await;
-    // While it is received: the client sends a piece, then goes away.
+    // During the upload: the client sends a chunk, then disconnects.
     let endless = stream::iter(chunks("part", "")).chain(stream::pending());
     let (channel, kill) = world.mortal_client().await;
     let mut images = v1::images_client::ImagesClient::new(channel);
@@ -91,7 +91,7 @@ async fn an_upload_that_breaks_off_leaves_nothing() {
         }
     })
     .await;
-    // While it is imported.
+    // During the import.
     let mut hanging = world.host.hanging.subscribe();
     let (channel, kill) = world.mortal_client().await;
     let mut images = v1::images_client::ImagesClient::new(channel);
@@ -110,7 +110,7 @@ async fn an_upload_that_breaks_off_leaves_nothing() {
     assert_eq!(world.image_names(), ["shop:latest"]);
 }
 
-/// `shop:latest` is what the app runs, until somebody loads another image by that name.
+/// The app runs `shop:latest`, and then another image is loaded under that name.
 #[tokio::test]
 async fn what_runs_under_a_name_that_is_anothers_now_is_listed_too() {
     let world = World::new().await;
@@ -181,7 +181,7 @@ async fn images_are_listed_with_their_users_inspected_and_removed() {
             "there is no image b:2: list images with `nodectl image ls`, or import one with `nodectl image load FILE`"
         )
     );
-    // The name goes, the content stays while a release may need it.
+    // The name is removed, but the content stays while a release may need it.
     let digest = world.store.state().images.values().next().expect("shop").digest.clone();
     world.images().remove(request("shop")).await.expect("removes");
     let freed = world.images().gc(v1::GcRequest { dry_run: true }).await.expect("collects").into_inner();

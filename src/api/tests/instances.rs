@@ -1,4 +1,4 @@
-//! Logs of many instances as one, and a command in one of them.
+//! Merged instance logs, and exec.
 
 use super::{World, soon};
 use crate::api::LogSource;
@@ -61,7 +61,7 @@ async fn a_node_that_is_away_withholds_no_lines_of_the_others() {
     assert!(
         told.eq([("shop/web.2", "node node-2 can't be reached", &b""[..]), ("shop/web.1", "", &b"a"[..])])
     );
-    // Where nothing else was asked for, that is the answer.
+    // If it is the only requested instance, the request fails.
     let status = world.instances().logs(logs("shop/web.2")).await.expect_err("it is away");
     assert_eq!(status.message(), "node node-2 can't be reached");
 }
@@ -120,7 +120,7 @@ async fn logs_outlive_their_instances() {
         world.read_logs(previous).await,
         ["shop/web.1 first", "shop/web.1 second", "shop/web.1 third"]
     );
-    // An app that is gone: the last instance of each slot.
+    // For a removed app, the last instance of each slot is read.
     assert_eq!(world.read_logs(logs("gone")).await, ["shop/web.1 second"].map(|l| l.replace("shop", "gone")));
     *world.host.kept.lock().expect("no panic") = Vec::new();
     assert_eq!(world.instances().logs(logs("gone")).await.expect_err("nothing").code(), Code::NotFound);

@@ -1,4 +1,4 @@
-//! The state in memory: one voter that is always there, unless it is told to be gone.
+//! An in-memory store with one voter, which is the leader unless `is_leaderless` is set.
 
 use crate::api::public::audit;
 use crate::api::{Leader, Store, StoreError, Watch};
@@ -51,7 +51,7 @@ impl Memory {
         *self.lagging.lock().expect("sound") = Some(self.view.borrow().clone());
     }
 
-    /// What no command does.
+    /// Modifies the state directly, for changes that no command makes.
     pub fn change(&self, change: impl FnOnce(&mut ClusterState)) {
         self.view.send_modify(|view| change(&mut view.state));
     }

@@ -1,5 +1,5 @@
-//! The whole server over a Unix socket, asked by the generated client. The state is kept in
-//! memory and changed by the same `ClusterState::apply` as in a node; the machine is `api/host/mod.rs`.
+//! Tests the whole server over a Unix socket with the generated client. The state is kept in memory and
+//! changed by the same `ClusterState::apply` as in a node; the fake host is in `host.rs`.
 
 mod access;
 mod apps;
@@ -107,7 +107,7 @@ impl World {
         v1::events_client::EventsClient::new(self.channel.clone())
     }
 
-    /// A connection of its own, and what kills it as the death of its client would.
+    /// Opens a separate connection, and returns a function that breaks it as if the client had died.
     pub async fn mortal_client(&self) -> (Channel, impl FnOnce() + use<>) {
         let (channel, socket) = connect(&self.dir.path().join("api.sock")).await;
         (channel, move || socket.shutdown(std::net::Shutdown::Both).expect("shuts down"))
@@ -124,7 +124,7 @@ impl World {
         self.apps().deploy(request).await.map(|reply| reply.into_inner())
     }
 
-    /// What the leader's controller does next.
+    /// Runs one round of the leader's controller.
     pub fn plan(&self) {
         let state = self.store.state();
         let plan = crate::scheduler::plan(&state, None, state.now);
@@ -155,13 +155,13 @@ impl World {
         self.propose(Action::Observe { node: instance.node, reports });
     }
 
-    /// Deployed, placed, ready, done.
+    /// Deploys a manifest and completes its rollout.
     pub async fn deployed(&self, text: &str) {
         self.deploy(text).await.expect("deploys");
         self.settle();
     }
 
-    /// Its deployment ends as one does that fails and is not taken back.
+    /// Ends the app's deployment as failed, without a revert.
     pub fn fail(&self, app: &str) {
         let app = crate::scheduler::tests::world::key(app);
         let deployment = self.store.state().app(&app).and_then(|app| app.deployment).expect("one runs");

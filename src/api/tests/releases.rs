@@ -1,4 +1,4 @@
-//! Releases: what is listed, what differs, and the way back.
+//! Listing, comparing and rolling back releases.
 
 use super::World;
 use crate::proto::v1;
@@ -16,7 +16,7 @@ async fn states(world: &World) -> Vec<(u64, String)> {
     reply.releases.into_iter().map(|release| (release.number, release.state)).collect()
 }
 
-/// Some rounds of the leader's controller, with instances that get ready at once; a trial goes on after it.
+/// Runs a few controller rounds in which instances become ready at once. A canary stays in progress.
 fn go_on(world: &World) {
     for _ in 0..5 {
         world.plan();
@@ -58,7 +58,7 @@ async fn a_canary_is_given_more_requests_held_and_promoted() {
     let refused = world.apps().promote(asked()).await.expect_err("nothing is deployed");
     assert_eq!(refused.code(), Code::FailedPrecondition);
 
-    // For good.
+    // A permanent split, outside a deployment.
     assert!(world.apps().set_traffic(weights(&[(1, 1), (2, 1)])).await.expect("splits").into_inner().changed);
     go_on(&world);
     assert_eq!(states(&world).await, [is(2, "serving"), is(1, "serving")]);
@@ -124,7 +124,7 @@ async fn what_differs_between_releases_is_told_and_values_are_not() {
     let told: Vec<_> =
         reply.differences.iter().map(|d| (d.key.as_str(), d.before.as_deref(), d.after.as_deref())).collect();
     assert_eq!(told, [("env.A", None, Some("…")), ("process.web.count", Some("1"), Some("2"))]);
-    // Against what serves: the other way round.
+    // Compare with the serving release, which reverses the direction.
     let reply = world.apps().compare(compare(None, 1)).await.expect("compares").into_inner();
     assert_eq!((reply.from, reply.to, reply.differences.len()), (2, 1, 2));
 }

@@ -1,4 +1,4 @@
-//! Secrets: set and never shown, pinned by releases, sealed anew; refused where they would not do.
+//! Secrets are never shown, are pinned by releases, can be re-encrypted, and are rejected where invalid.
 
 use super::World;
 use crate::model::app::secret::SecretId;
@@ -67,7 +67,7 @@ async fn a_manifest_names_secrets_that_are_there_and_its_release_pins_them() {
     assert!(matches!(&rolled.apps[0].what, Some(What::Started(started)) if started.release == 3));
     world.settle();
     assert_eq!((pinned(&world, 3), opened(&world, 3)), (3, b"hunter4".to_vec()));
-    // The way back brings the value back.
+    // A rollback restores the old value.
     let back = v1::RollbackRequest { app: "shop".into(), release: Some(1), ..Default::default() };
     world.apps().rollback(back).await.expect("v1 is kept with its secret");
     world.settle();

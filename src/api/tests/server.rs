@@ -1,4 +1,4 @@
-//! What every call has: reflection, health, errors, an end.
+//! Behaviour common to all calls: reflection, health, errors and shutdown.
 
 use super::{World, soon};
 use crate::proto::v1;
@@ -228,7 +228,7 @@ async fn the_replicated_store_answers_the_api() {
     assert!(nodes.set_mode(request).await.expect("cordons").into_inner().changed);
     let batch = soon("an event", stream.next()).await.expect("one").expect("good");
     assert_eq!(batch.events[0].message, "node node-1 is up, cordoned");
-    // The store goes first: a watch says so instead of hanging.
+    // The store shuts down first: a watch reports an error instead of hanging.
     handle.shutdown().await;
     let error = soon("the end", stream.next()).await.expect("told").expect_err("an error");
     assert_eq!(error.code(), Code::Unavailable);

@@ -12,7 +12,7 @@ use tokio_stream::wrappers::ReceiverStream;
 /// Large enough that framing costs nothing, far below gRPC's limit of 4 MiB for a message.
 const CHUNK: usize = 256 * 1024;
 
-/// Two chunks ahead of the network keep the disk busy; more would only be memory.
+/// Two chunks of read-ahead keep the disk busy; more would only use memory.
 const AHEAD: usize = 2;
 
 pub struct Upload {
@@ -20,17 +20,17 @@ pub struct Upload {
     failed: oneshot::Receiver<Failed>,
 }
 
-/// The error, and the open end of the channel: while it lives, the node does not see an end.
+/// The error and the channel's sender, which is kept alive so that the node does not see a clean end.
 struct Failed(anyhow::Error, #[allow(dead_code, reason = "held, not read")] mpsc::Sender<Bytes>);
 
-/// Starts a thread that writes what is to be sent.
+/// Starts a thread that runs `produce` to write the upload.
 pub fn spawn_upload(produce: impl FnOnce(&mut dyn Write) -> anyhow::Result<()> + Send + 'static) -> Upload {
     let (sender, receiver) = mpsc::channel(AHEAD);
     let (fail, failed) = oneshot::channel();
     std::thread::spawn(move || {
         let mut writer = ChunkWriter { buffer: BytesMut::with_capacity(CHUNK), sender };
         let result = produce(&mut writer).and_then(|()| Ok(writer.flush()?));
-        // The receiver is gone: the call has ended, and its own answer says why.
+        // If the receiver is gone, the call has ended and its own result says why.
         if let Err(error) = result
             && !writer.sender.is_closed()
         {
@@ -55,7 +55,7 @@ impl UploadTask {
     /// Runs the call that consumes the chunks.
     ///
     /// # Errors
-    /// The call's own, or what failed while reading; then the call is dropped, which cancels it.
+    /// The call failed, or reading failed. A read error drops the call, which cancels it.
     pub async fn drive<T>(self, call: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
         tokio::select! {
             result = call => result,
@@ -89,12 +89,12 @@ impl Write for ChunkWriter {
     }
 }
 
-/// Bytes sent and what the node does with them, drawn for a person on standard error.
+/// A progress bar on standard error that shows the bytes sent and the node's current stage.
 #[derive(Clone)]
 pub struct TransferBar(ProgressBar);
 
 impl TransferBar {
-    /// `total_bytes`: none if it is not known, as for standard input.
+    /// `total_bytes` is `None` if the size is unknown, as for standard input.
     pub fn new(out: &Out, total_bytes: Option<u64>) -> Self {
         if !shows_progress(out) {
             return Self(ProgressBar::hidden());
@@ -118,7 +118,7 @@ impl TransferBar {
         self.0.set_position(bytes);
     }
 
-    /// What the node does now: `receiving`, `verifying`, `unpacking`.
+    /// Shows the node's current stage: `receiving`, `verifying`, `unpacking`.
     pub fn stage(&self, stage: &str) {
         let message = if stage == "receiving" { "sending" } else { stage };
         self.0.set_message(message.to_owned());

@@ -10,7 +10,7 @@ pub struct CompletionsArguments {
 }
 
 pub fn run(args: CompletionsArguments) -> anyhow::Result<()> {
-    // Into memory first: the generator panics where a reader goes away.
+    // Generate into memory first, because the generator panics on a broken pipe.
     let mut script = Vec::new();
     clap_complete::generate(args.shell, &mut Arguments::command(), "nodectl", &mut script);
     let mut stdout = io::stdout().lock();

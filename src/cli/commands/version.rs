@@ -9,7 +9,7 @@ const OWN: &str = env!("CARGO_PKG_VERSION");
 
 pub async fn run(args: OutputOnly, client: Client) -> anyhow::Result<()> {
     let out = Out::new(args.output);
-    // An address that makes no sense is an error; a node that does not answer is an answer.
+    // An invalid address is an error, but an unreachable node is just reported.
     client.address()?;
     let node = node_version(&client).await;
     if out.is_json() {

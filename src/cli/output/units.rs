@@ -9,7 +9,7 @@ pub fn now_ms() -> u64 {
     u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// `12s`, `3m`, `5h`, `4d` since then; the future counts as now.
+/// Formats the time since `at_ms`: `12s`, `3m`, `5h`, `4d`. A future time counts as now.
 pub fn age(at_ms: u64) -> String {
     short_duration(Duration::from_millis(now_ms().saturating_sub(at_ms)))
 }
@@ -42,7 +42,7 @@ pub fn bytes(bytes: u64) -> String {
     if tenths == 0 { format!("{} {unit}", bytes / size) } else { format!("{}.{tenths} {unit}", bytes / size) }
 }
 
-/// `0.25`, `2`: CPUs out of thousandths.
+/// Formats millicores as CPUs: `0.25`, `2`.
 pub fn cpus(milli: u64) -> String {
     let text = format!("{}.{:03}", milli / 1000, milli % 1000);
     text.trim_end_matches('0').trim_end_matches('.').to_owned()
@@ -54,7 +54,7 @@ pub fn rfc3339(at_ms: u64) -> String {
     format!("{:.3}", time.unwrap_or(Timestamp::MAX))
 }
 
-/// From when on: relative to now, or an instant.
+/// A start time: relative to now, or absolute.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Since {
     Ago(Duration),
@@ -73,7 +73,7 @@ impl Since {
 /// Reads `90s`, `5m`, `1h30m`, `2d`, or an RFC 3339 instant.
 ///
 /// # Errors
-/// It is neither.
+/// The text is neither a duration nor a time.
 pub fn parse_since(text: &str) -> Result<Since, String> {
     if let Some(ago) = parse_duration(text) {
         return Ok(Since::Ago(ago));
@@ -87,7 +87,7 @@ pub fn parse_since(text: &str) -> Result<Since, String> {
 /// Reads `90s`, `5m`, `24h`, `7d`.
 ///
 /// # Errors
-/// It is none of these.
+/// The text is not a valid duration.
 pub fn read_duration(text: &str) -> Result<Duration, String> {
     parse_duration(text)
         .ok_or_else(|| format!("invalid duration {text:?}: use a value such as 90s, 5m, 24h or 7d"))
@@ -113,7 +113,7 @@ fn parse_duration(text: &str) -> Option<Duration> {
     (!text.is_empty()).then(|| Duration::from_secs(total))
 }
 
-/// Milliseconds since 1970; RFC 3339, and a bare date, which is its midnight in UTC.
+/// Parses RFC 3339, or a bare date as midnight UTC, into milliseconds since 1970.
 fn parse_rfc3339(text: &str) -> Option<u64> {
     let time = text.parse::<Timestamp>().or_else(|_| format!("{text}T00:00:00Z").parse::<Timestamp>());
     u64::try_from(time.ok()?.as_millisecond()).ok()

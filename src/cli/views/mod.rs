@@ -17,7 +17,7 @@ use serde::Serialize;
 #[derive(Serialize)]
 pub struct Unit {
     pub path: String,
-    /// False: only shown, or it was so already.
+    /// False if the unit was only printed, or was already up to date.
     pub written: bool,
     pub unit: String,
 }
@@ -25,6 +25,6 @@ pub struct Unit {
 #[derive(Serialize)]
 pub struct Versions {
     pub client: String,
-    /// Null: no node answers.
+    /// Null if no node responds.
     pub node: Option<String>,
 }

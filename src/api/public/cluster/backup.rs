@@ -20,7 +20,7 @@ use tonic::Status;
 /// Writes a backup of `view`, sealed to `to`.
 ///
 /// # Errors
-/// Of `out`.
+/// Writing to `out` failed.
 pub fn write_backup<W: Write>(
     out: W,
     view: &View,
@@ -99,7 +99,7 @@ impl Api {
         Ok(pieces.map_ok(|data| v1::BackupPiece { data }).boxed())
     }
 
-    /// Blocks.
+    /// Writes every reachable volume. Blocks the calling thread.
     fn write_volumes(&self, body: &mut dyn Write, state: &ClusterState) -> io::Result<()> {
         let runtime = tokio::runtime::Handle::current();
         for record in reachable_volumes(state) {
@@ -121,7 +121,8 @@ impl Api {
         Ok(())
     }
 
-    /// Blocks. Writes the named images, and those of releases that run or are about to.
+    /// Writes the named images and those of current releases and running instances. Blocks the calling
+    /// thread.
     fn write_images(&self, body: &mut dyn Write, state: &ClusterState) -> io::Result<()> {
         let current = state.apps.values().flat_map(|app| state.current_releases(app));
         let running = state.instances().filter_map(|instance| state.release(&instance.app, instance.release));
@@ -157,7 +158,7 @@ impl Api {
     }
 }
 
-/// All but the stranded ones, whose data is outside the cluster.
+/// All volumes except stranded ones, whose node has left the cluster.
 fn reachable_volumes(state: &ClusterState) -> impl Iterator<Item = &VolumeRecord> {
     state.volumes.values().map(|record| &**record).filter(|record| state.nodes.contains_key(&record.node))
 }

@@ -15,7 +15,7 @@ const TYPE: HeaderValue =
     HeaderValue::from_static("application/openmetrics-text; version=1.0.0; charset=utf-8");
 
 impl Api {
-    /// What `node` counts; empty is this one.
+    /// Returns the metrics of `node`; an empty name selects this node.
     pub(in crate::api) async fn metrics_of(&self, node: &str) -> Result<String, Fault> {
         if node.is_empty() {
             return Ok(self.host.metrics(None).await?);
@@ -55,7 +55,7 @@ impl Api {
     }
 }
 
-/// `routes`, and the page.
+/// Adds the metrics endpoint to `routes`.
 pub(in crate::api) fn with_page(routes: Routes, api: Api) -> Routes {
     mount(routes, PATH, move |request, _| {
         let api = api.clone();

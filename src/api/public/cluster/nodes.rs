@@ -97,8 +97,8 @@ impl v1::nodes_server::Nodes for Api {
 
 #[tonic::async_trait]
 impl v1::cluster_server::Cluster for Api {
-    /// From this node's own state, so that it is answered without a leader too. Members of tenants
-    /// get only the cluster's id and version.
+    /// Uses the local state, so that it also works without a leader. Members of tenants get only the
+    /// cluster's id and version.
     async fn status(
         &self,
         _: Request<v1::ClusterStatusRequest>,
@@ -178,7 +178,7 @@ impl v1::cluster_server::Cluster for Api {
 }
 
 impl Api {
-    /// What is on a node that is drained and has nowhere else to go.
+    /// Describes the instances on a draining node that cannot be placed elsewhere.
     async fn staying(&self, node: NodeId) -> Result<Vec<String>, Fault> {
         let (mut state, now) = (self.store.view().state, self.store.now());
         let found = tokio::task::spawn_blocking(move || {
@@ -188,7 +188,7 @@ impl Api {
         found.await.map_err(|error| Fault::Internal(error.to_string()))
     }
 
-    /// Every node, with what only the leader knows of it where it can be asked.
+    /// Lists every node, with heartbeat ages if the leader is reachable.
     async fn node_views(&self, state: &ClusterState) -> Vec<v1::NodeView> {
         let voters = self.store.voters();
         let ages = self.ages().await;

@@ -35,7 +35,7 @@ impl v1::rebalancer_server::Rebalancer for Api {
         for one in planned {
             if !dry_run {
                 match self.store.propose(&self.by(), one.action()).await {
-                    // It may need the room that an earlier move of this batch will free.
+                    // It may need the capacity that an earlier move of this batch will free.
                     Err(StoreError::Rejected(_)) if !reply.moves.is_empty() => break,
                     proposed => proposed.map_err(Fault::from)?,
                 };

@@ -19,7 +19,7 @@ use tokio::io::AsyncReadExt;
 use tokio_util::io::ReaderStream;
 use tonic::body::Body;
 
-/// Each read is a trip to a blocking thread.
+/// Bytes per read. Large, because each read is a hop to a blocking thread.
 const READ_BYTES: usize = 512 << 10;
 
 /// A blob or manifest that is in this server's store for as long as this value lives.

@@ -40,7 +40,7 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_SETTINGS: usize = 40_000;
 /// Keeps one log entry far below its size limit.
 const REMOVALS_PER_COMMAND: usize = 500;
-/// Between rounds of restoring lost copies and discarding abandoned uploads.
+/// Interval between rounds of restoring lost copies and discarding abandoned uploads.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(15);
 
 type Reply = Result<Response<Body>, Error>;
@@ -64,7 +64,7 @@ struct Call<'a> {
     by: String,
 }
 
-/// `routes`, and the registry if this is a server of a cluster.
+/// Adds the registry to `routes` if this node is a server of a cluster.
 pub(in crate::api) fn with_registry(routes: Routes, api: Api) -> Routes {
     let Some(replicas) = Replicas::new(&api) else { return routes };
     let stopping = api.stopping.clone();
@@ -155,7 +155,7 @@ impl Call<'_> {
         Ok(crate::api::write_settings(&*api.store, api.vault()?, &self.by, writes).await?)
     }
 
-    /// The answer to a stored blob or manifest.
+    /// The response for a newly stored blob or manifest.
     fn created(&self, collection: &str, digest: &OciDigest) -> Response<Body> {
         let location = format!("{PREFIX}/{}/{collection}/{digest}", self.name);
         response(StatusCode::CREATED, [("location", location), (DIGEST_HEADER, digest.to_string())])
@@ -171,7 +171,7 @@ impl Api {
                 retention::plan_removals(&state, &repository, self.store.now()).chunks(REMOVALS_PER_COMMAND)
             {
                 match self.write_settings(removals.to_vec()).await {
-                    // A push is reusing something here; the next collection looks again.
+                    // A push is reusing something here; the next collection retries.
                     Err(Fault::Conflict(_)) => break,
                     result => result?,
                 }

@@ -23,13 +23,13 @@ use std::time::{Duration, Instant};
 use tokio::sync::{OwnedMutexGuard, mpsc};
 use tonic::body::Body;
 
-/// Each holds an open file.
+/// Concurrent uploads; each holds an open file.
 const MAX_UPLOADS: usize = 512;
-/// Between two requests of an upload.
+/// Idle timeout between two requests of an upload.
 const ABANDONED_AFTER: Duration = Duration::from_secs(15 * 60);
-/// Between two pieces of a request body.
+/// Idle timeout between two chunks of a request body.
 const STALLED_AFTER: Duration = Duration::from_secs(120);
-/// Pieces between the network and the disk; each has at most a few hundred kilobytes.
+/// Chunks buffered between the network and the disk; each has at most a few hundred kilobytes.
 const PIECES_AHEAD: usize = 16;
 
 /// Time spent on the body of a refused request.
@@ -217,7 +217,7 @@ pub(super) async fn next_piece(body: &mut Body) -> Result<Option<Bytes>, Error> 
 }
 
 /// Discards the unread rest of a request body. Closing an HTTP/1.1 connection with unread data resets
-/// it, and the client may then miss the response that tells it how to go on.
+/// it, and the client may then miss the response that tells it how to continue.
 pub(super) async fn drain(body: &mut Body) {
     let discard = async move { while let Some(Ok(_)) = body.frame().await {} };
     _ = tokio::time::timeout(DRAIN_WITHIN, discard).await;

@@ -60,7 +60,7 @@ fn no_image<'a>(name: &str, known: impl Iterator<Item = &'a str> + Clone) -> Fau
     let repository = |name: &'a str| name.rsplit_once(':').map_or(name, |(repository, _)| repository);
     let asked = name.rsplit_once(':').map_or(name, |(repository, _)| repository);
     let mut near: BTreeSet<&str> = known.clone().filter(|other| repository(other) == asked).collect();
-    // By the repository alone: `nope:latest` and `site:latest` have more than half in common.
+    // Compare only repositories: with the shared tag, `nope:latest` and `site:latest` would look similar.
     near.extend(known.filter(|other| nearest(asked, [repository(other)]).is_some()).take(3));
     let hint = if near.is_empty() {
         "list images with `nodectl image ls`, or import one with `nodectl image load FILE`".to_owned()

@@ -23,7 +23,7 @@ const NAME_BYTES_MAX: usize = 253;
 /// The state of one node's public listeners.
 #[derive(Clone, Debug, Default)]
 pub struct IngressStatus {
-    /// As clients see it; `None` if HTTPS is off.
+    /// The HTTPS port as clients see it; `None` if HTTPS is off.
     pub https_port: Option<u16>,
     /// The node belongs to `nodectl dev`, and issues its own certificates.
     pub has_local_ca: bool,

@@ -215,7 +215,7 @@ impl v1::apps_server::Apps for Api {
     async fn remove(&self, request: Request<v1::AppRequest>) -> Result<Response<v1::ChangeReply>, Status> {
         let (tenant, app) = (tenant(&request.get_ref().tenant)?, target::app_name(&request.get_ref().app)?);
         let view = self.view(false).await?;
-        // Said twice is no fault: whoever says it again waits for the same end.
+        // Removal is idempotent: a repeated request waits for the same removal.
         if target::app(&view.state, &tenant, &app)?.removing {
             return Ok(Response::new(v1::ChangeReply {
                 changed: false,
@@ -237,7 +237,7 @@ impl v1::apps_server::Apps for Api {
 }
 
 impl Api {
-    /// A change of a whole app, that must be there.
+    /// Proposes a change to a whole app, which must exist.
     async fn change_app(
         &self,
         request: Request<v1::AppRequest>,

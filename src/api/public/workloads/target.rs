@@ -53,13 +53,13 @@ pub(in crate::api) fn no_app(state: &ClusterState, tenant: &TenantName, name: &A
     Fault::NotFound(format!("there is no app {name}: {hint}"))
 }
 
-/// The release that the app works towards, else the one that serves.
+/// The app's target release, else its serving release.
 pub(in crate::api) fn release_of<'a>(state: &'a ClusterState, app: &App) -> Option<&'a Arc<Release>> {
     app.target.or(app.serving).and_then(|number| state.release(&app.key, number))
 }
 
-/// The release that a change of config or of a secret is laid over: the one that is being deployed, else
-/// the one that serves. Not one that failed and is held: what nobody asked of its own would be deployed.
+/// The base release for a config or secret change: the one being deployed, else the serving one. A held,
+/// failed release comes last, because building on it would redeploy changes that were not requested.
 pub(in crate::api) fn base_of<'a>(state: &'a ClusterState, app: &App) -> Option<&'a Arc<Release>> {
     let deploying = app.target.filter(|_| app.deployment.is_some());
     deploying.or(app.serving).or(app.target).and_then(|number| state.release(&app.key, number))
@@ -99,7 +99,7 @@ pub(in crate::api) fn instances(
         newest.insert((instance.process.clone(), instance.slot), instance.clone());
     }
     if newest.is_empty() && target.slot.is_some() {
-        // A slot may have two for a while: one that leaves and one that comes.
+        // A slot may briefly have two instances: one stopping and one starting.
         let slots: BTreeSet<u32> = state
             .instances_of(&app.key)
             .filter(|i| target.process.as_ref() == Some(&i.process))

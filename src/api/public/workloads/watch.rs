@@ -71,7 +71,7 @@ impl Query {
             }
             Some(only) => {
                 let app = target::app(state, &self.tenant, &only.app)?;
-                // An error for a process or a slot that is not there.
+                // Fails if the process or slot does not exist.
                 target::instances(state, &self.tenant, only)?;
                 let wanted = |instance: &crate::model::instance::Instance| target::matches(only, instance);
                 let mut status = show::app_status(state, app, &ingress, wanted);
@@ -86,7 +86,7 @@ impl Query {
     }
 }
 
-/// `status --follow`: a message for each view that shows something else.
+/// `status --follow`: sends a message whenever the status changes.
 pub(super) struct StatusWatch {
     pub query: Query,
     pub host: Arc<dyn Host>,
@@ -114,7 +114,7 @@ impl StatusWatch {
     }
 }
 
-/// One deployment, until it is over.
+/// Watches one deployment until it ends.
 pub(super) struct Progress {
     pub key: AppKey,
     pub id: DeploymentId,
@@ -137,7 +137,7 @@ impl Progress {
                 Err(fault) => return Some((Err(fault), None)),
             };
             let Some(progress) = progress else {
-                // A view of this node can be older than the one that showed the deployment.
+                // The local view can be older than the one that showed the deployment.
                 if this.last.is_none() && view.state.app(&this.key).is_none_or(|app| !app.removing) {
                     continue;
                 }

@@ -28,7 +28,7 @@ pub struct EventsArguments {
     pub output: OutputArguments,
 }
 
-/// A place in the stream of events: everything after it is wanted.
+/// A position in the event stream; the events after it are requested.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Position {
     index: u64,
@@ -38,7 +38,7 @@ pub struct Position {
 /// Reads `N` (after everything of index N) or `N.SUB` (after that one event).
 ///
 /// # Errors
-/// It is neither.
+/// The text has neither form.
 pub fn parse_position(text: &str) -> Result<Position, String> {
     let (index, sub) = match text.split_once('.') {
         None => (text.parse().ok(), Some(u32::MAX)),
@@ -109,10 +109,10 @@ fn show(out: &Out, batch: &EventBatch) -> anyhow::Result<()> {
 
 fn line(out: &Out, event: &Event) -> String {
     let instant = units::rfc3339(event.at_ms);
-    // On a terminal as much as tells events of these days apart: `11-21 16:42:07`, in UTC too.
+    // On a terminal, a short UTC timestamp is enough for recent events: `11-21 16:42:07`.
     let short = instant.get(5..19).map(|text| text.replace('T', " ")).filter(|_| out.is_terminal);
     let at = out.paint.paint(Tone::Dim, &short.unwrap_or(instant));
-    // The longest kind, `instance-stopping`; targets mostly fit 14.
+    // Padded to the longest kind, `instance-stopping`; most targets fit in 14 columns.
     let kind = format!("{:<17}", event.kind);
     let text = format!("{at}  {kind}  {:<14}  {}", plain(&event.target), plain(&event.message));
     text.trim_end().to_owned()

@@ -28,14 +28,14 @@ pub struct ScaleArguments {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Count {
     process: String,
-    /// `None`: `auto`.
+    /// `None` means `auto`.
     count: Option<u32>,
 }
 
-/// Reads `PROCESS=COUNT`.
+/// Parses `PROCESS=COUNT`.
 ///
 /// # Errors
-/// It is none.
+/// The text does not have that form.
 pub fn parse_count(text: &str) -> Result<Count, String> {
     let Some((process, count)) = text.split_once('=') else {
         return Err("expected PROCESS=COUNT, such as web=5".to_owned());

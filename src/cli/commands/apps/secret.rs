@@ -15,7 +15,7 @@ use std::ffi::OsString;
 use std::io::{IsTerminal, Read};
 use std::process::ExitCode;
 
-/// More than any secret may have, so that the server says so.
+/// Larger than the size limit of a secret, so that the server reports that limit.
 const READ_BYTES_MAX: u64 = 1 << 20;
 
 #[derive(Subcommand, Debug)]
@@ -49,10 +49,10 @@ pub enum SecretVerb {
 
 #[derive(Args, Debug)]
 pub struct SetArguments {
-    // Read by hand: what is wrong here may be a value, and clap would show it.
+    // Parsed manually: an invalid name may be a secret value, and clap would print it.
     #[arg(value_name = "NAME")]
     name: OsString,
-    // What may be a value: taken, so that nothing shows it.
+    // Captures extra arguments, which may be a secret value, so that clap does not print them.
     #[arg(hide = true, allow_hyphen_values = true, num_args = 0..)]
     values: Vec<OsString>,
     /// Keep a trailing newline
@@ -132,7 +132,7 @@ async fn set(args: SetArguments, client: Client) -> anyhow::Result<ExitCode> {
     redeploy::show(&out, &client, &reply.apps, &args.roll, how).await
 }
 
-/// The name, where nothing else was written. What was is not repeated: it may be a value.
+/// Returns the name if it is the only argument. Errors never quote invalid input, which may be a value.
 fn name_alone(args: &SetArguments) -> Result<String, Failure> {
     let name = args.name.to_str().and_then(|name| parse_secret(name).ok());
     match name {
@@ -150,7 +150,7 @@ fn name_alone(args: &SetArguments) -> Result<String, Failure> {
 
 fn read_value(name: &str, exact: bool) -> anyhow::Result<Vec<u8>> {
     if std::io::stdin().is_terminal() {
-        // One for both: between two, what is typed ahead would be shown.
+        // One guard for both prompts: between two guards, type-ahead input would be echoed.
         let mut hidden = terminal::EchoGuard::enter()?;
         let value = hidden.read(&format!("value of {name} (not shown): "))?;
         let again = hidden.read("confirm: ")?;

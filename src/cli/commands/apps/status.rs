@@ -1,5 +1,4 @@
-//! `nodectl status`: all apps in a line each, or one app with its instances; once, or again at
-//! each change.
+//! `nodectl status`: one line per app, or one app with its instances. `--watch` refreshes on each change.
 
 use crate::cli::client::follow::Backoff;
 use crate::cli::client::{Client, request};
@@ -78,7 +77,7 @@ async fn watch_once(
     let mut apps = client.apps().await?;
     let mut stream = apps.status(message.clone()).await?.into_inner();
     let mut latest = None;
-    // Ages go on while nothing changes; only a screen is drawn again for that.
+    // Ages advance even without changes, so redraw every second, but only on a terminal.
     let mut tick = tokio::time::interval(std::time::Duration::from_secs(1));
     loop {
         tokio::select! {
@@ -96,7 +95,7 @@ async fn watch_once(
             out.json_line(&view(reply))?;
         } else {
             if out.is_terminal {
-                // Home, draw, clear what is left below: no flicker.
+                // Move the cursor home and clear the screen.
                 out.write(b"\x1b[H\x1b[2J")?;
             }
             show(out, &message.target, reply)?;
@@ -189,7 +188,7 @@ fn show_app(out: &Out, status: &v1::AppStatus, nodes: &NodeNames) -> anyhow::Res
         line("serving", format!("v{serving}"))?;
     }
     if let Some(deployment) = &status.deployment {
-        // How it failed is a problem's text, below: once is enough.
+        // Omit the failure message if a problem below already includes it.
         let is_told = status.problems.iter().any(|problem| problem.contains(&deployment.message));
         line("deployment", deployment_text(deployment, !is_told))?;
     }

@@ -165,7 +165,7 @@ pub async fn remove(args: VolumeArguments, client: Client) -> anyhow::Result<()>
     Ok(())
 }
 
-/// What volumes the app has, for a hint: none where they can't be had.
+/// Returns the app's volume names for a hint; empty if the request fails.
 pub async fn names_of(app: &str, client: &Client) -> Vec<String> {
     let message = ListVolumesRequest { app: app.to_owned(), ..Default::default() };
     let Ok(mut volumes) = client.volumes().await else { return Vec::new() };

@@ -174,7 +174,7 @@ async fn import(mut service: Service, target: Target, tar: Chunks) -> anyhow::Re
     }
 }
 
-/// Opens a volume's files under a data folder, or under the volume's own folder.
+/// Opens a volume's files under a data directory, or under the volume's own directory.
 fn former_content(from: &Path, volume: &str) -> anyhow::Result<File> {
     let slot = if volume.contains('.') { "" } else { ".1" };
     let folder = if from.join("record").is_file() {

@@ -29,7 +29,7 @@ pub struct WhyArguments {
 
 pub async fn run(args: WhyArguments, client: Client) -> anyhow::Result<()> {
     let out = Out::new(args.output);
-    // A thing may also be a node's name, so its grammar is left to the server.
+    // The argument may also be a node name, so the server parses it.
     let thing = match args.thing {
         Some(thing) => thing,
         None => {

@@ -7,7 +7,7 @@ use crate::proto::v1::{PlanDifference, PlanReply};
 use std::collections::BTreeSet;
 use std::io::{self, IsTerminal, Write};
 
-/// The plan, with what was found out on the way here.
+/// Prints the plan and the notes collected while preparing it.
 pub fn show(out: &Out, plan: &PlanReply, notes: &[String]) -> anyhow::Result<()> {
     if out.is_json() {
         let plan = Plan { notes: notes.to_vec(), ..Plan::new(plan) };
@@ -18,12 +18,13 @@ pub fn show(out: &Out, plan: &PlanReply, notes: &[String]) -> anyhow::Result<()>
     show_differences(out, &plan.differences)
 }
 
-/// Returns if it may go on. Asked is whoever sits at a terminal, and only about what is likely not meant: that
-/// something goes which was there, or that something has no place. A script means what it says; but
-/// a rollout that waits for a place, and fails at its deadline, is not begun without `--yes` there either.
+/// Returns if the deploy may proceed. On a terminal, asks for confirmation only for likely mistakes: a
+/// removed process or route, or instances that cannot be placed. A script may remove things without
+/// confirmation, but needs `--yes` for unplaced instances, since that rollout would wait and fail at its
+/// deadline.
 ///
 /// # Errors
-/// It may not: nothing was changed.
+/// The deploy was declined or refused; nothing was changed.
 pub fn confirm(out: &Out, plan: &PlanReply) -> anyhow::Result<()> {
     let gone = taken_away(plan);
     if gone.is_empty() && plan.unplaced.is_empty() {
@@ -62,7 +63,7 @@ fn taken_away(plan: &PlanReply) -> Vec<String> {
     for key in lost {
         if let Some(route) = key.strip_prefix("route.") {
             gone.insert(format!("the route {route}"));
-        // Each process has a command, be it the image's.
+        // Every process has a command, if only the image's default.
         } else if let Some(process) =
             key.strip_prefix("process.").and_then(|key| key.strip_suffix(".command"))
         {

@@ -1,5 +1,4 @@
-//! Handles `--deploy` for config and secret changes: reports each affected app, and follows the
-//! rollout if there is only one.
+//! Handles `--deploy` for config and secret changes: reports each affected app and follows the rollouts.
 
 use super::deploy_watch::{self, Rollout};
 use crate::cli::client::Client;
@@ -33,10 +32,11 @@ pub struct RollArguments {
 }
 
 impl RollArguments {
-    /// Checks what only a rollout can have. Not by clap: of an app, a rollout is what is done anyway.
+    /// Checks the flags that need a rollout. clap cannot do this, because a change to an app is rolled out
+    /// even without `--deploy`.
     ///
     /// # Errors
-    /// None is asked for.
+    /// `--only` or `--force` was given, but no rollout was requested.
     pub fn check(&self) -> Result<(), Failure> {
         let flag = match (self.only.is_empty(), self.force) {
             _ if self.deploy => return Ok(()),
@@ -84,8 +84,8 @@ impl RolledView {
     }
 }
 
-/// Says what becomes of each app, and follows the rollout if it is one. `how`: the command that would
-/// roll those that wait.
+/// Prints the outcome for each app and follows the rollouts. `how` is the command that would roll out the
+/// pending apps.
 pub async fn show(
     out: &Out,
     client: &Client,
@@ -118,8 +118,7 @@ pub async fn show(
     follow(out, client, apps, asked).await
 }
 
-/// Follows the rollouts to their ends, so that the exit status is theirs; 1 where an app could not be
-/// rolled out.
+/// Follows the rollouts to completion and returns their exit status, or 1 if an app could not be rolled out.
 pub async fn follow(
     out: &Out,
     client: &Client,
@@ -146,7 +145,7 @@ pub async fn follow(
             urls: rollout.urls.clone(),
             inside: rollout.inside.clone(),
         };
-        // They go on side by side: one that is over is told at once.
+        // The rollouts run concurrently, so one that has already finished is reported at once.
         if several && !out.is_json() {
             out.line(format!("{}:", out.paint.paint(Tone::Bold, app)))?;
         }

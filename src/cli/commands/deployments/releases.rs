@@ -40,17 +40,17 @@ pub struct RollbackArguments {
     pub output: OutputArguments,
 }
 
-/// `v3`, or the number alone.
+/// Parses `v3` or `3`.
 ///
 /// # Errors
-/// It is neither.
+/// The text has neither form.
 pub fn parse_release(text: &str) -> Result<u64, String> {
     let number = text.strip_prefix('v').unwrap_or(text).parse().ok().filter(|number| *number > 0);
     number
         .ok_or_else(|| format!("invalid release {text:?}: use a version such as v3, and -a APP for the app"))
 }
 
-/// What `-o json` prints.
+/// The output of `-o json`.
 #[derive(Serialize)]
 struct Releases {
     app: String,
@@ -126,7 +126,7 @@ pub async fn list(args: ReleasesArguments, client: Client) -> anyhow::Result<()>
         let has = |state: &str, number: Option<u64>| {
             reply.releases.iter().any(|view| view.state == state && number.is_none_or(|n| n == view.number))
         };
-        // After a deploy that was taken back it would lead to what is older than what serves.
+        // Suggest no rollback after a reverted deploy: it would go to a release older than the serving one.
         let back = match has("serving", Some(last)) && has("served", None) {
             true => format!(", or nodectl rollback -a {}", reply.app),
             false => String::new(),
@@ -146,7 +146,7 @@ fn state(view: &ReleaseView) -> Cell {
     Cell::toned(view.state.clone(), tone)
 }
 
-/// Twelve hex digits tell fifty releases apart; `-o json` has all.
+/// Twelve hex digits are enough to distinguish fifty releases; `-o json` has the full hash.
 fn short(hash: &str) -> &str {
     hash.get(..12).unwrap_or(hash)
 }

@@ -11,7 +11,7 @@ use serde_json::json;
 use std::io::{self, IsTerminal, Read};
 use std::path::PathBuf;
 
-/// Of a password or a CA file: the size of one cluster setting.
+/// Limit for a password or a CA file: the size of one cluster setting.
 const INPUT_BYTES_MAX: u64 = 64 << 10;
 
 #[derive(Subcommand, Debug)]

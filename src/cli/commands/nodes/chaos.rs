@@ -204,7 +204,7 @@ fn request_of(verb: ChaosVerb) -> (ChaosArguments, Option<What>, Vec<String>) {
     }
 }
 
-/// `A B from C`: on the one side, on the other.
+/// Splits `A B from C` into the two sides of a partition.
 fn sides(words: Vec<String>) -> (Vec<String>, Vec<String>) {
     let mut sides = words.splitn(2, |word| word == "from").map(<[String]>::to_vec);
     (sides.next().unwrap_or_default(), sides.next().unwrap_or_default())

@@ -10,7 +10,7 @@ use std::process::ExitCode;
 /// Deploys `site`, if one was named, and prints the line that starts with `ready`.
 ///
 /// # Errors
-/// The folder could not be deployed.
+/// The directory could not be deployed.
 pub async fn is_up(
     socket: PathBuf,
     http: SocketAddr,

@@ -211,7 +211,7 @@ pub async fn revoke(args: TokenArguments, client: Client) -> anyhow::Result<()> 
     out.line(format!("revoked token {id} and its logins; nodes that joined with it remain in the cluster"))
 }
 
-/// Another like it, then the old one is revoked.
+/// Creates an equivalent token, then revokes the old one.
 pub async fn rotate(args: TokenArguments, client: Client) -> anyhow::Result<()> {
     let out = Out::new(args.output);
     let mut tokens = client.tokens().await?;

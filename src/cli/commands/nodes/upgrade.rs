@@ -156,7 +156,7 @@ fn refused(node: &str, status: &tonic::Status) -> Failure {
 async fn restart(client: &Client, target: UpgradeRequest) -> anyhow::Result<UpgradeStatus> {
     let node = &target.node;
     let activated = UpgradesClient::new(client.channel().await?).activate(request(target.clone())).await;
-    // After any other error the node may be restarting all the same; its status tells.
+    // After any other error the node may still be restarting, which its status will show.
     if let Err(status) = &activated
         && matches!(status.code(), Code::FailedPrecondition | Code::NotFound)
     {
