@@ -90,7 +90,7 @@ mod tests {
         assert_eq!(format!("{variables:?} {content:?}"), "[\"PASSWORD\"] 8 bytes");
         let text = serde_json::to_string(&(&variables, &content)).unwrap();
         assert_eq!(serde_json::from_str::<(Variables, Content)>(&text).unwrap(), (variables, content));
-        // As orders always had it: shims of before read it.
+        // The serialized format must stay readable by older shims.
         assert!(text.starts_with("[[[\"PASSWORD\",\"hunter2\"]]"), "{text}");
     }
 }

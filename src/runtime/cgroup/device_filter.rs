@@ -2,9 +2,9 @@
 //! them to files; for v2 it would need libelf.
 //!
 //! Source: runtime-spec 1.2, config-linux.md, "Allowed Device list"; `struct bpf_cgroup_dev_ctx` of
-//! linux/bpf.h. A later rule wins over an earlier one. What any container needs is allowed last, as
-//! runc does it and libcgroups on v1. What no rule is about is denied, as runc does it on this
-//! hierarchy: a configuration that says nothing about devices does not open the host's.
+//! linux/bpf.h. A later rule overrides an earlier one. The default devices are allowed last, as in runc and
+//! in libcgroups on v1. Access that matches no rule is denied, as in runc on v2, so a configuration without
+//! device rules does not expose the host's devices.
 
 use crate::runtime::host::sys;
 use oci_spec::runtime::{LinuxDeviceCgroup, LinuxDeviceType};
@@ -12,7 +12,7 @@ use std::fs::File;
 use std::io;
 use std::path::Path;
 
-/// BPF_DEVCG_ACC_*: what is asked for.
+/// BPF_DEVCG_ACC_*: the requested access.
 const MKNOD: i32 = 1;
 const READ: i32 = 2;
 const WRITE: i32 = 4;
@@ -38,8 +38,8 @@ impl Rule {
     }
 }
 
-/// Making any node, and the devices of every container: null, zero, full, random, urandom, tty,
-/// ptmx and terminals.
+/// Always allowed: mknod, and the default devices (null, zero, full, random, urandom, tty, ptmx and
+/// terminals).
 const NEEDED: [(i32, Option<i32>, Option<i32>, i32); 10] = [
     (CHARACTER, None, None, MKNOD),
     (BLOCK, None, None, MKNOD),
@@ -53,10 +53,10 @@ const NEEDED: [(i32, Option<i32>, Option<i32>, i32); 10] = [
     (CHARACTER, Some(136), None, ALL),
 ];
 
-/// Puts all that is in a group, now and later, under these rules.
+/// Applies these rules to all current and future processes of a cgroup.
 ///
 /// # Errors
-/// The kernel refuses the program, or has no such programs.
+/// The kernel rejects the program, or does not support device filters.
 pub(crate) fn attach(rules: &[LinuxDeviceCgroup], group: &Path) -> io::Result<()> {
     let program = sys::load_device_filter(&program(&all(rules)))?;
     sys::attach_device_filter(&File::open(group)?.into(), &program)
@@ -73,12 +73,12 @@ fn all(rules: &[LinuxDeviceCgroup]) -> Vec<Rule> {
     merge(rules.iter().map(parse).chain(needed))
 }
 
-/// Rules that allow one thing after each other allow it together: the kernel asks once for reading
-/// and writing, and one of them has to allow both.
+/// Merges allow rules for the same device: the kernel checks read and write access in one request, so a
+/// single rule must allow both.
 fn merge(rules: impl Iterator<Item = Rule>) -> Vec<Rule> {
     let mut all: Vec<Rule> = Vec::new();
     for rule in rules {
-        // As far back as nothing is denied, since the order of what allows is none.
+        // Search back only to the last deny rule; the order of allow rules does not matter.
         let before = all.iter_mut().rev().take_while(|before| before.allow && rule.allow);
         let same = |before: &Rule| Rule { access: 0, ..*before } == Rule { access: 0, ..rule };
         match before.into_iter().find(|before| same(before)) {
@@ -90,7 +90,7 @@ fn merge(rules: impl Iterator<Item = Rule>) -> Vec<Rule> {
 }
 
 fn parse(rule: &LinuxDeviceCgroup) -> Rule {
-    // Negative numbers, and those beyond what devices have, are not devices: any, as in runc.
+    // Negative and out-of-range numbers match any device, as in runc.
     let number = |n: Option<i64>| n.and_then(|n| i32::try_from(n).ok()).filter(|n| *n >= 0);
     let access = rule.access().as_deref().unwrap_or("rwm").chars().map(|letter| match letter {
         'm' => MKNOD,
@@ -111,8 +111,8 @@ fn parse(rule: &LinuxDeviceCgroup) -> Rule {
     }
 }
 
-// Registers: the context comes in 1; what is asked is kept in 2 (kind), 3 (access), 4 (major) and
-// 5 (minor); the answer goes out in 0.
+// Registers: 1 holds the context; the request is kept in 2 (kind), 3 (access), 4 (major) and 5 (minor); 0
+// holds the result.
 const LOAD_WORD: u8 = 0x61; // BPF_LDX | BPF_MEM | BPF_W
 const MOVE: u8 = 0xbf; // BPF_ALU64 | BPF_MOV | BPF_X
 const SET: u8 = 0xb7; // BPF_ALU64 | BPF_MOV | BPF_K
@@ -131,7 +131,7 @@ fn instruction(code: u8, to: u8, from: u8, offset: i16, value: i32) -> u64 {
         | u64::from(value as u32) << 32
 }
 
-/// The last rule is asked first. What no rule is about is denied.
+/// Builds a program that checks the rules last to first and denies by default.
 fn program(rules: &[Rule]) -> Vec<u64> {
     let mut out = vec![
         instruction(LOAD_WORD, 2, 1, 0, 0),
@@ -144,7 +144,7 @@ fn program(rules: &[Rule]) -> Vec<u64> {
     for rule in rules.iter().rev() {
         out.extend(ask(rule));
         if rule.is_about_all() {
-            // The kernel takes no instructions that are never reached.
+            // The verifier rejects unreachable instructions.
             return out;
         }
     }
@@ -152,7 +152,7 @@ fn program(rules: &[Rule]) -> Vec<u64> {
     out
 }
 
-/// Answers if the rule is about what is asked, and else goes on behind itself.
+/// Emits code that returns the rule's verdict if it matches, and otherwise falls through.
 fn ask(rule: &Rule) -> Vec<u64> {
     // (code, register, other register, value) of jumps over all that is left; moves have no jump.
     let mut steps: Vec<(u8, u8, u8, i32)> = Vec::new();
@@ -161,7 +161,7 @@ fn ask(rule: &Rule) -> Vec<u64> {
     }
     if rule.access != ALL {
         steps.extend([(MOVE, 1, 3, 0), (AND, 1, 0, rule.access)]);
-        // All that is asked has to be allowed; any of it being denied is enough.
+        // An allow rule must cover all requested access; a deny rule matches any part of it.
         steps.push(if rule.allow { (IF_DIFFERENT, 1, 3, 0) } else { (IF_EQUAL, 1, 0, 0) });
     }
     steps.extend(rule.major.map(|major| (IF_NOT, 4, 0, major)));
@@ -208,7 +208,7 @@ mod tests {
         Some(group)
     }
 
-    /// Whether a process in the group can open a file so.
+    /// Whether a process in the cgroup can open a file with these flags.
     fn opens(group: &Path, path: &std::ffi::CStr, flags: i32) -> bool {
         let procs = sys::c_path(&group.join("cgroup.procs")).expect("a path");
         // SAFETY: the child makes system calls with strings that live on, and exits.
@@ -270,7 +270,7 @@ mod tests {
         ];
         let mut seen = Vec::new();
         for (index, (json, _, _)) in table.iter().enumerate() {
-            // One below for each: a group is under all that was ever attached to it.
+            // Use a new child cgroup for each case: attached filters accumulate.
             let group = group.join(index.to_string());
             fs::create_dir(&group).expect("a group");
             attach(&rules(json), &group).expect("attached");

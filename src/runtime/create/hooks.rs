@@ -167,7 +167,7 @@ mod tests {
         let slow = hook("exec sleep 100", Some(0));
         assert!(matches!(run(&[slow], &state), Err(Error::Slow { .. })));
         let warned = std::cell::Cell::new(0);
-        // Its input is full, and a child of it has that open: neither is waited for.
+        // The hook's input pipe is full and its child holds it open; neither may delay the timeout.
         let long = serde_json::json!({ "annotations": "x".repeat(1 << 20) });
         let began = Instant::now();
         let deaf = hook("sleep 100 & echo $! > $0; sleep 100", Some(1));

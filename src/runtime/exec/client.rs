@@ -16,11 +16,11 @@ use tokio::io::{AsyncRead, AsyncWrite, Interest};
 use tokio::net::UnixStream;
 use tokio::net::unix::pipe;
 
-/// What to run in a container.
+/// A command to run in a container.
 #[derive(Clone, Debug, Default)]
 pub struct ExecSpec {
     pub command: Vec<String>,
-    /// Over the container's own environment.
+    /// Overrides the container's environment.
     pub env: Vec<(String, String)>,
     /// `None`: the image's user.
     pub user: Option<String>,
@@ -33,7 +33,7 @@ pub struct ExecSpec {
 /// Why a command does not run.
 #[derive(Debug)]
 pub enum OpenError {
-    /// There is none of that name, or it can't be executed: as a shell would say it, with its status.
+    /// The command is missing or not executable; carries a shell-style message and status.
     Refused {
         status: i32,
         why: String,
@@ -118,22 +118,22 @@ impl ExecSession {
         Ok(session)
     }
 
-    /// Its standard input, once; dropping it is the end of file (not on a terminal).
+    /// Takes standard input. Dropping it sends EOF, except on a terminal.
     pub fn take_stdin(&mut self) -> Option<Input> {
         self.stdin.take()
     }
 
-    /// Its standard output, or all of a terminal's; once.
+    /// Takes standard output, or the terminal's combined output.
     pub fn take_stdout(&mut self) -> Option<Output> {
         self.stdout.take()
     }
 
-    /// Its standard error; a terminal has none of its own.
+    /// Takes standard error; `None` with a terminal.
     pub fn take_stderr(&mut self) -> Option<Output> {
         self.stderr.take()
     }
 
-    /// The window changed; nothing without a terminal.
+    /// Resizes the terminal; does nothing without one.
     ///
     /// # Errors
     /// The terminal is gone.
@@ -227,7 +227,7 @@ fn order(spec: &ExecSpec, network: Option<(i32, u64)>) -> ExecConfig {
     }
 }
 
-/// Sends the order, with descriptors, in one message; a fresh socket's buffer takes it whole.
+/// Sends a message and descriptors in one write, which must fit in a fresh socket's buffer.
 pub(super) fn send_order(
     socket: &impl AsFd,
     order: &impl prost::Message,
@@ -247,7 +247,7 @@ pub(super) fn send_order(
     Ok(())
 }
 
-/// Receives bytes, and descriptors where some come along; no bytes is the end.
+/// Receives bytes and any accompanying descriptors; an empty result means EOF.
 pub(crate) fn receive(socket: &impl AsFd, descriptors: &mut Vec<OwnedFd>) -> io::Result<Vec<u8>> {
     let mut bytes = vec![0u8; 64 * 1024];
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(3))];

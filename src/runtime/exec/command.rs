@@ -1,8 +1,7 @@
 //! Executes a command with the same confinement as the container's processes.
 //!
-//! Everything that they are held by is put on again, in the order that each step still has the
-//! rights for: session and terminal, limits, ids, capabilities, no_new_privs, working directory,
-//! filters.
+//! The confinement is applied in an order that leaves each step the privileges it needs: session and
+//! terminal, limits, ids, capabilities, `no_new_privs`, working directory, filters.
 
 use super::Refused;
 use super::enter::become_user;
@@ -14,7 +13,7 @@ use std::ffi::CString;
 use std::io;
 use std::os::fd::OwnedFd;
 
-/// Why nothing was executed.
+/// Why the command was not executed.
 pub(crate) enum Stopped {
     Refused(Refused),
     Failed(String),
@@ -36,23 +35,23 @@ pub(crate) struct Command {
     pub gid: u32,
     pub groups: Vec<u32>,
     pub umask: u32,
-    /// With their soft and hard values.
+    /// (resource, soft limit, hard limit).
     pub rlimits: Vec<(Resource, u64, u64)>,
     pub confinement: Confinement,
-    /// Descriptors from 3 on that it keeps.
+    /// The number of descriptors, starting at 3, that the command keeps.
     pub keep_fds: i32,
     pub dies_with_parent: bool,
 }
 
-/// What becomes its standard input, output and error.
+/// The command's standard input, output and error.
 pub(crate) struct Streams<'a> {
     pub fds: [&'a OwnedFd; 3],
-    /// They are a terminal, which it shall control.
+    /// Whether the streams are a terminal, which becomes the controlling terminal.
     pub is_terminal: bool,
 }
 
 /// # Errors
-/// One holds a NUL byte.
+/// A string contains a NUL byte.
 pub(crate) fn c_strings(strings: &[String]) -> Result<Vec<CString>, String> {
     let c =
         |text: &String| CString::new(text.as_str()).map_err(|_| "the command contains a NUL byte".to_owned());
@@ -60,8 +59,8 @@ pub(crate) fn c_strings(strings: &[String]) -> Result<Vec<CString>, String> {
 }
 
 impl Command {
-    /// In the child: returns only with the reason why it can't be executed. Without streams it
-    /// keeps those of this process. `errors` stays open until then, for telling that reason.
+    /// Executes the command in the child; returns only on failure. Without `streams` it inherits this
+    /// process's. `errors` stays open until execve, for reporting the failure.
     ///
     /// # Safety
     /// Other descriptors are closed behind their owners' backs: the caller ends in `_exit` without touching them.
@@ -98,14 +97,14 @@ impl Command {
             setrlimit(*resource, *soft, *hard)
                 .map_err(|error| format!("could not set {resource:?} to {soft} and {hard}: {error}"))?;
         }
-        // Its effect is undone by execve; until then the ids change without loss of capabilities.
+        // Keep capabilities across the id change; execve resets this flag.
         nix::sys::prctl::set_keepcaps(true).map_err(|e| step("keep capabilities")(e.into()))?;
         // SAFETY: a NUL-terminated path that lives through the call.
         let entered = unsafe { libc::chdir(self.cwd.as_ptr()) } == 0;
         become_user(self.uid, self.gid, &self.groups).map_err(step("become its user"))?;
-        // From here on an app of the same user has no fewer rights than this process, and in
-        // the host's user namespace could trace it: past the filters, with our descriptors.
-        // Until execve, and after each change of user, since that may undo it.
+        // From here on, an app with the same uid has the same privileges as this process. In the host's user
+        // namespace it could ptrace it, bypassing the filters and using its descriptors. Stay undumpable
+        // until execve; set this after every uid change, which may reset it.
         nix::sys::prctl::set_dumpable(false).map_err(|e| step("become undumpable")(e.into()))?;
         self.confinement.drop_capabilities().map_err(step("drop capabilities"))?;
         // SAFETY: as above; now with the user's own rights.
@@ -130,7 +129,7 @@ impl Command {
         self.confinement.filter().map_err(|error| chain(&error))
     }
 
-    /// Returns with why nothing was executed, and whether something of that name is there.
+    /// Returns only on failure, with the error and whether a file of that name exists.
     fn execvpe(&self) -> (io::Error, bool) {
         let list = |strings: &[CString]| -> Vec<*const libc::c_char> {
             strings.iter().map(|s| s.as_ptr()).chain([std::ptr::null()]).collect()

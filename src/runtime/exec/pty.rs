@@ -9,10 +9,10 @@ use std::task::{Context, Poll, ready};
 use tokio::io::unix::AsyncFd;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// A new terminal of the container that this process has joined: (master, slave).
+/// Opens a new terminal in the container that this process has joined: (master, slave).
 ///
-/// No path of the container is trusted: what is opened must be the multiplexer itself, and
-/// the slave is had from the master.
+/// The container's paths are not trusted: the opened file must be the multiplexer device, and the slave is
+/// obtained from the master.
 pub(crate) fn open_pair() -> io::Result<(OwnedFd, OwnedFd)> {
     let resolve = rustix::fs::ResolveFlags::NO_SYMLINKS;
     let flags = rustix::fs::OFlags::RDWR | rustix::fs::OFlags::NOCTTY | rustix::fs::OFlags::CLOEXEC;
@@ -38,7 +38,7 @@ pub(crate) fn open_pair() -> io::Result<(OwnedFd, OwnedFd)> {
     Ok((master, unsafe { OwnedFd::from_raw_fd(slave) }))
 }
 
-/// One end of a terminal's master, or both: reading and writing share the descriptor.
+/// A terminal's master; clones for reading and writing share the descriptor.
 #[derive(Clone)]
 pub(super) struct Master(Arc<AsyncFd<OwnedFd>>);
 
@@ -64,7 +64,7 @@ impl AsyncRead for Master {
                     buf.advance(n);
                     return Poll::Ready(Ok(()));
                 }
-                // Nobody has the terminal open any more: that is its end of file.
+                // EIO means that all slave descriptors are closed: treat it as EOF.
                 Ok(Err(error)) if error.raw_os_error() == Some(libc::EIO) => return Poll::Ready(Ok(())),
                 Ok(Err(error)) => return Poll::Ready(Err(error)),
                 Err(_would_block) => {}

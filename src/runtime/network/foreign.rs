@@ -1,10 +1,10 @@
 //! Coexists with other firewalls: inserts iptables rules that allow our bridge, and warns about
 //! conflicts it cannot fix.
 //!
-//! A packet must be accepted by every base chain it meets. Docker, ufw and many administrators
-//! set FORWARD (and INPUT) to DROP in iptables' filter table; there we insert accept rules for
-//! our bridge and tag them with a comment. They give nothing away: our own tables have judged the
-//! same packets. Chains of a hand-written nftables ruleset are not ours to edit: see [`diagnose`].
+//! A packet must be accepted by every base chain that it passes. Docker, ufw and many administrators set
+//! FORWARD (and INPUT) to DROP in iptables' filter table, so accept rules for the bridge are inserted there,
+//! tagged with a comment. This is safe because the node's own tables filter the same packets. Hand-written
+//! nftables rulesets are never edited: see [`diagnose`].
 
 use std::fs;
 use std::io;
@@ -13,13 +13,13 @@ use std::process::{Command, Stdio};
 use super::netlink::Socket;
 use super::nft::{HookedChain, hooked_chains};
 
-/// Something outside of our tables that will get in the way, and what to do about it.
+/// A problem outside the node's tables that will block containers, with a suggested fix.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Warning {
     pub message: String,
 }
 
-/// Inserts what is missing into each iptables that is in use here.
+/// Inserts missing accept rules into each iptables backend in use.
 pub fn insert_accepts(bridge: &str, comment: &str) -> io::Result<()> {
     for (program, rules) in readable_rules()? {
         for command in plan_inserts(&rules, bridge, comment) {
@@ -39,8 +39,8 @@ pub fn remove_accepts(comment: &str) -> io::Result<()> {
     Ok(())
 }
 
-/// What will block our containers although our own rules are right. Tries once more to insert
-/// what is missing, to say why it cannot be.
+/// Reports other firewalls that will block containers. Also retries the insertion of missing rules, to report
+/// why it fails.
 pub fn diagnose(bridge: &str, comment: &str) -> io::Result<Vec<Warning>> {
     let chains = hooked_chains(&mut Socket::netfilter()?)?;
     let is_read = readable_rules().is_ok_and(|all| !all.is_empty());
@@ -57,7 +57,7 @@ const HOOK_FORWARD: u32 = 2;
 const FAMILY_INET: u8 = 1;
 const FAMILY_IPV4: u8 = 2;
 
-/// `iptables_is_read`: whether iptables' own chains are in our hands (see [`plan_inserts`]).
+/// `iptables_is_read`: whether accept rules can be inserted into iptables' chains (see [`plan_inserts`]).
 fn warnings(chains: &[HookedChain], bridge: &str, iptables_is_read: bool) -> Vec<Warning> {
     let mut found = Vec::new();
     for chain in chains {
@@ -95,8 +95,8 @@ fn legacy_is_loaded() -> bool {
         .is_ok_and(|names| names.lines().any(|name| name == "filter"))
 }
 
-/// The iptables programs whose kernel side holds a filter table in this namespace. One that does
-/// not is never run: merely listing an unused legacy table would create it.
+/// The iptables programs whose backend has a filter table in this namespace. The others are never run: merely
+/// listing an unused legacy table would create it.
 fn programs_in_use() -> io::Result<Vec<String>> {
     let chains = hooked_chains(&mut Socket::netfilter()?)?;
     let nft = chains.iter().any(|chain| chain.family == FAMILY_IPV4 && chain.table == "filter");
@@ -112,7 +112,7 @@ fn programs_in_use() -> io::Result<Vec<String>> {
 }
 
 fn first_of(names: &[&str], is_right: impl Fn(&str) -> bool) -> Option<String> {
-    // A service's PATH may lack the sbin folders.
+    // A service's PATH may lack the sbin directories.
     let paths = ["", "/usr/sbin/", "/sbin/"].into_iter();
     let mut candidates = paths.flat_map(|dir| names.iter().map(move |name| format!("{dir}{name}")));
     candidates.find(|program| {
@@ -121,8 +121,8 @@ fn first_of(names: &[&str], is_right: impl Fn(&str) -> bool) -> Option<String> {
     })
 }
 
-/// Each iptables program in use, with the rules it lists. A table with rules that iptables does
-/// not understand is someone's own nftables work under iptables' names, and left alone.
+/// Each iptables program in use, with its rules. A table that iptables cannot parse is a native nftables
+/// ruleset with iptables' names, and is skipped.
 fn readable_rules() -> io::Result<Vec<(String, String)>> {
     let mut found = Vec::new();
     for program in programs_in_use()? {
@@ -138,7 +138,7 @@ fn readable_rules() -> io::Result<Vec<(String, String)>> {
 }
 
 fn run(program: &str, arguments: &[String]) -> io::Result<String> {
-    // -w: wait for whoever holds iptables' lock, but not for ever.
+    // -w: wait up to five seconds for iptables' lock.
     let output = Command::new(program).args(["-w", "5"]).args(arguments).stdin(Stdio::null()).output()?;
     if output.status.success() {
         return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
@@ -149,8 +149,8 @@ fn run(program: &str, arguments: &[String]) -> io::Result<String> {
 
 /// The insertions that are missing from `rules`, the output of `iptables -S`.
 fn plan_inserts(rules: &str, bridge: &str, comment: &str) -> Vec<Vec<String>> {
-    // Docker promises to leave DOCKER-USER alone and to ask it first; its other chains it rewrites.
-    // It asks nothing while FORWARD does not lead there, as after `iptables -F`.
+    // Docker evaluates DOCKER-USER first and never rewrites it, unlike its other chains. But the chain has no
+    // effect unless FORWARD jumps to it, which it does not after `iptables -F`.
     let asked = has_line(rules, "-N DOCKER-USER") && has_line(rules, "-A FORWARD -j DOCKER-USER");
     let forward = if asked { "DOCKER-USER" } else { "FORWARD" };
     let wanted = [(forward, "-i"), (forward, "-o"), ("INPUT", "-i")];

@@ -1,6 +1,5 @@
 //! The host's side of a network: one node's bridge, tables and inserted rules, and one
-//! container's veth. Each function does one step; `mod.rs` knows who is attached and in what
-//! order the steps go.
+//! container's veth. Each function does one step; `mod.rs` tracks attachments and orders the steps.
 
 use super::egress::{self, EgressLimits};
 use std::collections::BTreeSet;
@@ -35,7 +34,7 @@ pub struct Host {
     inside: Mutex<Redirects>,
     /// Present if this node enabled forwarding.
     forwarding_guard: Option<Table>,
-    /// Other containers' bridges, as the tables that were last written have them.
+    /// The other container bridges, as of the last table write.
     known_bridges: Mutex<Option<BTreeSet<String>>>,
 }
 
@@ -43,23 +42,23 @@ pub struct Host {
 #[derive(Debug, Default)]
 struct Redirects {
     to: Option<Inside>,
-    /// `None`: not known yet; what the kernel has stays.
+    /// `None` until known; the kernel's current set is kept.
     served: Option<BTreeSet<SocketAddrV4>>,
-    /// Likewise.
+    /// `None` as for `served`.
     members: Option<BTreeSet<Ipv4Addr>>,
-    /// Likewise.
+    /// `None` as for `served`.
     egress: Option<EgressLimits>,
 }
 
-/// The tables as they should be.
+/// The desired tables.
 struct Wanted {
     tables: Vec<Table>,
     other_bridges: BTreeSet<String>,
 }
 
 impl Host {
-    /// The bridge and its tables, found or made. Those in the `recorded` slots may speak, and
-    /// those who have a veth already.
+    /// Opens or creates the bridge and its tables. Allows traffic from the `recorded` slots and from slots
+    /// that already have a veth.
     pub fn open(config: &Config, records: &Records, recorded: BTreeSet<u32>) -> Result<Host, Error> {
         // Two nodes that start at once must not choose the same subnet.
         let _lock = lock_namespace()?;
@@ -75,7 +74,7 @@ impl Host {
             Ok(host)
         });
         if opened.is_err() && !existed {
-            // Best effort: the first error is the one to tell.
+            // Best-effort cleanup; the original error is the one reported.
             _ = remove(&bridge, &table_name(config));
             _ = forwarding::restore(records, &[]);
         }
@@ -116,13 +115,13 @@ impl Host {
         }
     }
 
-    /// Writes both tables anew; those in `slots` may speak.
+    /// Rewrites both tables, allowing traffic from `slots`.
     pub fn put_tables(&self, slots: Vec<u32>) -> Result<(), Error> {
         self.put(self.tables(slots)?)
     }
 
-    /// Writes both tables anew if rules of theirs are gone, or bridges have come or gone that
-    /// containers must not reach. Whether that was so.
+    /// Rewrites both tables if rules are missing or the set of other container bridges has changed. Returns
+    /// whether it did.
     pub fn repair_tables(&self, slots: Vec<u32>) -> Result<bool, Error> {
         let wanted = self.tables(slots)?;
         let failed = || kernel(format!("look at the nftables tables {}", self.table));
@@ -149,13 +148,13 @@ impl Host {
         self.inside.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether that is news; the tables have to be written then.
+    /// Sets the redirect ports. Returns true if they changed; the tables must then be rewritten.
     pub fn set_inside(&self, to: Option<Inside>) -> bool {
         let mut inside = self.inside();
         std::mem::replace(&mut inside.to, to) != to
     }
 
-    /// Writes the set of what is served.
+    /// Writes the set of served app addresses and ports.
     pub fn set_served(&self, served: BTreeSet<SocketAddrV4>) -> Result<(), Error> {
         let keys = rules::served_keys(&served);
         self.inside().served = Some(served);
@@ -210,8 +209,8 @@ impl Host {
         Ok(names.filter(|name| *name != self.bridge && rules::is_container_bridge(name)).collect())
     }
 
-    /// Puts our accept rules where other firewalls would drop what our own lets pass. What cannot
-    /// be put is told by [`Host::diagnose`].
+    /// Inserts accept rules into other firewalls that would drop allowed traffic. [`Host::diagnose`] reports
+    /// failures.
     pub fn repair_surroundings(&self) {
         _ = foreign::insert_accepts(&self.bridge, &self.table);
     }
@@ -220,7 +219,7 @@ impl Host {
         foreign::diagnose(&self.bridge, &self.table).map_err(kernel("look at the host's firewall"))
     }
 
-    /// Lets the container in `slot` speak, under its own address only.
+    /// Allows traffic from the container in `slot`, from its own address only.
     pub fn admit(&self, slot: u32) -> Result<(), Error> {
         let key = rules::owner_of_port(&self.veth_prefix, self.subnet, slot);
         nft::add_elements(&mut netfilter()?, Family::Bridge, &self.table, PORTS, &[key])
@@ -233,7 +232,7 @@ impl Host {
             .map_err(kernel(format!("dismiss {}{slot} from the network", self.veth_prefix)))
     }
 
-    /// Makes the veth of `slot`, plugged in at both ends.
+    /// Creates the veth of `slot` and configures both ends.
     pub fn connect(&self, slot: u32, namespace: &Namespace) -> Result<(), Error> {
         let plan = Plan {
             veth: format!("{}{slot}", self.veth_prefix),
@@ -255,7 +254,7 @@ impl Host {
             .map_err(kernel(format!("forget the neighbour behind {veth}")))
     }
 
-    /// The slots of which there is a veth, known or not.
+    /// The slots that have a veth, recorded or not.
     pub fn connected_slots(&self) -> Result<Vec<u32>, Error> {
         let all = links::list(&mut route()?).map_err(kernel("list the network links"))?;
         let slot_of = |name: &str| name.strip_prefix(&self.veth_prefix)?.parse().ok();
@@ -318,8 +317,8 @@ fn find_subnet(
     subnet::choose(records.subnet(), &others).ok_or(Error::NoFreeSubnet)
 }
 
-/// A lock that is exactly as wide as the network namespace, because it is on it; held by the
-/// returned file, gone with its holder, and nothing on disk to leave behind.
+/// Locks the network namespace's own file, so the lock has exactly that scope. It is released with the
+/// returned file or its process, and leaves nothing on disk.
 fn lock_namespace() -> Result<Flock<File>, Error> {
     let failed = || kernel("wait for another node of this host to open its network");
     let deadline = Instant::now() + Duration::from_secs(10);

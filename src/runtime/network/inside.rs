@@ -14,7 +14,7 @@ use super::links;
 use super::netlink::Socket;
 use super::subnet::mac_of;
 
-/// What one container's network needs to know.
+/// The network settings of one container.
 pub struct Plan {
     pub veth: String,
     pub bridge: u32,
@@ -49,18 +49,18 @@ impl Namespace {
     }
 }
 
-/// The first two are Docker's: no one needs a capability to ping, or to listen on port 80.
+/// The first two match Docker: ping and listening on port 80 need no capability.
 const SETTINGS: [(&str, &str); 5] = [
     ("ipv4/ping_group_range", "0 2147483647"),
     ("ipv4/ip_unprivileged_port_start", "0"),
-    // No container has an IPv6 address from us; it shall not make up its own. `lo` keeps ::1.
+    // Containers get no IPv6 address and must not autoconfigure one. `lo` keeps ::1.
     ("ipv6/conf/eth0/disable_ipv6", "1"),
     ("ipv6/conf/eth0/accept_ra", "0"),
     ("ipv6/conf/eth0/autoconf", "0"),
 ];
 
-/// Makes the veth pair, its port of the bridge and everything in the namespace; `host` is a
-/// socket of the host's. Both ends are up at the end. On an error the caller deletes the veth.
+/// Creates the veth pair, configures its bridge port and the namespace, and brings both ends up. `host` is a
+/// socket in the host's namespace. On error the caller deletes the veth.
 pub fn connect(host: &mut Socket, namespace: &Namespace, plan: &Plan) -> io::Result<()> {
     let mac = mac_of(plan.address);
     let mtu = links::container_mtu(host)?.unwrap_or(links::ETHERNET_MTU);
@@ -73,7 +73,7 @@ pub fn connect(host: &mut Socket, namespace: &Namespace, plan: &Plan) -> io::Res
     links::wait_until(host, &plan.veth, |link| link.is_forwarding)?;
     // The bridge too: it has no carrier while it has no port that has one.
     links::wait_until(host, &plan.bridge_name, |link| link.is_operational)?;
-    // The link watcher may still be at work; it holds the lock that this has to take.
+    // Wait for the link watcher to finish: it holds a lock that this request needs.
     links::set_up(host, plan.bridge)
 }
 

@@ -1,6 +1,6 @@
-//! Links, addresses, routes and neighbours, as rtnetlink has them: one function a change.
+//! rtnetlink operations on links, addresses, routes and neighbours, one function for each.
 //!
-//! Which links there should be is decided in `mod.rs`; what is inside the container in `inside`.
+//! `mod.rs` decides which links should exist; `inside` configures the container's side.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -67,9 +67,9 @@ const TO_MASTER: u8 = 4;
 pub struct Link {
     pub index: u32,
     pub name: String,
-    /// Whether packets go through: it is up, has a carrier, and the kernel has acted on both.
+    /// Whether the link passes packets: it is up, has a carrier, and the kernel has processed both.
     pub is_operational: bool,
-    /// Whether the bridge that it is a port of passes its packets on; `false` if it is no port.
+    /// Whether the link is a bridge port in the forwarding state.
     pub is_forwarding: bool,
     pub is_bridge: bool,
     pub mtu: u32,
@@ -111,11 +111,11 @@ pub fn index_of(socket: &mut Socket, name: &str) -> io::Result<Option<u32>> {
 
 /// Waits until `is_ready` holds for the link called `name`.
 ///
-/// Bringing a link up returns before it passes packets: the kernel's link watcher, a task of its
-/// own, first has to see the carrier, and until then drops what is sent, without a word.
+/// Bringing a link up returns before it passes packets: the kernel's link watcher task must first see the
+/// carrier, and until then packets are silently dropped.
 ///
 /// # Errors
-/// After five seconds, where it should be one millisecond.
+/// Times out after five seconds; one millisecond is typical.
 pub fn wait_until(socket: &mut Socket, name: &str, is_ready: impl Fn(&Link) -> bool) -> io::Result<()> {
     let deadline = Instant::now() + Duration::from_secs(5);
     while !get(socket, name)?.is_some_and(|link| is_ready(&link)) {
@@ -130,8 +130,8 @@ pub fn wait_until(socket: &mut Socket, name: &str, is_ready: impl Fn(&Link) -> b
     Ok(())
 }
 
-/// Creates the bridge, down. Its MAC is fixed, for a bridge without one of its own takes the
-/// lowest of its ports' and changes it under the containers' ARP caches.
+/// Creates the bridge, down. Its MAC is fixed, because otherwise it would follow the lowest port MAC and
+/// leave the containers' ARP caches stale.
 pub fn create_bridge(socket: &mut Socket, name: &str, mac: Mac) -> io::Result<()> {
     let settings = Attributes::new()
         .attribute(BRIDGE_FORWARD_DELAY, &0_u32.to_ne_bytes())
@@ -184,14 +184,14 @@ pub fn create_patch(socket: &mut Socket, name: &str, bridge: u32, peer: &str) ->
     socket.request(message)
 }
 
-/// A link that is a port of a bridge is so no more.
+/// Removes a port from its bridge.
 pub fn release_port(socket: &mut Socket, port: u32) -> io::Result<()> {
     let message = Message::new(SET_LINK, 0, &link_header(0, port, 0, 0));
     socket.request(message.attribute(LINK_MASTER, &0_u32.to_ne_bytes()))
 }
 
-/// Makes a port one that can neither reach nor hear another port, and whose frames teach the
-/// bridge nothing: where a MAC lives is said by [`pin_mac`] alone.
+/// Isolates a port from the other ports and disables MAC learning on it, so that only [`pin_mac`] maps a MAC
+/// to a port.
 pub fn restrict_port(socket: &mut Socket, port: u32) -> io::Result<()> {
     let off = [PORT_HAIRPIN, PORT_LEARNING, PORT_UNICAST_FLOOD];
     let settings = off.into_iter().fold(Attributes::new(), |all, kind| all.attribute(kind, &[0]));
@@ -207,7 +207,7 @@ pub fn pin_mac(socket: &mut Socket, port: u32, mac: Mac) -> io::Result<()> {
     socket.request(message)
 }
 
-/// Tells the host which MAC an address has, so that it never asks (and no one can answer falsely).
+/// Adds a permanent neighbour entry, so that the host sends no ARP request whose reply could be spoofed.
 pub fn pin_neighbour(socket: &mut Socket, link: u32, address: Ipv4Addr, mac: Mac) -> io::Result<()> {
     let header = neighbour_header(FAMILY_INET, link, STATE_PERMANENT, 0);
     let message = Message::new(NEW_NEIGHBOUR, CREATE | REPLACE, &header)
@@ -216,7 +216,7 @@ pub fn pin_neighbour(socket: &mut Socket, link: u32, address: Ipv4Addr, mac: Mac
     socket.request(message)
 }
 
-/// Takes back [`pin_neighbour`]; it is no error if there is nothing to take back.
+/// Undoes [`pin_neighbour`]; a missing entry is not an error.
 pub fn unpin_neighbour(socket: &mut Socket, link: u32, address: Ipv4Addr) -> io::Result<()> {
     let message = Message::new(DELETE_NEIGHBOUR, 0, &neighbour_header(FAMILY_INET, link, 0, 0))
         .attribute(NEIGHBOUR_DESTINATION, &address.octets());
@@ -227,7 +227,7 @@ pub fn set_up(socket: &mut Socket, index: u32) -> io::Result<()> {
     socket.request(Message::new(NEW_LINK, 0, &link_header(0, index, IF_UP, IF_UP)))
 }
 
-/// Up, and deaf to ARP: this host answers nobody on it.
+/// Brings a link up with ARP disabled.
 pub fn set_up_in_silence(socket: &mut Socket, index: u32) -> io::Result<()> {
     let flags = IF_UP | IF_NO_ARP;
     socket.request(Message::new(NEW_LINK, 0, &link_header(0, index, flags, flags)))
@@ -259,7 +259,7 @@ pub fn add_default_route(socket: &mut Socket, link: u32, gateway: Ipv4Addr) -> i
     socket.request(message)
 }
 
-/// From now on `address` is unreachable from here, or no longer so.
+/// Adds or removes an unreachable route for `address`.
 pub fn set_unreachable(socket: &mut Socket, address: Ipv4Addr, is_unreachable: bool) -> io::Result<()> {
     const MAIN_TABLE: u8 = 254;
     const PROTOCOL_BOOT: u8 = 3;

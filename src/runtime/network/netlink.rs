@@ -1,8 +1,7 @@
-//! Speaks netlink: frames a request, nests its attributes, waits for the kernel's answer.
+//! A netlink client: frames requests, nests attributes and waits for the kernel's responses.
 //!
-//! Nothing here knows what a link or a rule is; that is `links` and `nft`. Everything is
-//! blocking, because the kernel answers a netlink request before `send` returns, and because
-//! half of the callers are plain threads inside a container's network namespace.
+//! `links` and `nft` define the messages. All calls block, because the kernel responds before `send` returns,
+//! and because many callers are plain threads inside a container's network namespace.
 //!
 //! ```text
 //! nlmsghdr { len, type, flags, seq, pid } · family header · { len, type, value, padding }*
@@ -30,7 +29,7 @@ const TYPE_DONE: u16 = 3;
 const HEADER_LEN: usize = 16;
 const NESTED: u16 = 0x8000;
 
-/// A reply larger than this does not exist: the kernel builds dumps in chunks of at most 32 KiB.
+/// Larger than any reply: the kernel builds dumps in chunks of at most 32 KiB.
 const RECEIVE_BYTES: usize = 64 * 1024;
 
 /// One request under construction: append attributes, then hand it to a [`Socket`].
@@ -156,7 +155,7 @@ pub fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
     Some(u32::from_ne_bytes(bytes.get(at..at + 4)?.try_into().ok()?))
 }
 
-/// A netlink socket. It belongs to the network namespace of the thread that opened it, for good.
+/// A netlink socket. It stays in the network namespace of the thread that opened it.
 #[derive(Debug)]
 pub struct Socket {
     fd: OwnedFd,
@@ -177,7 +176,7 @@ impl Socket {
         bind(fd.as_raw_fd(), &NetlinkAddr::new(0, 0))?;
         // The kernel answers at once. If it ever did not, an error is better than a stuck thread.
         setsockopt(&fd, sockopt::ReceiveTimeout, &TimeVal::seconds(10))?;
-        // A table with thousands of set elements goes down in one datagram.
+        // A table with thousands of set elements is sent in one datagram.
         setsockopt(&fd, sockopt::SndBufForce, &(8 * 1024 * 1024))?;
         Ok(Socket { fd, sequence: 0 })
     }
@@ -187,7 +186,7 @@ impl Socket {
         self.get(message).map(drop)
     }
 
-    /// Performs one request; what the kernel answers before its acknowledgement, if anything.
+    /// Performs one request and returns the response that precedes the acknowledgement, if any.
     pub fn get(&mut self, message: Message) -> io::Result<Option<Vec<u8>>> {
         self.sequence += 1;
         let sequence = self.sequence;
@@ -203,8 +202,8 @@ impl Socket {
         }
     }
 
-    /// Sends `messages` as one datagram and waits for the acknowledgement of the last but one:
-    /// the shape of an nfnetlink batch, whose first and last message are only brackets.
+    /// Sends an nfnetlink batch (`begin`, `messages`, `end`) as one datagram and waits for the
+    /// acknowledgement of the last of `messages`.
     pub fn batch(&mut self, begin: Message, messages: Vec<Message>, end: Message) -> io::Result<()> {
         let mut datagram = Vec::new();
         self.sequence += 1;

@@ -1,8 +1,8 @@
 //! Persists network state across crashes in small, atomically replaced files.
 //!
-//! In `run_dir` (tmpfs; gone with the machine, as the links are): `attachments/KEY` with the
-//! slot, `next` with the slot to try next, `egress` with the limits, `ip_forward` if it was us who
-//! switched it on. In `state_dir`: `subnet`, so that a node keeps its addresses over a reboot.
+//! In `run_dir` (a tmpfs, lost on reboot like the links): `attachments/KEY` with the slot, `next` with the
+//! slot to try next, `egress` with the limits, and `ip_forward` if this node enabled forwarding. In
+//! `state_dir`: `subnet`, so that a node keeps its addresses across reboots.
 
 use super::egress::EgressLimits;
 use std::collections::BTreeMap;
@@ -28,8 +28,7 @@ impl Records {
         Ok(Records { run_dir: run_dir.to_owned(), state_dir: state_dir.to_owned() })
     }
 
-    /// All attachments as key → slot. A file that cannot be read as a slot is removed: it names
-    /// nothing, and the veth it may have stood for is swept as unknown.
+    /// All attachments as key → slot. An unparsable file is removed; its veth, if any, is swept as unknown.
     pub fn attachments(&self) -> Result<BTreeMap<String, u32>, Error> {
         let dir = self.run_dir.join("attachments");
         let mut found = BTreeMap::new();
@@ -99,7 +98,7 @@ impl Records {
         write(&self.run_dir.join("ip_forward"), &serde_json::json!(interfaces).to_string())
     }
 
-    /// Forgets all but the subnet, at close.
+    /// Removes all records except the subnet; called on close.
     pub fn clear(&self) -> Result<(), Error> {
         for name in ["next", "egress", "ip_forward"] {
             remove(&self.run_dir.join(name))?;
@@ -115,7 +114,7 @@ impl Records {
     }
 }
 
-/// Whether `key` can be a file's name, and no hidden or temporary one.
+/// Whether `key` is a valid file name that is neither hidden nor temporary.
 pub fn is_key(key: &str) -> bool {
     let plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'_');
     (1..=128).contains(&key.len()) && !key.starts_with('.') && key.bytes().all(plain)

@@ -1,5 +1,5 @@
-//! One nftables rule: matches that must all hold, then what happens, each an expression as the
-//! kernel wants it (linux/netfilter/nf_tables.h). Which rules there are is `rules`.
+//! Encodes one nftables rule, its matches and then its action, as kernel expressions
+//! (linux/netfilter/nf_tables.h). `rules` defines the rules.
 
 use super::netlink::Attributes;
 use super::nft::LIST_ELEMENT;
@@ -10,7 +10,7 @@ const META_NETWORK_PROTOCOL: u32 = 15;
 const META_TRANSPORT_PROTOCOL: u32 = 16;
 const NAME_LEN: usize = 16;
 
-/// The first of sixteen 4-byte registers. Parts of a concatenated key go into neighbours.
+/// The first of sixteen 4-byte registers. A concatenated key uses consecutive ones.
 const REGISTER: u32 = 8;
 
 #[derive(Debug, Clone, Copy)]
@@ -20,7 +20,7 @@ pub enum Layer {
     Transport = 2,
 }
 
-/// Which interface of a packet a match looks at.
+/// Selects a packet's input or output interface.
 #[derive(Debug, Clone, Copy)]
 pub enum Side {
     In,
@@ -28,12 +28,12 @@ pub enum Side {
 }
 
 /// Connection-tracking states, as bits of a mask.
-/// What conntrack could make no sense of. NAT leaves it as it is.
+/// A packet that conntrack could not classify. NAT does not translate it.
 pub const INVALID: u32 = 1;
 pub const ESTABLISHED: u32 = 2;
 pub const RELATED: u32 = 4;
 
-/// One rule: matches that must all hold, then what happens.
+/// One rule: matches that must all hold, then an action.
 #[derive(Debug, Clone, Default)]
 pub struct Rule(pub(super) Attributes);
 
@@ -58,13 +58,13 @@ impl Rule {
         self.load_interface(side, REGISTER).in_set(set)
     }
 
-    /// The ethertype as it was on the wire, for the bridge family. The packet's own note of its
-    /// protocol would not do: the kernel has taken a VLAN tag off by then, and says what was in it.
+    /// Matches the on-wire ethertype, for the bridge family. The packet's protocol metadata would not do: the
+    /// kernel has stripped any VLAN tag by then, and reports the inner protocol.
     pub fn ethertype_is(self, value: u16) -> Rule {
         self.bytes_are(Layer::Link, 12, &value.to_be_bytes())
     }
 
-    /// IPv4, for the inet family: to be said before a header of IPv4's is looked at.
+    /// Matches IPv4 in the inet family; must precede any match on the IPv4 header.
     pub fn ipv4_only(self) -> Rule {
         self.load_meta(META_NETWORK_PROTOCOL, REGISTER).compare(true, &[libc::NFPROTO_IPV4 as u8])
     }
@@ -130,14 +130,14 @@ impl Rule {
             .in_set(set)
     }
 
-    /// The connection was led elsewhere than where it was made to.
+    /// Matches connections that were redirected (DNAT).
     pub fn led(self) -> Rule {
         const DESTINATION_NAT: u32 = 1 << 5;
         let load = Attributes::new().be32(1, REGISTER).be32(2, 2);
         self.expression("ct", load).mask(&DESTINATION_NAT.to_ne_bytes()).compare(false, &[0; 4])
     }
 
-    /// Leads the connection to this address and port.
+    /// Redirects the connection to this address and port (DNAT).
     pub fn lead_to(self, address: [u8; 4], port: u16) -> Rule {
         const DESTINATION: u32 = 1;
         let nat = Attributes::new()
@@ -165,7 +165,7 @@ impl Rule {
         self.verdict(-5, None)
     }
 
-    /// Answers with ICMP "administratively prohibited": the app learns at once, not by a timeout.
+    /// Rejects with ICMP "administratively prohibited", so the app fails immediately instead of timing out.
     pub fn reject(self) -> Rule {
         self.expression("reject", Attributes::new().be32(1, 2).attribute(2, &[3]))
     }
@@ -205,7 +205,7 @@ impl Rule {
         self.expression("payload", load)
     }
 
-    /// A value into a register.
+    /// Loads a constant into a register.
     fn put(self, value: &[u8], register: u32) -> Rule {
         let data = Attributes::new().attribute(1, value);
         self.expression("immediate", Attributes::new().be32(1, register).nested(2, data))

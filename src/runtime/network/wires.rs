@@ -87,10 +87,10 @@ pub fn cut(pid: i32, peer: Ipv4Addr, how: Cut) -> io::Result<()> {
     })
 }
 
-/// Takes back what [`cut`] did, whichever way.
+/// Undoes either kind of [`cut`].
 ///
 /// # Errors
-/// The kernel refuses.
+/// A netlink request fails.
 pub fn mend(pid: i32, peer: Ipv4Addr) -> io::Result<()> {
     within(&Namespace::of_process(pid)?, |inside| {
         let eth0 = index(inside, "eth0")?;
@@ -99,8 +99,8 @@ pub fn mend(pid: i32, peer: Ipv4Addr) -> io::Result<()> {
     })
 }
 
-/// From now on what is sent over `cable`, which [`plug`] laid, arrives late or is lost; what the
-/// returned value is told later holds as well. What was on its way is lost.
+/// Delays or drops packets sent over `cable`, which [`plug`] created. The returned handle changes the lag
+/// later. Packets in flight during the setup are lost.
 ///
 /// # Errors
 /// A netlink request or a packet socket fails.

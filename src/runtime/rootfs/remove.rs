@@ -89,7 +89,7 @@ mod tests {
     use super::*;
     use std::fs;
 
-    /// As an app would: one level at a time, by no path.
+    /// Nests directories as an app would: one level at a time, through descriptors.
     fn nest(at: &Path, levels: u32) {
         let mut folder = open(CWD, at).expect("a folder");
         for level in 0..levels {

@@ -205,7 +205,7 @@ mod tests {
             for (path, id) in [("run", 100_033), ("deep", 100_000), ("deep/er/file", 107)] {
                 std::os::unix::fs::lchown(from.join(path), Some(id), Some(id + 1)).expect("chown");
             }
-            // It went with the owner.
+            // The chown cleared the set-uid bit.
             fs::set_permissions(from.join("run"), fs::Permissions::from_mode(0o4750)).expect("mode");
         }
         let open = |path| OwnedFd::from(File::open(path).expect("open"));

@@ -69,7 +69,7 @@ impl Program {
 pub struct Filters {
     pub programs: Vec<Program>,
     pub flags: u64,
-    /// Some calls are an agent's to decide: the kernel gives a descriptor for it.
+    /// Whether some calls are passed to an agent, through a listener descriptor.
     pub notifies: bool,
 }
 
@@ -146,9 +146,9 @@ fn rule(conditions: &[(u8, SeccompCmpOp, u64)]) -> Result<SeccompRule, Error> {
     Ok(SeccompRule::new(conditions)?)
 }
 
-/// Puts this process, and all that it will execute, under the filters; for good.
+/// Irreversibly installs the filters for this process and everything that it executes.
 ///
-/// Not by seccompiler, which forbids new privileges as it goes: a specification may leave them.
+/// Does not use seccompiler, which always sets `no_new_privs`; a spec may leave that unset.
 ///
 /// # Errors
 /// The kernel refuses: no_new_privs is not set and CAP_SYS_ADMIN not held, or it has no seccomp.
@@ -166,11 +166,11 @@ const NEW_LISTENER: u64 = 1 << 3;
 const TSYNC: u64 = 1;
 const TSYNC_ESRCH: u64 = 1 << 4;
 
-/// Likewise for filters of which there is one; the descriptor by which its agent hears of calls. From now
-/// on those calls wait.
+/// Like [`install`], for a single program; returns the listener descriptor for the agent. From then on,
+/// notified calls block until the agent responds.
 ///
 /// # Errors
-/// As above.
+/// As for [`install`].
 pub fn install_listening(filters: &Filters) -> Result<OwnedFd, Error> {
     let flags = filters.flags | NEW_LISTENER | if filters.flags & TSYNC == 0 { 0 } else { TSYNC_ESRCH };
     let instructions = filters.programs.iter().flat_map(|program| &program.0);
@@ -184,7 +184,7 @@ pub fn install_listening(filters: &Filters) -> Result<OwnedFd, Error> {
 fn install_one(program: &[sock_filter], flags: u64) -> io::Result<()> {
     match seccomp(program, flags)? {
         0 => Ok(()),
-        // With TSYNC: the thread that could not be brought along.
+        // With TSYNC, the result is the id of a thread that could not be synchronized.
         thread => Err(io::Error::other(format!("thread {thread} is under another filter"))),
     }
 }
@@ -249,7 +249,7 @@ mod tests {
         }
     }
 
-    /// What a child under the filters answers with; it runs nothing but raw calls.
+    /// The errno of `call` in a child under the filters, which makes only raw system calls.
     fn errno_under_filter(call: impl Fn() -> libc::c_long) -> i32 {
         let programs = default_programs(&[CHROOT]).expect("compiled");
         let programs: Vec<Vec<sock_filter>> = programs

@@ -2,8 +2,8 @@
 //!
 //! The choice of calls follows the default profile of Moby (github.com/moby/profiles,
 //! Copyright The Moby Authors, Apache License 2.0), regrouped by purpose and reduced to the
-//! two architectures that we run on. docs/security.md has what is refused, and why; a test holds
-//! both to each other.
+//! two supported architectures. docs/security.md lists the denied calls and the reasons; a test keeps it in
+//! sync with this table.
 
 use libc::c_long;
 
@@ -61,7 +61,7 @@ pub const ALLOWED: &[&[c_long]] = &[
         SYS_mmap SYS_mprotect SYS_mremap SYS_msync SYS_munlock SYS_munlockall SYS_munmap SYS_pkey_alloc
         SYS_pkey_free SYS_pkey_mprotect SYS_remap_file_pages SYS_getrandom),
     &[MAP_SHADOW_STACK, MSEAL, CACHESTAT],
-    // Waiting for each other
+    // Synchronization and events
     calls!(SYS_futex SYS_futex_waitv SYS_epoll_create1 SYS_epoll_ctl SYS_epoll_pwait SYS_epoll_pwait2
         SYS_eventfd2 SYS_ppoll SYS_pselect6 SYS_inotify_add_watch SYS_inotify_init1 SYS_inotify_rm_watch
         SYS_fanotify_mark SYS_io_cancel SYS_io_destroy SYS_io_getevents SYS_io_setup
@@ -102,7 +102,7 @@ pub const ALLOWED_HERE: &[c_long] = calls!(SYS_access SYS_alarm SYS_arch_prctl S
 #[cfg(not(target_arch = "x86_64"))]
 pub const ALLOWED_HERE: &[c_long] = &[];
 
-/// Allowed to those who hold the capability; its number is that of linux/capability.h.
+/// Calls allowed with a capability, by its number in linux/capability.h.
 pub const WITH_CAPABILITY: &[(u8, &[c_long])] = &[
     (2, calls!(SYS_open_by_handle_at)), // CAP_DAC_READ_SEARCH
     (18, calls!(SYS_chroot)),           // CAP_SYS_CHROOT
@@ -119,10 +119,9 @@ pub const WITH_CAPABILITY: &[(u8, &[c_long])] = &[
 /// flags can't carry.
 pub const CLONE_NAMESPACES: u64 = 0x7E02_0000;
 
-/// Execution domains that change nothing dangerous: Linux, UNAME26 and 32-bit names of
-/// both, and the question "which is it?".
+/// Harmless execution domains: Linux, UNAME26, their 32-bit variants, and the query for the current one.
 pub const PERSONALITIES: [u64; 5] = [0x0, 0x8, 0x2_0000, 0x2_0008, 0xffff_ffff];
 
-/// AF_VSOCK reaches around network namespaces and AF_ALG into the kernel's cryptography; the others
-/// (DECnet, ECONET, ATMSVC, IRDA, WANPIPE, IUCV, CAIF) are old code that nobody uses.
+/// AF_VSOCK bypasses network namespaces and AF_ALG exposes the kernel's crypto API; the others (DECnet,
+/// ECONET, ATMSVC, IRDA, WANPIPE, IUCV, CAIF) are unused legacy code.
 pub const REFUSED_SOCKET_FAMILIES: [u64; 9] = [12, 19, 20, 23, 25, 34, 37, 38, 40];

@@ -72,7 +72,7 @@ mod tests {
         let life = u64::try_from(EXCLUSIVE_LIFE.as_millis()).expect("short");
         let mut lease = Lease::from(ago(life + 1000)).expect("a timer");
         assert!(lease.is_over());
-        // An answer that was long on its way says nothing of now.
+        // A long-delayed response does not extend the lease.
         lease.renew(ago(life + 500)).expect("renewed");
         assert!(lease.is_over());
         lease.renew(ago(1)).expect("renewed");
@@ -80,7 +80,7 @@ mod tests {
         let ends = lease.ends();
         lease.renew(ago(5000)).expect("renewed");
         assert_eq!(lease.ends(), ends, "an older moment took time away");
-        // Nor can anybody ask for more than there is.
+        // A future request time cannot extend the lease beyond its lifetime.
         lease.renew(BootTime(u64::MAX)).expect("renewed");
         assert!(lease.ends() <= BootTime::now().plus(EXCLUSIVE_LIFE));
     }

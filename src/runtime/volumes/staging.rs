@@ -22,7 +22,7 @@ impl Volumes {
         self.staging_area(&record.key).join(record.created_at.unix_ms.to_string())
     }
 
-    /// Has `fill` write the content for `record` into an empty folder, and makes it durable.
+    /// Has `fill` write the content for `record` into an empty directory, and makes it durable.
     pub(crate) fn stage(
         &self,
         record: &VolumeRecord,
@@ -45,7 +45,7 @@ impl Volumes {
         self.staged(record).exists()
     }
 
-    /// Moves staged content, if any, into the volume's prepared folder, and deletes earlier attempts.
+    /// Moves staged content, if any, into the volume's prepared directory, and deletes earlier attempts.
     pub(super) fn install_staged(&self, record: &VolumeRecord) -> io::Result<()> {
         if !self.is_staged(record) {
             return Ok(());

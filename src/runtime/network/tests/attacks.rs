@@ -1,5 +1,5 @@
-//! Containers that forge: each test sends forged frames and then an honest one on the same way,
-//! and looks at what arrived before it.
+//! Spoofing containers: each test sends forged frames and then a valid one on the same path, and checks what
+//! arrived before it.
 
 use std::net::{Ipv4Addr, UdpSocket};
 
@@ -35,7 +35,7 @@ fn parties(scene: &Scene) -> Parties {
     Parties { own: address(0), gateway: v4(scene.containers[0].1.gateway), victim: address(1) }
 }
 
-/// What the host's stack takes in after the first container has sent `frames`.
+/// The frames that the host's stack receives after the first container has sent `frames`.
 fn arrived_at_bridge(scene: &Scene, frames: Vec<Vec<u8>>) -> Vec<Vec<u8>> {
     let Parties { own, gateway, .. } = parties(scene);
     let capture = scene.host.space.run(|| PacketSocket::on("ndctl-t"));
@@ -136,7 +136,7 @@ fn containers_cannot_reach_each_other_by_any_of_three_ways() {
     });
     let arrived = capture.receive_until(HONEST);
     assert!(!arrived.iter().any(|frame| contains(frame, FORGED)), "{} frames", arrived.len());
-    // And in the ordinary way, where nobody answers the question for the victim's MAC.
+    // A normal connection fails too, since the ARP request for the victim goes unanswered.
     let (container, _) = &scene.containers[0];
     converse(container, &scene.containers[1].0, victim.into(), 80).expect_err("no way");
 }
@@ -221,7 +221,7 @@ fn the_world_cannot_speak_as_a_container() {
     let socket = scene.host.space.run(move || UdpSocket::bind((host, 9000))).expect("a socket");
     socket.set_read_timeout(Some(Duration::from_secs(5))).expect("a timeout");
     scene.host.space.run(|| {
-        // Without the host's own check of where a source address belongs, which not all have on.
+        // Disable reverse-path filtering, which not all hosts enable.
         for link in ["all", "up0"] {
             std::fs::write(format!("/proc/sys/net/ipv4/conf/{link}/rp_filter"), "0").expect("writes");
         }

@@ -1,4 +1,4 @@
-//! Names and apps' addresses: what containers are led to, and what they are not.
+//! Redirects of DNS and app addresses: which container traffic is redirected, and which is not.
 
 use super::space::WORLD_ADDRESS;
 use super::*;
@@ -20,8 +20,8 @@ fn serve(scene: &Scene, places: &[(u16, u16)]) {
     scene.host.with(&scene.network, async move |network| network.set_served(served).await).expect("served");
 }
 
-/// Connects from the container; the kind of its error, or whom the listener at the gateway says
-/// was meant.
+/// Connects from the container; returns the original destination seen by the gateway's listener, or the error
+/// kind.
 fn connect(scene: &Scene, target: SocketAddr, listens: u16) -> Result<SocketAddr, io::ErrorKind> {
     let (container, attachment) = &scene.containers[0];
     let gateway = attachment.gateway;
@@ -105,7 +105,7 @@ fn names_are_asked_at_port_53_whoever_else_holds_it() {
     other.set_nonblocking(true).expect("a setting");
     assert!(other.recv(&mut word).is_err());
     assert_eq!(connect(&scene, (gateway, 53).into(), 7404), Ok((gateway, 53).into()));
-    // Other servers are asked where they are.
+    // Queries to other servers are not redirected.
     let world: IpAddr = WORLD_ADDRESS.parse().expect("an address");
     let far = scene.host.world.run(move || UdpSocket::bind((world, 53))).expect("a socket");
     far.set_read_timeout(Some(PATIENCE)).expect("a setting");
@@ -135,7 +135,7 @@ fn what_is_served_outlives_the_node_and_a_flushed_firewall() {
         return;
     }
     let scene = scene();
-    // A node that starts again knows no table yet.
+    // A restarted node does not know the served set yet.
     let mut config = scene.host.config("t");
     config.inside = Some(LEAD);
     let again = scene.host.space.run(move || space::block_on(Network::open(config))).expect("opens");

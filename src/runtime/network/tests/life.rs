@@ -1,4 +1,4 @@
-//! A network's life: opened twice, killed and opened again, churned, swept, closed.
+//! The network lifecycle: opened twice, killed and reopened, churned, swept, closed.
 
 use std::net::UdpSocket;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -78,7 +78,7 @@ fn many_attach_at_the_same_time() {
         results.into_iter().map(|result| result.expect("attaches").address).collect();
     assert_eq!(addresses.len(), 40);
     for (space, address) in spaces.iter().zip(addresses.iter().rev()) {
-        // Whoever got it: each address answers.
+        // Each address responds, whichever container received it.
         let owner = spaces.iter().find(|other| {
             scene.network.attachment(&format!("p{}", other.pid)).map(|found| found.address) == Some(*address)
         });
@@ -116,8 +116,8 @@ impl Drop for Echo {
     }
 }
 
-/// Sends numbered datagrams one after another, each when the last came back, until told to stop:
-/// returns how many came back. A lost one is an error.
+/// Sends numbered datagrams, each after the previous one's echo, until stopped. Returns the number echoed; a
+/// lost datagram is an error.
 fn ping_until(socket: UdpSocket, target: SocketAddr, stop: Arc<AtomicBool>) -> std::thread::JoinHandle<u64> {
     socket.set_read_timeout(Some(Duration::from_secs(5))).expect("a timeout");
     std::thread::spawn(move || {
@@ -317,7 +317,7 @@ fn a_container_in_a_user_namespace_is_attached_like_any_other() {
     let before = leftovers(&scene.host);
     let attachment = scene.attach("1.1", pid).expect("attaches");
     let answers = scene.host.space.run(move || {
-        // Nobody listens, and the container's kernel says so: the way is there and back.
+        // The connection is refused by the container's kernel, which proves both directions work.
         TcpStream::connect_timeout(&(attachment.address, 80).into(), Duration::from_secs(2))
     });
     assert_eq!(answers.expect_err("refused").kind(), io::ErrorKind::ConnectionRefused);

@@ -17,7 +17,7 @@ use std::time::Duration;
 use super::*;
 use space::{Host, Space};
 
-/// Whether these tests can run here; says so if not.
+/// Whether the tests run as root; reports a skip if not.
 fn is_root() -> bool {
     let root = nix::unistd::geteuid().is_root();
     if !root {
@@ -65,9 +65,9 @@ impl Scene {
     }
 }
 
-/// Listens in `server`, connects from `client`, sends a word and has it echoed. Returns whom the
-/// server saw, or the client's error. Sockets belong to the namespace they were made in, so only
-/// their making happens inside.
+/// Listens in `server`, connects from `client` and echoes a message. Returns the peer address that the server
+/// saw, or the client's error. Sockets stay in the namespace where they were created, so only their creation
+/// runs inside.
 fn converse(client: &Space, server: &Space, address: IpAddr, port: u16) -> io::Result<SocketAddr> {
     let patience = Duration::from_secs(2);
     let listener = server.run(move || TcpListener::bind((address, port))).expect("listens");

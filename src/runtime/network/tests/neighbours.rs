@@ -1,11 +1,11 @@
-//! Beside other people's firewalls, in the state in which Docker and ufw leave a host.
+//! Coexistence with other firewalls, as Docker and ufw configure them.
 
 use std::process::Command;
 
 use super::space::{GATEWAY_TCP, HOST_ADDRESS, WORLD_ADDRESS, block_on, leftovers};
 use super::*;
 
-/// Runs a program in the host's namespace; `None`, with a word why, if it is not installed.
+/// Runs a program in the host's namespace; `None`, with a message, if it is not installed.
 fn try_run(host: &Host, program: &'static str, line: &str) -> Option<String> {
     let arguments: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
     let output = host.space.run(move || Command::new(program).args(arguments).output());
@@ -57,7 +57,7 @@ fn containers_work_beside(iptables: &'static str, firewall: &[&str]) {
         }
     }
     if firewall == UFW {
-        // What ufw does with answers; without it the host itself hears nothing.
+        // ufw's rule for responses; without it the host itself receives none.
         try_run(&host, iptables, "-A INPUT -m conntrack --ctstate ESTABLISHED,RELATED -j ACCEPT");
     }
     call_iptables_from_bridges(&host);
@@ -108,7 +108,7 @@ impl Keeper {
     fn start(scene: &Scene) -> Keeper {
         let network = Arc::clone(&scene.network);
         let (stop, stopped) = tokio::sync::oneshot::channel();
-        // A thread of its own, begun inside: the host's own runs the test's programs.
+        // Spawn a new thread in the namespace: the host's thread runs the test's programs.
         let thread = scene.host.space.run(move || {
             std::thread::spawn(move || {
                 block_on(async {
@@ -173,7 +173,7 @@ fn a_docker_that_starts_after_the_node_is_lived_with() {
 
 #[test]
 fn what_a_flush_of_iptables_takes_is_put_back() {
-    // Docker's chains stay, and nothing leads to them any more.
+    // Docker's chains remain, but no rule jumps to them.
     rules_are_put_back_after(&DOCKER, &[("iptables-nft", "-F"), ("iptables-nft", "-t nat -F")]);
 }
 
@@ -197,7 +197,7 @@ fn a_network_that_docker_makes_later_is_shut_to_containers() {
     for line in ["link add br-0123456789ab type bridge", "link set br-0123456789ab up"] {
         try_run(&scene.host, "ip", line);
     }
-    // What makes a bridge for containers has rules for it, too.
+    // A program that creates a container bridge also adds rules for it.
     try_run(&scene.host, "nft", "add table ip docker-like");
     let deadline = std::time::Instant::now() + Duration::from_secs(20);
     // nft does not show names of this set; before, it has no elements.
@@ -239,7 +239,7 @@ fn an_nftables_firewall_that_drops_is_reported_and_its_remedy_helps() {
     converse(container, &scene.host.world, world, 80).expect_err("their chain drops");
     let warnings = scene.host.with(&scene.network, async |network| network.diagnose().await).expect("looks");
     assert_eq!(warnings.len(), 1);
-    // The message is to be believed word for word.
+    // The commands in the warning must work verbatim.
     for remedy in warnings[0].message.split("with: nft ").nth(1).expect("a remedy").split(" and: nft ") {
         try_run(&scene.host, "nft", remedy);
     }
@@ -288,7 +288,7 @@ fn a_hand_written_filter_table_that_iptables_cannot_read_does_not_stop_a_node() 
         return;
     }
     let host = Host::new();
-    // The names are iptables', the rules are not.
+    // A native nftables ruleset that uses iptables' names.
     let firewall = "add table ip filter; add chain ip filter FORWARD { type filter hook forward priority 5; policy drop; }; \
                     add set ip filter s { type ipv4_addr; }; add rule ip filter FORWARD ip saddr @s accept";
     if try_run(&host, "nft", firewall).is_none() {

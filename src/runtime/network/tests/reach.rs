@@ -1,4 +1,4 @@
-//! What containers reach, and what reaches them.
+//! Reachability from and to containers.
 
 use std::net::UdpSocket;
 

@@ -65,15 +65,15 @@ pub fn block_on<T>(future: impl Future<Output = T>) -> T {
     runtime.expect("a runtime").block_on(future)
 }
 
-/// What the host's end of the wire to the world is called, and the addresses on it.
+/// The addresses on the link between the host and the simulated internet.
 pub const HOST_ADDRESS: &str = "203.0.113.1";
 pub const WORLD_ADDRESS: &str = "203.0.113.2";
 pub const METADATA_ADDRESS: &str = "169.254.169.254";
 pub const GATEWAY_TCP: u16 = 5353;
 pub const GATEWAY_UDP: u16 = 5354;
 
-/// A host with one way out: to a namespace that plays the internet. It has the same route back
-/// to the containers' subnet as the internet has: none.
+/// A host with one uplink, to a namespace that simulates the internet. Like the internet, that namespace has
+/// no route back to the containers' subnet.
 pub struct Host {
     pub space: Space,
     pub world: Space,
@@ -147,7 +147,7 @@ fn configure(socket: &mut Socket, name: &str, addresses: &[(&str, u8)]) {
     links::set_up(socket, link).expect("up");
 }
 
-/// Everything in the namespace that a network could leave behind, in words that can be compared.
+/// Lists all state that a network could leave in the namespace, as comparable strings.
 pub fn leftovers(host: &Host) -> Vec<String> {
     host.space.run(|| {
         let mut socket = Socket::route().expect("a socket");

@@ -8,9 +8,8 @@
 //!  tree: halves the numbers until one is left: its verdict, or tests of its arguments
 //! ```
 //!
-//! A program is built from its end (each piece knows how long what follows it is), so that every
-//! jump leads forward by a known distance. Conditional jumps reach 255 instructions: longer ways
-//! go over a plain jump, whose reach has no bound.
+//! A program is built back to front, so every jump goes forward by a known distance. Conditional jumps reach
+//! only 255 instructions; longer ones go through an unconditional jump, which has no such limit.
 
 use super::{AUDIT_X86_64, AuditArch};
 use std::collections::BTreeMap;
@@ -18,7 +17,7 @@ use std::collections::BTreeMap;
 /// (code, jump if true, jump if false, constant): struct sock_filter of linux/filter.h.
 pub(super) type Instruction = (u16, u8, u8, u32);
 
-/// What the kernel is told to do.
+/// A filter's return value (`SECCOMP_RET_*`).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Verdict(pub u32);
 
@@ -30,7 +29,7 @@ pub(super) enum Test {
     Above { index: u8, value: u64, wanted: bool },
 }
 
-/// What happens to one call: the first rule whose tests all hold, or else the last word.
+/// The decision for one call: the first rule whose tests all hold, or else `otherwise`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Choice {
     rules: Vec<(Vec<Test>, Verdict)>,
@@ -43,8 +42,8 @@ impl Choice {
         Self { rules: Vec::new(), otherwise: default, is_decided: false }
     }
 
-    /// What comes after an entry without conditions is never reached. One that stops the call stops it also where
-    /// an earlier one would let it pass, as libseccomp has it; unless it says no more than the default does.
+    /// Adds a rule; rules after an unconditional one are ignored. As in libseccomp, an unconditional denial
+    /// also overrides earlier allow rules, unless it equals the default.
     pub(super) fn add(&mut self, tests: Vec<Test>, verdict: Verdict) {
         if self.is_decided {
             return;
@@ -82,8 +81,8 @@ const ARGUMENTS: u32 = 16;
 /// __X32_SYSCALL_BIT of asm/unistd.h.
 const X32_BIT: u32 = 0x4000_0000;
 
-/// The whole program, for the architectures that have a section. A call of any other kills, as
-/// with libseccomp: nobody has said what its number means.
+/// Builds the program for the architectures that have a section. As with libseccomp, a call from any other
+/// architecture kills the process, since its number has no known meaning.
 pub(super) fn program(sections: &[(AuditArch, BTreeMap<u32, Choice>)], default: Verdict) -> Vec<Instruction> {
     let mut out = vec![(LOAD, 0, 0, ARCHITECTURE)];
     let of = |known: AuditArch| sections.iter().find(|(k, _)| *k == known).map(|(_, choices)| choices);
@@ -147,7 +146,7 @@ fn ranges(choices: &BTreeMap<u32, Choice>, default: Verdict, offset: u32) -> Vec
     all
 }
 
-/// The number is loaded; each step halves what it can be.
+/// Emits a binary search over the ranges; the call number must already be loaded.
 fn halve(ranges: &[Range]) -> Vec<Instruction> {
     let [one] = ranges else {
         let (low, high) = ranges.split_at(ranges.len() / 2);
@@ -180,7 +179,7 @@ fn code(choice: &Choice) -> Vec<Instruction> {
     out
 }
 
-/// Goes on to what follows when the test holds, and else over `rest` instructions.
+/// Emits a test that falls through if it holds, and otherwise skips `rest` instructions.
 fn compare(test: &Test, rest: usize) -> Vec<Instruction> {
     let (index, value, wanted) = match *test {
         Test::Equal { index, value, wanted, .. }
@@ -212,7 +211,7 @@ fn compare(test: &Test, rest: usize) -> Vec<Instruction> {
             out.push((last, 1, 0, low_value));
         }
     }
-    // Here is "no", one further is "yes": each goes where it is wanted.
+    // This instruction is the "no" target and the next is "yes"; `wanted` selects which one skips.
     let over = rest as u32;
     match wanted {
         true => out.push((JUMP, 0, 0, over)),

@@ -1,22 +1,23 @@
-//! `linux.seccomp` of a runtime specification, compiled to BPF by ourselves.
+//! Compiles a runtime spec's `linux.seccomp` to BPF.
 //!
-//! Source: runtime-spec 1.2, config-linux.md, "Seccomp". All actions, all comparisons, both words of each
-//! argument, every flag of the filter. For `SCMP_ACT_NOTIFY` the kernel gives a descriptor, which an agent
-//! has to get ([`super::oci`]). What can't be expressed is refused by name: an architecture of this kernel whose
-//! numbers are not known, a call that a permissive profile wants to stop and that has no number
-//! here, an error number with an action that has none.
+//! Source: runtime-spec 1.2, config-linux.md, "Seccomp". Supports all actions, comparisons and filter flags,
+//! and both words of each argument. For `SCMP_ACT_NOTIFY` the kernel returns a descriptor, which must be
+//! passed to an agent ([`super::oci`]). Unsupported input is rejected by name: an architecture of this kernel
+//! with unknown call numbers, an unknown call that a permissive profile denies, or an error number on an
+//! action that takes none.
 //!
-//! On i386 calls about sockets and System V IPC can also be made through socketcall(2) and ipc(2): what is
-//! stopped is stopped there, too ([`multiplexed`]).
+//! On i386, socket and System V IPC calls are also available through socketcall(2) and ipc(2), so denials
+//! apply there too ([`multiplexed`]).
 //!
-//! Here: what the profile means, as decisions for each architecture. [`numbers`] has the system
-//! calls' numbers, [`bpf`] writes the program.
+//! This module turns a profile into decisions for each architecture. [`numbers`] has the system call numbers,
+//! and [`bpf`] emits the program.
 //!
-//! Two things that the specification leaves open, as decided here: entries for one call are tried
-//! in their order and the first that matches decides, but one without conditions that stops a call stops it
-//! whatever came before, as in runc; all conditions of an entry must hold, but where
-//! two are about the same argument each stands for itself, as in runc: profiles list the values of
-//! one argument so.
+//! Two points that the specification leaves open follow runc:
+//!
+//! - Entries for one call are tried in order and the first match wins, but an unconditional denial overrides
+//!   earlier entries.
+//! - All conditions of an entry must hold, unless two test the same argument. Each then matches on its own,
+//!   because profiles list an argument's values that way.
 
 mod bpf;
 mod multiplexed;
@@ -59,7 +60,7 @@ pub enum Error {
     TooLong(usize),
 }
 
-/// An architecture as the kernel tells them apart, with the column of its numbers.
+/// An architecture as the kernel distinguishes it, in the column order of the number table.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum AuditArch {
     X86_64,
@@ -87,7 +88,7 @@ impl AuditArch {
         }
     }
 
-    /// Whether its arguments have an upper word: elsewhere the kernel gives zero for it.
+    /// This architecture's system call numbers, by name.
     fn numbers(self) -> BTreeMap<&'static str, u32> {
         let column = self as usize + 1;
         let parse = |line: &'static str| {
@@ -102,7 +103,7 @@ impl AuditArch {
 /// Compiles a profile for this machine's kernel.
 ///
 /// # Errors
-/// It says something that can't be expressed.
+/// The profile is invalid or unsupported.
 pub fn compile(profile: &LinuxSeccomp) -> Result<Filters, Error> {
     let default = verdict(profile.default_action(), profile.default_errno_ret())?;
     let none = Vec::new();
@@ -120,7 +121,7 @@ pub fn compile(profile: &LinuxSeccomp) -> Result<Filters, Error> {
     Ok(Filters { programs: vec![Program::new(program)], flags: flags(profile, notifies)?, notifies })
 }
 
-/// Whether an agent decides about some calls; then it must be possible to tell it.
+/// Returns whether any call notifies an agent, and checks that the agent can be given the listener.
 fn check_notified(profile: &LinuxSeccomp, entries: &[LinuxSyscall]) -> Result<bool, Error> {
     if profile.default_action() == Action::ScmpActNotify {
         return Err(Error::NotifyAll);
@@ -137,7 +138,7 @@ fn check_notified(profile: &LinuxSeccomp, entries: &[LinuxSyscall]) -> Result<bo
     }
 }
 
-/// What the kernel returns for an action: SECCOMP_RET_* of linux/seccomp.h with its data.
+/// The filter's return value for an action: SECCOMP_RET_* of linux/seccomp.h with its data.
 fn verdict(action: Action, errno: Option<u32>) -> Result<Verdict, Error> {
     let with_data = |base: u32| match errno {
         // SECCOMP_RET_DATA has 16 bits, of which errors may use 4095.
@@ -167,8 +168,8 @@ impl Verdict {
     }
 }
 
-/// Those of the profile that this kernel can run, and its own: a program is always under the
-/// profile. What it can't run can't make a call either.
+/// The native architecture, which is always filtered, and the profile's others that this kernel can run. The
+/// rest cannot make system calls here.
 fn architectures(profile: &LinuxSeccomp) -> Result<Vec<AuditArch>, Error> {
     let mut all = vec![AuditArch::NATIVE];
     for arch in profile.architectures().iter().flatten() {
@@ -186,7 +187,7 @@ fn architectures(profile: &LinuxSeccomp) -> Result<Vec<AuditArch>, Error> {
     Ok(all)
 }
 
-/// What happens to each call that the profile names, by its number.
+/// The decision for each call that the profile names, by call number.
 fn choices(
     known: AuditArch,
     entries: &[LinuxSyscall],
@@ -232,8 +233,8 @@ fn tests(name: &str, entry: &LinuxSyscall) -> Result<Vec<Test>, Error> {
             Operator::ScmpCmpLt => Test::AtLeast { index, value, wanted: false },
             Operator::ScmpCmpGt => Test::Above { index, value, wanted: true },
             Operator::ScmpCmpLe => Test::Above { index, value, wanted: false },
-            // The specification's names: `value` is the mask, `valueTwo` what must come out. What the mask leaves
-            // out is left out of both, as by libseccomp: nothing else could ever come out.
+            // In the spec, `value` is the mask and `valueTwo` the expected result. Like libseccomp, mask the
+            // expected result too; otherwise it might never match.
             Operator::ScmpCmpMaskedEq => {
                 Test::Equal { index, mask: value, value: arg.value_two().unwrap_or(0) & value, wanted: true }
             }
@@ -242,8 +243,8 @@ fn tests(name: &str, entry: &LinuxSyscall) -> Result<Vec<Test>, Error> {
     entry.args().iter().flatten().map(test).collect()
 }
 
-/// A name without a number falls to the default action, as in other runtimes: profiles name calls
-/// of kernels to come. That is safe as long as the default is to refuse.
+/// Unknown names get the default action, as in other runtimes, because profiles name calls of future kernels.
+/// That is safe only if the default denies, so otherwise a denial of an unknown name is an error.
 fn refuse_unknown(entries: &[LinuxSyscall], default: Verdict) -> Result<(), Error> {
     if !default.lets_pass() {
         return Ok(());

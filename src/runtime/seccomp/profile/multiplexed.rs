@@ -1,7 +1,7 @@
-//! The two calls of i386 through which others can be made: socketcall(2) and ipc(2). Their first
-//! argument says which one is meant; the arguments of that are in memory, out of a filter's sight.
+//! The multiplexing system calls of i386: socketcall(2) and ipc(2). The first argument selects the operation,
+//! whose own arguments are in memory that a filter cannot read.
 //!
-//! Only refusals come here. A profile that allows calls names `socketcall` and `ipc` itself.
+//! Only denials are applied here. A profile that allows these calls must name `socketcall` and `ipc`.
 
 use super::bpf::{Choice, Test, Verdict};
 use super::{Error, verdict};
@@ -36,7 +36,7 @@ const SOCKET_CALLS: [&str; 20] = [
     "sendmmsg",
 ];
 
-/// Of linux/ipc.h.
+/// Operation numbers from linux/ipc.h.
 const IPC_CALLS: [(&str, u64); 12] = [
     ("semop", 1),
     ("semget", 2),
@@ -52,7 +52,7 @@ const IPC_CALLS: [(&str, u64); 12] = [
     ("shmctl", 24),
 ];
 
-/// The number of the call through which this one can be made as well, and what tells that it is meant.
+/// The number of the multiplexer that also provides this call, and the test that selects it.
 pub(super) fn test(name: &str) -> Option<(u32, Test)> {
     let is = |value: u64, mask: u64| Test::Equal { index: 0, mask, value, wanted: true };
     if let Some(place) = SOCKET_CALLS.iter().position(|known| *known == name) {
@@ -62,13 +62,12 @@ pub(super) fn test(name: &str) -> Option<(u32, Test)> {
     IPC_CALLS.iter().find(|(known, _)| *known == name).map(|(_, value)| (IPC, is(*value, 0xffff)))
 }
 
-/// What is stopped there: every call that an entry stops, unless an earlier one lets it pass whatever
-/// its arguments are. Conditions can't be judged, so a call that is stopped only under some is stopped
-/// under all: programs have had the direct calls since Linux 4.3, and podman's own profile has such
-/// an entry.
+/// The multiplexed calls to deny: every call that an entry denies, unless an earlier entry allows it
+/// unconditionally. Conditions cannot be evaluated, so a conditional denial becomes unconditional. Programs
+/// have had the direct calls since Linux 4.3, and podman's own profile has such an entry.
 ///
 /// # Errors
-/// An action has an error number that it can't have.
+/// An action has an invalid error number.
 pub(super) fn stopped(entries: &[LinuxSyscall], default: Verdict) -> Result<BTreeMap<u32, Choice>, Error> {
     let mut all: BTreeMap<u32, Choice> = BTreeMap::new();
     let mut let_pass = BTreeSet::new();

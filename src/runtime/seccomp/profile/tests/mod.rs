@@ -1,5 +1,4 @@
-//! Profiles as configurations write them, judged by an interpreter of the programs; and the
-//! kernel's own word for the most important ones.
+//! Tests compiled profiles with a BPF interpreter, and the most important ones against the kernel.
 
 mod page;
 
@@ -17,7 +16,7 @@ fn filters(json: &str) -> Filters {
     compile(&profile(json)).expect("compiled")
 }
 
-/// What a program returns for a call: the few instructions that `bpf` writes.
+/// Interprets a program for one call; supports only the instructions that `bpf` emits.
 fn run(filters: &Filters, arch: u32, number: u32, args: [u64; 6]) -> u32 {
     let program: Vec<super::bpf::Instruction> = filters.programs[0].instructions().to_vec();
     let load = |offset: u32| match offset {
@@ -175,7 +174,7 @@ fn an_entry_without_conditions_that_stops_a_call_stops_it_whatever_came_before()
     let stopped = r#""action":"SCMP_ACT_ERRNO","errnoRet":5"#;
     assert_eq!(of("SCMP_ACT_LOG", stopped), [ERRNO | 5; 2]);
     assert_eq!(of("SCMP_ACT_ERRNO", stopped), [ERRNO | 5; 2]);
-    // That is what happens to the others anyway.
+    // This action is the same as the default.
     assert_eq!(of("SCMP_ACT_ERRNO", r#""action":"SCMP_ACT_ERRNO""#), [ALLOW, ERRNO | 1]);
 }
 
@@ -238,11 +237,11 @@ fn what_is_stopped_is_stopped_through_the_calls_that_make_others() {
     for (what, expected) in [(1, denied), (2, ALLOW), (9, denied), (11, ALLOW), (20, denied)] {
         assert_eq!(made(&stops, "socketcall", what), expected, "socketcall {what}");
     }
-    // With a version, which is not looked at.
+    // The version in the upper half is ignored.
     for (what, expected) in [(23, denied), (1 << 16 | 23, denied), (24, ALLOW), (1, ALLOW)] {
         assert_eq!(made(&stops, "ipc", what), expected, "ipc {what:#x}");
     }
-    // As podman's profile has it: conditions can't be seen there, so all of it is stopped.
+    // As in podman's profile: socketcall hides the arguments, so the call is denied entirely.
     let some = of(
         r#"{"names":["socketcall","bind"],"action":"SCMP_ACT_ALLOW"},
            {"names":["socket"],"action":"SCMP_ACT_ERRNO","args":[{"index":0,"value":16,"op":"SCMP_CMP_EQ"}]},

@@ -1,5 +1,4 @@
-//! Holds docs/security.md to the code: what it says is denied is what a node's own filter denies, and
-//! the capabilities are those that a container is given.
+//! Checks that the denied calls and the capabilities in docs/security.md match the code.
 
 use super::{ALLOW, Filters, native};
 use crate::runtime::create::spec::{CAPABILITIES, CAPABILITY_NUMBERS};
@@ -21,7 +20,7 @@ fn quoted(cell: &str) -> impl Iterator<Item = String> {
     cell.split('`').skip(1).step_by(2).map(str::to_owned)
 }
 
-/// With zeros as arguments: what is allowed with some of them alone is allowed.
+/// Calls are made with zero arguments; a call that is allowed with only some arguments counts as allowed.
 #[test]
 #[cfg(target_arch = "x86_64")]
 fn the_page_lists_every_denied_call_once() {
