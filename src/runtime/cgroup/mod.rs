@@ -1,6 +1,6 @@
 //! Locates, kills, measures and removes container cgroups on v1, v2 and hybrid hosts.
 //!
-//! libcontainer creates the cgroups and writes the limits on v2, and [`cgroup_v1`](crate::runtime) does so on
+//! libcontainer creates the cgroups and writes the limits on v2, and the `v1` submodule does so on
 //! v1. This module manages them afterwards.
 //! A container's group is `<parent>/nodectl-<tag>/<instance>.<attempt>`, the same in each
 //! hierarchy; on v2 shims live beside them in `<parent>/nodectl-<tag>/shims`, outside every

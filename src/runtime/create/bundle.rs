@@ -1,7 +1,7 @@
 //! Creates a container from an OCI spec without starting it. This is the only entry to
 //! libcontainer, used by the shim (`shim::maker`) and the OCI command line (`oci::create`).
 //!
-//! Runs in a separate process ([`forked`](crate::runtime::forked)), because libcontainer changes its caller's
+//! Runs in a separate process ([`forked`](super::forked)), because libcontainer changes its caller's
 //! cgroups, `oom_score_adj`, dumpable flag and working directory. Other libcontainer 0.7 behaviour worked
 //! around here: it has no system call filter without libseccomp; it drops capabilities before a filter could
 //! be installed; it parses mount propagation but ignores it; it joins the caller's session keyring; it keeps

@@ -1,7 +1,7 @@
 //! Builds a container's root filesystem in a private mount namespace.
 //!
 //! **No mount leaks**: the maker unshares its mount namespace and mounts a tmpfs over a host directory that
-//! it no longer needs ([`Stage`](crate::runtime::stage::Stage)). The overlay is mounted there, invisible to
+//! it no longer needs ([`Stage`](super::staging::Stage)). The overlay is mounted there, invisible to
 //! other processes, and disappears with the last process.
 //!
 //! **The image is untrusted**: its paths are opened with openat2 relative to its root. A root whose mount

@@ -2,7 +2,7 @@
 //!
 //! Source: runtime-spec 1.2, config-linux.md, "Seccomp". Supports all actions, comparisons and filter flags,
 //! and both words of each argument. For `SCMP_ACT_NOTIFY` the kernel returns a descriptor, which must be
-//! passed to an agent ([`super::oci`]). Unsupported input is rejected by name: an architecture of this kernel
+//! passed to an agent (`runtime::oci`). Unsupported input is rejected by name: an architecture of this kernel
 //! with unknown call numbers, an unknown call that a permissive profile denies, or an error number on an
 //! action that takes none.
 //!
