@@ -22,7 +22,7 @@ pub fn capacity(data: &Path) -> Resources {
     }
 }
 
-/// The machine's memory, or this process's cgroup limit where that is lower.
+/// The machine's memory. A cgroup limit on this process does not lower it.
 fn memory_total_bytes() -> Option<u64> {
     let text = std::fs::read_to_string("/proc/meminfo").ok()?;
     let line = text.lines().find(|line| line.starts_with("MemTotal:"))?;

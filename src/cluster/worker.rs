@@ -64,7 +64,6 @@ const RETRY_EVERY: Duration = Duration::from_millis(250);
 /// A healthy server confirms within a few round trips.
 const ASK_NEXT_AFTER: Duration = Duration::from_secs(1);
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);
-/// A server that says nothing for so long may be cut off without knowing.
 const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
 impl Link {

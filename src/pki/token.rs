@@ -136,7 +136,7 @@ impl FromStr for Token {
         let kind = Kind::ALL
             .into_iter()
             .find(|known| known.as_str() == *kind)
-            .ok_or_else(|| wrong("its kind is not server, worker, operator or metrics"))?;
+            .ok_or_else(|| wrong("its kind is not server, worker, operator, metrics or push"))?;
         let bytes = |part: &str| BASE32_NOPAD.decode(part.to_ascii_uppercase().as_bytes()).ok();
         let secret =
             bytes(secret).and_then(|b| b.try_into().ok()).ok_or_else(|| wrong("its secret is truncated"))?;

@@ -1,7 +1,7 @@
 //! The watermark: a small file that records how far the log is known to be durable.
 //!
-//! A truncated log is indistinguishable from a shorter one, and sled silently drops a tail that it cannot
-//! read. So the newest log id and the vote are written here after each sync, before it is acknowledged. A log
+//! A truncated log is indistinguishable from a shorter one, and so is a log with an unreadable
+//! tail. So the newest log id and the vote are written here after each sync, before it is acknowledged. A log
 //! that is behind its watermark has lost acknowledged writes. The watermark is not synced each time, which
 //! would double the cost of a write. A power cut may leave an older one, which cannot cause a false alarm.
 //!

@@ -1,6 +1,6 @@
 //! The `-o json` output types. Field names are stable: they are defined separately from the wire
 //! types and pinned by `tests/cli`. Times are RFC 3339 in UTC, sizes end in `_bytes` and durations
-//! in `_ms`. Missing values are null or an empty list, never omitted.
+//! in `_ms`. Missing values are null or an empty list, unless a field is marked `skip_serializing_if`.
 
 mod apps;
 mod nodes;

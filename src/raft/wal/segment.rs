@@ -1,7 +1,7 @@
 //! A segment: a fixed-size log file that starts with a header block.
 //!
 //! ```text
-//! 0       4         8        16         24          56       58        …          4080
+//! 0       4         8        16         24          32       64        66         4080
 //! | nwal  | format  | number | follows  | length    | key    | id size | identity | checksum
 //!           u32 LE    u64 LE   u64 LE     u64 LE      32       u16 LE                16
 //! ```
