@@ -89,9 +89,9 @@ def load(clients, side):
         parts = list(pool.map(lambda part: h2load(part[0], side.body, part[1]), zip(shares, members)))
     wrote, took = side.written() - before, time.monotonic() - began
     done = sum(part[0] for part in parts)
-    # Each client may have a last one under way when the time is over; a cluster of several notes
+    # Each client may have a last one under way when the time is over, which adds an audit entry; a cluster of several notes
     # things about itself as well, a few a second.
-    spare = clients + (0 if options.members == 1 else 20 * took)
+    spare = 2 * clients + (0 if options.members == 1 else 20 * took)
     if not 0 <= wrote - done <= spare:
         sys.exit(f"{done} answers, {wrote} writes")
     return done / float(options.seconds), sum(done * mean for done, mean, _ in parts) / done, max(part[2] for part in parts)
