@@ -73,8 +73,18 @@ fn deploy(stage: &Stage, at: &str, file: &str, kind: Kind) {
     assert_eq!(output.status.success(), kind == Kind::Good, "{kind:?}: {said}");
     assert!(said.contains(kind.told()), "{kind:?}: {said}");
     if kind != Kind::Good {
-        assert!(said.contains("error: failed, v") && said.contains(" untouched: "), "{said}");
+        assert!(said.contains("error: failed, v"), "{said}");
+        let was_repaired = || said.contains(" is serving again: ") && lost_an_instance(stage, at);
+        assert!(said.contains(" untouched: ") || was_repaired(), "{said}");
     }
+}
+
+/// Whether the latest deploy had to replace a lost instance of the old release. A killed leader can be
+/// declared down and return before a bad release has failed, and a surplus instance is then stopped.
+fn lost_an_instance(stage: &Stage, at: &str) -> bool {
+    let events = stage.ok_at(at, &["events"]);
+    let (_, latest) = events.rsplit_once("being deployed").expect("the deploy has an event");
+    latest.contains("serves until another is ready")
 }
 
 fn load(stage: &Stage, folder: &Path) {
