@@ -100,8 +100,9 @@ fn an_app_follows_its_load_sleeps_and_is_woken_by_http_and_tcp() {
 fn a_worker_reports_usage_and_wakes_an_app_even_during_an_election() {
     with_nodes(6, |stage| {
         stage.wait_for_voters(5);
-        let (leader, follower) = (stage.leader(), stage.followers().remove(0));
-        let address = stage.addresses()[&workers::worker(stage)];
+        let (leader, worker) = (stage.leader(), workers::worker(stage));
+        let follower = stage.followers().into_iter().find(|name| *name != worker).unwrap();
+        let address = stage.addresses()[&worker];
         workers::deploy(stage, &follower, "shop", SLEEPY, "");
         let json = |verb| {
             serde_json::from_str::<Value>(&stage.ok_at(&follower, &[verb, "shop", "-o", "json"])).unwrap()
