@@ -54,7 +54,16 @@ struct Inner {
     /// Downloads in progress and their partial data.
     fetches: Fetches,
     next_temporary: AtomicU64,
-    _lock: File,
+    _lock: StoreLock,
+}
+
+struct StoreLock(File);
+
+impl Drop for StoreLock {
+    /// Closing is not enough: a child process shares the lock from its fork until its exec.
+    fn drop(&mut self) {
+        _ = self.0.unlock();
+    }
 }
 
 #[derive(Default)]
@@ -155,7 +164,7 @@ impl Store {
             repairing: Mutex::default(),
             fetches: Fetches::default(),
             next_temporary: AtomicU64::new(0),
-            _lock: lock,
+            _lock: StoreLock(lock),
         })))
     }
 
