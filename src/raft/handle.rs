@@ -209,7 +209,12 @@ impl Handle {
             let led = told.wait_for(|now| now.is_leader).await.map(drop);
             led.map_err(|_| "it ended at once".to_owned())
         };
-        tokio::time::timeout(timeout, settled)
+        let explained = async {
+            let Err(error) = settled.await else { return Ok(()) };
+            // A closed channel does not say why Raft stopped, such as a full disk, but a call does.
+            Err(raft.with_raft_state(|_| ()).await.err().map_or(error, |fatal| fatal.to_string()))
+        };
+        tokio::time::timeout(timeout, explained)
             .await
             .unwrap_or_else(|_| Err(format!("the log was not applied within {} s", timeout.as_secs())))
     }
