@@ -38,7 +38,7 @@ use run::{Failure, Report, run};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 
-/// What CI runs: about 80 CPU-seconds, unoptimised.
+/// The seed count in CI: about 80 CPU-seconds, unoptimised.
 const DEFAULT_SEEDS: u64 = 200;
 
 fn kept_seeds() -> Vec<u64> {
