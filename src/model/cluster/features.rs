@@ -13,11 +13,15 @@ use crate::model::state::ClusterState;
 /// The commands and fields added in version 0.2.
 pub(crate) const LEVEL_2: u32 = 2;
 
+/// The commands and fields added in version 0.3.
+#[doc(hidden)]
+pub const LEVEL_3: u32 = 3;
+
 /// The highest level that this binary supports.
 pub(crate) const NEWEST: u32 = FIRST_VERSIONS.len() as u32;
 
 /// The first (major, minor) version of each level, starting with level 1.
-const FIRST_VERSIONS: [(u32, u32); 2] = [(0, 1), (0, 2)];
+const FIRST_VERSIONS: [(u32, u32); 3] = [(0, 1), (0, 2), (0, 3)];
 
 /// The highest known level that `version` supports. An unreadable version supports level 1.
 pub(crate) fn supported_by(version: &str) -> u32 {

@@ -3,7 +3,8 @@
 
 pub mod condition;
 mod deploy_failures;
-pub(crate) mod features;
+#[doc(hidden)]
+pub mod features;
 mod identity;
 pub mod members;
 pub mod node;
