@@ -1,6 +1,5 @@
-//! Holds the code to ARCHITECTURE.md: which module may import which, what pure modules may not
-//! name, where `unsafe` may stand, that every file says what it is. It reads the sources as
-//! tokens (comments, strings and white space gone), so a path is seen wherever it stands.
+//! Holds the code to ARCHITECTURE.md: the layers of crates, the names that pure crates may not use,
+//! the place of `unsafe`, and a summary at the top of every file.
 
 #[path = "tidy/source.rs"]
 mod source;
@@ -31,51 +30,24 @@ const BANNED: [(&str, &str); 13] = [
 /// The one module whose code may be unsafe.
 const UNSAFE: &str = "runtime";
 
-// ---- The table of ARCHITECTURE.md ----
-
-type Table = BTreeMap<String, BTreeSet<String>>;
-
-/// The rows below `| Module | May import |`; cells hold names in backquotes, all else is prose.
-fn import_table(markdown: &str) -> Table {
-    let mut lines = markdown.lines().skip_while(|line| !line.starts_with("| Module | May import"));
-    let mut table = Table::new();
-    for row in lines.by_ref().skip(2).take_while(|line| line.starts_with('|')) {
-        let cells: Vec<&str> = row.split('|').collect();
-        let quoted =
-            |cell: &str| cell.split('`').skip(1).step_by(2).map(str::to_owned).collect::<BTreeSet<_>>();
-        for module in quoted(cells[1]) {
-            table.insert(module, quoted(cells[2]));
-        }
-    }
-    table
-}
+/// Dependencies that build only on Linux. The client may not use them, directly or through our crates.
+const LINUX_ONLY: [&str; 4] = ["caps", "libcgroups", "libcontainer", "seccompiler"];
 
 // ---- The rules ----
 
-/// The module's imports that the table does not allow.
-fn forbidden_imports(
-    module: &str,
-    names: &Names,
-    table: &Table,
-    modules: &BTreeSet<String>,
-) -> Vec<(usize, String)> {
-    let nothing = BTreeSet::new();
-    let allowed = table.get(module).unwrap_or(&nothing);
-    let allows = |path: &[String]| {
-        let named = |allowed: &String| {
-            let allowed: Vec<&str> = allowed.split("::").collect();
-            path.len() >= allowed.len() && path.iter().zip(&allowed).all(|(a, b)| a == b)
-        };
-        path[0] == module || allowed.iter().any(named)
-    };
-    let mut wrong: Vec<(usize, String)> = names
-        .paths
-        .iter()
-        .filter(|(_, path)| path.first().is_some_and(|first| modules.contains(first)) && !allows(path))
-        .map(|(line, path)| (*line, format!("{module} may not import {}", path.join("::"))))
-        .collect();
-    wrong.dedup();
-    wrong
+/// The row of each crate in the picture below "## Crates", counted from the top. Text after `│` is prose.
+fn layers(markdown: &str) -> BTreeMap<String, usize> {
+    let section = markdown.split("## Crates").nth(1).expect("a section on crates");
+    let picture = section.split("```").nth(1).expect("a picture");
+    let rows = picture.lines().filter_map(|line| Some(line.split_once('│')?.0)).enumerate();
+    rows.flat_map(|(row, names)| names.split_whitespace().map(move |name| (name.to_owned(), row))).collect()
+}
+
+/// A crate's dependencies, without those of its tests and its build script.
+fn dependencies(name: &str) -> Vec<String> {
+    let text = fs::read_to_string(root().join("src").join(name).join("Cargo.toml")).expect("a manifest");
+    let manifest: toml::Table = text.parse().expect("valid TOML");
+    manifest["dependencies"].as_table().expect("a table").keys().cloned().collect()
 }
 
 fn banned_names(names: &Names) -> Vec<(usize, String)> {
@@ -105,14 +77,11 @@ fn architecture() -> String {
     fs::read_to_string(root().join("ARCHITECTURE.md")).expect("ARCHITECTURE.md is at the root")
 }
 
-/// Folders of `src/`, and its files but the two roots.
-fn modules() -> BTreeSet<String> {
+/// The directories of `src/`.
+fn crates() -> BTreeSet<String> {
     let entries = fs::read_dir(root().join("src")).expect("src is there");
-    let names = entries.map(|entry| entry.expect("an entry").file_name().to_string_lossy().into_owned());
-    names
-        .map(|name| name.trim_end_matches(".rs").to_owned())
-        .filter(|name| !name.starts_with('.') && name != "lib" && name != "main")
-        .collect()
+    let directories = entries.map(|entry| entry.expect("an entry")).filter(|entry| entry.path().is_dir());
+    directories.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect()
 }
 
 fn sources(folder: &Path, found: &mut Vec<PathBuf>) {
@@ -132,7 +101,7 @@ fn module_of(path: &Path) -> Vec<String> {
     let inside = path.strip_prefix(root().join("src")).expect("below src").with_extension("");
     let mut module_path: Vec<String> =
         inside.iter().map(|part| part.to_string_lossy().into_owned()).collect();
-    if module_path.last().is_some_and(|last| last == "mod") {
+    if module_path.last().is_some_and(|last| last == "mod" || last == "lib") {
         module_path.pop();
     }
     module_path
@@ -147,7 +116,7 @@ fn sources_with_names() -> Vec<(PathBuf, Vec<String>, Names)> {
     for path in files {
         let module_path = module_of(&path);
         let source = fs::read_to_string(&path).expect("a readable source");
-        let names = names(&source, &module_path);
+        let names = names(&source);
         tests.extend(
             names
                 .test_modules
@@ -171,24 +140,35 @@ fn report(wrong: Vec<(PathBuf, usize, String)>) {
 }
 
 #[test]
-fn modules_import_only_what_the_table_allows() {
-    let (table, modules) = (import_table(&architecture()), modules());
-    let mut wrong = Vec::new();
-    for (path, module_path, names) in sources_with_names() {
-        let Some(module) = module_path.first().filter(|module| modules.contains(*module)) else { continue };
-        let found = forbidden_imports(module, &names, &table, &modules);
-        wrong.extend(found.into_iter().map(|(line, what)| (path.clone(), line, what)));
+fn crates_depend_only_on_lower_layers() {
+    let layers = layers(&architecture());
+    for name in crates() {
+        for dependency in dependencies(&name).iter().filter_map(|name| name.strip_prefix("nodectl-")) {
+            assert!(
+                layers[dependency] > layers[&name],
+                "{name} depends on {dependency}: see ARCHITECTURE.md"
+            );
+        }
     }
-    report(wrong);
 }
 
 #[test]
-fn the_table_and_the_folders_name_the_same_modules() {
-    let (text, modules) = (architecture(), modules());
-    let table: BTreeSet<String> = import_table(&text).into_keys().collect();
-    assert_eq!(table, modules, "the table of ARCHITECTURE.md, and src/");
-    for module in &modules {
-        assert!(text.contains(&format!("### `{module}`")), "ARCHITECTURE.md has no paragraph on {module}");
+fn architecture_describes_every_crate() {
+    let (text, crates) = (architecture(), crates());
+    assert_eq!(layers(&text).into_keys().collect::<BTreeSet<_>>(), crates);
+    for name in &crates {
+        assert!(text.contains(&format!("### `{name}`")), "ARCHITECTURE.md has no section on {name}");
+    }
+}
+
+#[test]
+fn client_depends_on_no_linux_only_crate() {
+    let mut pending = vec!["cli".to_owned()];
+    while let Some(name) = pending.pop() {
+        for dependency in dependencies(&name) {
+            assert!(!LINUX_ONLY.contains(&dependency.as_str()), "cli needs {dependency} through {name}");
+            pending.extend(dependency.strip_prefix("nodectl-").map(str::to_owned));
+        }
     }
 }
 
@@ -229,57 +209,16 @@ fn every_file_says_what_it_is() {
 
 // ---- The checker itself ----
 
-fn found(module: &str, module_path: &[&str], source: &str) -> Vec<(usize, String)> {
-    let table = import_table(
-        "# x\n| Module | May import | Not |\n|---|---|---|\n| `model` | nothing of ours | `raft` |\n\
-         | `api`, `controller` | `model`, `raft::handle` | |\n| `raft` | `model` | |\n\nprose",
-    );
-    let modules = table.keys().cloned().collect();
-    let module_path: Vec<String> = module_path.iter().map(|part| (*part).to_owned()).collect();
-    forbidden_imports(module, &names(source, &module_path), &table, &modules)
-}
-
 #[test]
-fn forbidden_imports_are_found_however_they_are_written() {
-    let wrong = |source| found("api", &["api", "server"], source);
-    for source in [
-        "use crate::raft::store::Log;",
-        "use crate::{model::ids, raft::store};",
-        "use crate::{\n    model::{ids::{A, B}},\n    raft::{handle, store::Log as L},\n};",
-        "fn f() -> crate::raft::store::Log { todo!() }",
-        "use super::super::raft::store;",
-        "mod inner { use super::super::super::raft::store; }",
-        "use crate::raft::*;",
-        "let x = \"\\\"\"; use crate::raft::store;",
-        "let x = 'a'; let y: &'static str = r#\"\"\"#; use crate::raft::store;",
-    ] {
-        assert_eq!(wrong(source).len(), 1, "{source}");
-    }
-    assert_eq!(wrong("\n\nuse crate::raft::store;"), [(3, "api may not import raft::store".to_owned())]);
-}
-
-#[test]
-fn what_is_allowed_or_no_import_is_left_alone() {
-    for source in [
-        "use crate::model::ids::AppKey;",
-        "use crate::raft::handle::Handle;",
-        "use crate::api::errors;",
-        "use super::errors;",
-        "// use crate::raft::store;",
-        "/* /* nested */ use crate::raft::store; */",
-        "let text = \"crate::raft::store\";",
-        "#[cfg(test)]\nmod tests { use crate::raft::store; }",
-        "#[cfg(test)]\nuse crate::raft::store;",
-    ] {
-        assert_eq!(found("api", &["api", "server"], source), [], "{source}");
-    }
-    let declared = names("#[cfg(test)]\nmod world;\nuse crate::x;", &["scheduler".to_owned()]);
-    assert_eq!(declared.test_modules, ["world"]);
+fn test_code_is_left_out() {
+    let found = names("#[cfg(test)]\nmod world;\n#[cfg(test)]\nmod tests { use tokio; }\nuse x;");
+    assert_eq!(found.test_modules, ["world"]);
+    assert_eq!(found.tokens.iter().map(|token| token.text.as_str()).collect::<Vec<_>>(), ["use", "x", ";"]);
 }
 
 #[test]
 fn banned_names_are_found_in_code_alone() {
-    let hits = |source| banned_names(&names(source, &["model".to_owned()])).len();
+    let hits = |source| banned_names(&names(source)).len();
     assert_eq!(hits("use std::collections::HashMap;"), 1);
     assert_eq!(hits("std::fs::read(path)"), 1);
     assert_eq!(hits("async fn f() { g().await }"), 1);

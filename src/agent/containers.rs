@@ -3,7 +3,8 @@
 mod tasks;
 mod uptests;
 
-pub(crate) use uptests::OnFailure;
+#[doc(hidden)]
+pub use uptests::OnFailure;
 
 use super::leases::{Confirmed, Leases};
 use super::redact::hide;

@@ -16,14 +16,14 @@ use std::{fs, io};
 
 const RECORD_FILE: &str = "entry.json";
 
-pub(crate) struct Cache {
+pub struct Cache {
     root: PathBuf,
     /// An entry is in use, and safe from eviction, while another reference to it exists.
     entries: Mutex<Vec<Arc<Entry>>>,
 }
 
 /// A directory in the cache. It is deleted on drop unless it has been saved.
-pub(crate) struct Entry {
+pub struct Entry {
     directory: PathBuf,
     record: Mutex<Record>,
 }

@@ -8,15 +8,17 @@ use std::path::{Path, PathBuf};
 /// The reason a build failed, worded for the user. No caller distinguishes causes.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub(crate) struct Failure(pub String);
+pub struct Failure(pub String);
 
-pub(crate) type Result<T> = std::result::Result<T, Failure>;
+pub type Result<T> = std::result::Result<T, Failure>;
 
 /// Returns a [`Failure`] with a formatted message.
+#[doc(hidden)]
+#[macro_export]
 macro_rules! fail {
-    ($($argument:tt)*) => { return Err($crate::build::executor::Failure(format!($($argument)*))) };
+    ($($argument:tt)*) => { return Err($crate::executor::Failure(format!($($argument)*))) };
 }
-pub(crate) use fail;
+pub use fail;
 
 impl Failure {
     /// Joins the messages of an error and its causes.
@@ -48,7 +50,7 @@ pub(crate) const PRIVATE_DIR: &str = ".nodectl";
 
 /// One command to run in a fresh container.
 #[derive(Default)]
-pub(crate) struct Command {
+pub struct Command {
     /// Top layer first.
     pub layers: Vec<PathBuf>,
     pub args: Vec<String>,
@@ -62,7 +64,7 @@ pub(crate) struct Command {
 }
 
 /// The effects of a build. Every method blocks.
-pub(crate) trait Executor {
+pub trait Executor {
     /// Makes an image available in the local store, pulling it if necessary.
     fn image(&self, name: &str) -> Result<(Digest, Pin)>;
     /// Runs a command and moves its writable layer to `layer`. Returns the host id of the container's root.

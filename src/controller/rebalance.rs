@@ -14,7 +14,7 @@ const ATTEMPTS: u32 = 20;
 const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Runs for as long as it is polled.
-pub(crate) async fn run(store: Handle) {
+pub async fn run(store: Handle) {
     // A new leader starts from the empty set, and so finishes the work of its predecessor.
     let mut available: BTreeSet<NodeId> = BTreeSet::new();
     let (mut changed_at, mut retry_at, mut attempts_left) = (Instant::now(), Instant::now(), 0);

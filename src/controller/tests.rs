@@ -13,7 +13,7 @@ use crate::model::instance::{Desired, Exit};
 use crate::model::resources::Resources;
 use crate::model::routes::counted::Counted;
 use crate::model::time::Timestamp;
-use crate::scheduler::tests::world::{World, key};
+use crate::scheduler::testing::{World, key};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

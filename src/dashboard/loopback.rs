@@ -8,9 +8,9 @@ use std::sync::Mutex;
 use std::time::Duration;
 use tokio::time::Instant;
 
-pub(crate) const CODE_LIFETIME: Duration = Duration::from_secs(60);
+pub const CODE_LIFETIME: Duration = Duration::from_secs(60);
 
-pub(crate) struct LoopbackSessions {
+pub struct LoopbackSessions {
     port: u16,
     name: String,
     client: RawClient,

@@ -10,8 +10,8 @@ use oci_spec::image::{Descriptor, ImageConfiguration, ImageIndex, ImageManifest}
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 
-pub(crate) const OCI_INDEX: &str = "application/vnd.oci.image.index.v1+json";
-pub(crate) const OCI_MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
+pub const OCI_INDEX: &str = "application/vnd.oci.image.index.v1+json";
+pub const OCI_MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 pub(crate) const OCI_CONFIG: &str = "application/vnd.oci.image.config.v1+json";
 pub(crate) const OCI_LAYER: &str = "application/vnd.oci.image.layer.v1.tar";
 const DOCKER_LIST: &str = "application/vnd.docker.distribution.manifest.list.v2+json";
@@ -38,7 +38,8 @@ pub struct Image {
     /// The image's run configuration: entrypoint, environment, user, ports.
     pub config: ImageConfiguration,
     /// The configuration as stored, with the fields that only Docker defines.
-    pub(crate) config_json: Vec<u8>,
+    #[doc(hidden)]
+    pub config_json: Vec<u8>,
     /// Lowest first, as in the manifest.
     pub layers: Vec<Layer>,
     /// Manifest, configuration and layers as they are stored, compressed or not.
@@ -105,7 +106,7 @@ pub(crate) fn pointer(descriptor: &Descriptor) -> Result<(Digest, u64), Fault> {
 }
 
 /// Whether a media type names an index or a manifest; `None` for anything else.
-pub(crate) fn is_index_type(media_type: &str) -> Option<bool> {
+pub fn is_index_type(media_type: &str) -> Option<bool> {
     match media_type {
         OCI_INDEX | DOCKER_LIST => Some(true),
         OCI_MANIFEST | DOCKER_MANIFEST => Some(false),
@@ -127,7 +128,7 @@ struct Shape {
 }
 
 /// Parses a document whose descriptor has the media type `declared`.
-pub(crate) fn parse(bytes: &[u8], declared: &str, what: &str) -> Result<Document, Fault> {
+pub fn parse(bytes: &[u8], declared: &str, what: &str) -> Result<Document, Fault> {
     let shape: Shape = json(bytes, what)?;
     if shape.fs_layers.is_some() {
         refuse!("{what} is in Docker's schema 1, which carries no digests of its layers");
@@ -165,7 +166,7 @@ pub(crate) fn describe(bytes: &[u8]) -> Result<Descriptor, Fault> {
 }
 
 /// Parses a manifest that has no descriptor, and returns it with its configuration's digest.
-pub(crate) fn manifest(bytes: &[u8], what: &str) -> Result<(ImageManifest, Digest), Fault> {
+pub fn manifest(bytes: &[u8], what: &str) -> Result<(ImageManifest, Digest), Fault> {
     let shape: Shape = json(bytes, what)?;
     match parse(bytes, shape.media_type.as_deref().unwrap_or(OCI_MANIFEST), what)? {
         Document::Manifest(parsed) => {
@@ -210,7 +211,7 @@ fn compression_of(layer: &Descriptor) -> Option<Compression> {
 }
 
 /// Builds an image from a manifest and its configuration.
-pub(crate) fn image(
+pub fn image(
     manifest_bytes: &[u8],
     manifest: &ImageManifest,
     config_bytes: &[u8],
@@ -277,7 +278,7 @@ pub(crate) fn platform_of(config: &ImageConfiguration) -> Platform {
 }
 
 /// Parses JSON. The error names the document and the position.
-pub(crate) fn json<T: DeserializeOwned>(bytes: &[u8], what: &str) -> Result<T, Fault> {
+pub fn json<T: DeserializeOwned>(bytes: &[u8], what: &str) -> Result<T, Fault> {
     match serde_json::from_slice(bytes) {
         Ok(value) => Ok(value),
         Err(error) => refuse!("{what} is not valid: {error}"),

@@ -52,7 +52,7 @@ fn list_platforms(platforms: &[Platform]) -> String {
 
 /// A failure without the context of which source it concerns.
 #[derive(Debug)]
-pub(crate) enum Fault {
+pub enum Fault {
     /// The input is invalid.
     Refused(String),
     /// A local I/O operation failed.
@@ -126,7 +126,7 @@ impl<T, E: Into<io::Error>> Doing<T> for Result<T, E> {
 }
 
 /// Quotes, escapes and truncates text from an archive for use in messages.
-pub(crate) fn shown(bytes: &[u8]) -> String {
+pub fn shown(bytes: &[u8]) -> String {
     const LONGEST: usize = 120;
     let text = String::from_utf8_lossy(&bytes[..bytes.len().min(LONGEST)]);
     let dots = if bytes.len() > LONGEST { "…" } else { "" };

@@ -13,7 +13,8 @@ use crate::model::ids::Digest;
 use std::fmt;
 
 /// The registry of names that mention none.
-pub(crate) const DOCKER_HUB: &str = "docker.io";
+#[doc(hidden)]
+pub const DOCKER_HUB: &str = "docker.io";
 
 /// Why a text is not a valid image name. Safe to show to users.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -82,7 +83,8 @@ impl ImageName {
     }
 
     /// The registry's `HOST[:PORT]`.
-    pub(crate) fn registry(&self) -> &str {
+    #[doc(hidden)]
+    pub fn registry(&self) -> &str {
         self.repository
             .split_once('/')
             .filter(|(first, _)| is_host(first))
@@ -99,7 +101,8 @@ impl ImageName {
     }
 
     /// The name with nothing left out: `docker.io/library/postgres:17`.
-    pub(crate) fn qualified(&self) -> String {
+    #[doc(hidden)]
+    pub fn qualified(&self) -> String {
         let repository = format!("{}/{}", self.registry(), self.remote_path());
         ImageName { repository, ..self.clone() }.to_string()
     }
@@ -134,7 +137,8 @@ pub fn normalise(text: &str) -> Result<String, NameError> {
 }
 
 /// A registry's `HOST[:PORT]` as it appears in image names, from a host or a URL.
-pub(crate) fn normalise_registry(text: &str) -> Result<String, String> {
+#[doc(hidden)]
+pub fn normalise_registry(text: &str) -> Result<String, String> {
     let address = text.split_once("://").map_or(text, |(_, rest)| rest);
     let host = address.split('/').next().unwrap_or_default().trim().to_ascii_lowercase();
     match check_host(&host) {

@@ -32,7 +32,7 @@ pub(crate) enum EntryTarget {
 }
 
 /// Checks and classifies an entry's path. An absolute one counts from the layer's root.
-pub(crate) fn place(raw: &[u8], limits: &Limits) -> Result<EntryTarget, Fault> {
+pub fn place(raw: &[u8], limits: &Limits) -> Result<EntryTarget, Fault> {
     let mut components = components(raw, limits)?;
     let Some(name) = components.pop() else { return Ok(EntryTarget::Root) };
     if components.iter().any(|c| c.starts_with(WHITEOUT)) {

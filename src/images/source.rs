@@ -18,14 +18,14 @@ use std::sync::Arc;
 /// Members are called `blobs/sha256/HEX` or `HEX/layer.tar`, and all are remembered.
 const MAX_MEMBER_NAME_BYTES: usize = 1024;
 
-pub(crate) enum Source {
+pub enum Source {
     Folder(File),
     Archive { file: Arc<File>, members: BTreeMap<Vec<u8>, Listed> },
 }
 
 /// A member's bytes, to be read from the start; clones start there again.
 #[derive(Clone)]
-pub(crate) struct Member {
+pub struct Member {
     file: Arc<File>,
     offset: u64,
     left: u64,

@@ -92,7 +92,7 @@ fn digest_of(hash: Sha256) -> Digest {
 }
 
 /// The digest of bytes in memory.
-pub(crate) fn digest_bytes(bytes: &[u8]) -> Digest {
+pub fn digest_bytes(bytes: &[u8]) -> Digest {
     digest_of(Sha256::new_with_prefix(bytes))
 }
 

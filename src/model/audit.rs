@@ -17,12 +17,12 @@ const REFUSALS_PER_TENANT_MAX: usize = 1_000;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AuditBatch {
-    pub(crate) entries: Vec<AuditEntry>,
+    pub entries: Vec<AuditEntry>,
 }
 
 /// One call, or several equal refusals. `audit.proto` describes the fields.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct AuditEntry {
+pub struct AuditEntry {
     pub id: u64,
     pub at: Timestamp,
     pub user: String,
@@ -39,7 +39,7 @@ pub(crate) struct AuditEntry {
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum AuditOutcome {
+pub enum AuditOutcome {
     #[default]
     Ok,
     Failed,
@@ -49,7 +49,7 @@ pub(crate) enum AuditOutcome {
 }
 
 /// Identifies and orders entries.
-pub(crate) type Position = (Timestamp, u64);
+pub type Position = (Timestamp, u64);
 
 impl AuditEntry {
     pub fn position(&self) -> Position {
@@ -58,7 +58,7 @@ impl AuditEntry {
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct AuditLog {
+pub struct AuditLog {
     /// No partition is empty.
     partitions: OrdMap<Partition, OrdMap<Position, Arc<AuditEntry>>>,
     len: usize,
@@ -83,7 +83,7 @@ impl Partition {
 
 /// Selects entries. Empty fields match everything.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct AuditQuery {
+pub struct AuditQuery {
     /// Reads only this tenant's partitions.
     pub tenant: Option<TenantName>,
     pub since: Timestamp,
@@ -110,7 +110,7 @@ impl AuditQuery {
 }
 
 impl ClusterState {
-    pub(in crate::model) fn append_audit(&mut self, batch: &AuditBatch) {
+    pub(crate) fn append_audit(&mut self, batch: &AuditBatch) {
         for entry in &batch.entries {
             // Otherwise every invented name would get partitions of its own.
             let is_in_tenant_log = entry.tenant.as_ref().is_some_and(|tenant| self.has_tenant(tenant));

@@ -266,9 +266,9 @@ pub struct NodeFacts {
     pub raft_id: Option<RaftId>,
 }
 
-#[cfg(test)]
 impl NodeFacts {
-    /// A worker in zone `a` with all other facts empty.
+    /// For tests: a worker in zone `a` with all other facts empty.
+    #[doc(hidden)]
     pub fn plain(id: NodeId, name: &str) -> Self {
         Self {
             id,

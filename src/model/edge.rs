@@ -31,7 +31,8 @@ pub struct EdgeConfig {
 }
 
 impl EdgeConfig {
-    pub(crate) fn to_json(&self) -> Zeroizing<Vec<u8>> {
+    #[doc(hidden)]
+    pub fn to_json(&self) -> Zeroizing<Vec<u8>> {
         Zeroizing::new(serde_json::to_vec(self).expect("strings and numbers serialize"))
     }
 }
@@ -76,13 +77,15 @@ pub struct Challenge {
 }
 
 /// Whether a certificate for `names` is valid for `host`. A wildcard stands for exactly one label.
-pub(crate) fn covers(names: &[String], host: &str) -> bool {
+#[doc(hidden)]
+pub fn covers(names: &[String], host: &str) -> bool {
     let wildcard = wildcard_for(host);
     names.iter().any(|name| name == host || Some(name) == wildcard.as_ref())
 }
 
 /// `*.example.com` for `shop.example.com`.
-pub(crate) fn wildcard_for(host: &str) -> Option<String> {
+#[doc(hidden)]
+pub fn wildcard_for(host: &str) -> Option<String> {
     host.split_once('.').map(|(_, parent)| format!("*.{parent}"))
 }
 
@@ -99,15 +102,19 @@ pub enum HttpsListen {
 
 impl HttpsListen {
     /// The default port of `nodectl dev`.
-    pub(crate) const DEV_PORT: u16 = 8443;
+    #[doc(hidden)]
+    pub const DEV_PORT: u16 = 8443;
     /// The default port of a cluster node.
-    pub(crate) const PORT: u16 = 443;
+    #[doc(hidden)]
+    pub const PORT: u16 = 443;
 
-    pub(crate) fn is_default(&self) -> bool {
+    #[doc(hidden)]
+    pub fn is_default(&self) -> bool {
         *self == Self::Default
     }
 
-    pub(crate) fn address(self, http: SocketAddr, default_port: u16) -> Option<SocketAddr> {
+    #[doc(hidden)]
+    pub fn address(self, http: SocketAddr, default_port: u16) -> Option<SocketAddr> {
         match self {
             Self::Default => Some(SocketAddr::new(http.ip(), default_port)),
             Self::Off => None,

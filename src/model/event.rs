@@ -24,7 +24,8 @@ pub struct Event {
 
 impl Event {
     /// `None` for an event of the whole cluster.
-    pub(crate) fn owning_tenant(&self) -> Option<TenantName> {
+    #[doc(hidden)]
+    pub fn owning_tenant(&self) -> Option<TenantName> {
         let is_of_tenant = matches!(
             self.kind,
             EventKind::ImageChanged | EventKind::SecretChanged | EventKind::ConfigChanged

@@ -86,14 +86,15 @@ impl TenantName {
         Self("default".into())
     }
 
-    pub(crate) fn is_default(&self) -> bool {
+    #[doc(hidden)]
+    pub fn is_default(&self) -> bool {
         self.as_str() == "default"
     }
 }
 
 impl AppName {
     /// Sorts before every valid name: the start of a range.
-    pub(in crate::model) fn lowest() -> Self {
+    pub(crate) fn lowest() -> Self {
         Self("".into())
     }
 }
@@ -107,7 +108,8 @@ pub struct AppKey {
 
 impl AppKey {
     /// The name that is unique in the cluster: `shop` in the default tenant, else `billing/shop`.
-    pub(crate) fn qualified(&self) -> String {
+    #[doc(hidden)]
+    pub fn qualified(&self) -> String {
         if self.tenant.is_default() { self.app.to_string() } else { format!("{}/{}", self.tenant, self.app) }
     }
 }

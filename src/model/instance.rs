@@ -34,7 +34,8 @@ impl Instance {
         format!("{}/{}.{}", self.app, self.process, self.slot)
     }
     /// The name that is unique in the cluster: `billing/shop/web.1` outside the default tenant.
-    pub(crate) fn qualified_name(&self) -> String {
+    #[doc(hidden)]
+    pub fn qualified_name(&self) -> String {
         format!("{}/{}.{}", self.app.qualified(), self.process, self.slot)
     }
     pub fn process_key(&self) -> ProcessKey {

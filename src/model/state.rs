@@ -76,7 +76,8 @@ pub struct ClusterState {
     pub fences: OrdMap<ProcessKey, Timestamp>,
     /// Recent callers and their outcomes; see `idempotency.rs`.
     pub callers: OrdMap<u64, Caller>,
-    pub(crate) audit: AuditLog,
+    #[doc(hidden)]
+    pub audit: AuditLog,
 
     // Written through `put_instance` and `remove_instance` only.
     instances: OrdMap<InstanceId, Arc<Instance>>,

@@ -4,7 +4,7 @@
 //! leader holds any state for it, so elections do not affect it. Records are settings under `task/`.
 //! The tasks of a job are recorded in its runs instead; see `job.rs`.
 
-pub(crate) mod job;
+pub mod job;
 
 use super::ClusterState;
 use super::cluster::node::NodeStatus;
@@ -17,11 +17,11 @@ const KEY_PREFIX: &str = "task/";
 const HISTORY_LENGTH: usize = 100;
 /// The same for all tenants together, since every new task reads all records.
 const CLUSTER_HISTORY_LENGTH: usize = 2_000;
-pub(crate) const DEFAULT_DISK_BYTES: u64 = 20_000_000_000;
+pub const DEFAULT_DISK_BYTES: u64 = 20_000_000_000;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Task {
+pub struct Task {
     pub id: String,
     pub tenant: String,
     pub kind: Kind,
@@ -46,7 +46,7 @@ pub(crate) struct Task {
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Kind {
+pub enum Kind {
     #[default]
     Run,
     Build,
@@ -55,7 +55,7 @@ pub(crate) enum Kind {
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum State {
+pub enum State {
     #[default]
     Running,
     Succeeded,
@@ -73,7 +73,7 @@ pub(crate) enum State {
 /// The result of a task.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Outcome {
+pub struct Outcome {
     pub state: State,
     pub exit_status: Option<i32>,
     pub message: String,
@@ -89,7 +89,7 @@ impl Outcome {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Limits {
+pub struct Limits {
     pub cpu_max_milli: Option<u64>,
     pub memory_bytes: u64,
     pub disk_bytes: u64,
@@ -157,12 +157,14 @@ impl Task {
 }
 
 impl ClusterState {
-    pub(crate) fn task(&self, id: &str) -> Option<Task> {
+    #[doc(hidden)]
+    pub fn task(&self, id: &str) -> Option<Task> {
         self.setting(&key(id))?.json()
     }
 
     /// All recorded tasks, newest first.
-    pub(crate) fn tasks(&self) -> Vec<Task> {
+    #[doc(hidden)]
+    pub fn tasks(&self) -> Vec<Task> {
         let mut tasks: Vec<Task> =
             self.settings_under(KEY_PREFIX).filter_map(|(_, record)| record.json()).collect();
         tasks.sort_by_key(|task| std::cmp::Reverse(task.created_at_ms));
@@ -170,7 +172,8 @@ impl ClusterState {
     }
 
     /// The changes that add a task and drop the oldest finished ones of its kind.
-    pub(crate) fn plan_new_task(&self, task: &Task) -> Vec<SettingChange> {
+    #[doc(hidden)]
+    pub fn plan_new_task(&self, task: &Task) -> Vec<SettingChange> {
         let is_history = |old: &Task| old.kind == task.kind && old.observed_state(self) != State::Running;
         let mut history: Vec<Task> = self.tasks().into_iter().filter(is_history).collect();
         let mut own = 0;

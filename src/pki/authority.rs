@@ -65,7 +65,8 @@ impl Authority {
         &self.certificate
     }
 
-    pub(crate) fn certificate_pem(&self) -> String {
+    #[doc(hidden)]
+    pub fn certificate_pem(&self) -> String {
         super::keyring::armour("CERTIFICATE", &self.certificate)
     }
 

@@ -38,7 +38,8 @@ impl Role {
         matches!(self, Role::Server | Role::Worker)
     }
 
-    pub(crate) fn is_login(self) -> bool {
+    #[doc(hidden)]
+    pub fn is_login(self) -> bool {
         matches!(self, Role::Operator | Role::User)
     }
 }

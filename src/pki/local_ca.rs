@@ -17,7 +17,7 @@ const ROOT_LIFETIME: Duration = Duration::from_secs(10 * 365 * 86_400);
 /// Leaves live in memory and are issued again at every start.
 const LEAF_LIFETIME: Duration = Duration::from_secs(365 * 86_400);
 
-pub(crate) struct LocalCa {
+pub struct LocalCa {
     issuer: Issuer<'static, KeyPair>,
 }
 

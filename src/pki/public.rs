@@ -20,11 +20,7 @@ const CLOCK_SKEW_MS: u64 = 5 * 60 * 1000;
 ///
 /// # Errors
 /// Either part is unreadable, they do not match, or the certificate is not valid at `now`.
-pub(crate) fn validate(
-    chain: &[u8],
-    key: &[u8],
-    now: Timestamp,
-) -> Result<(Certificate, SecretValue), Error> {
+pub fn validate(chain: &[u8], key: &[u8], now: Timestamp) -> Result<(Certificate, SecretValue), Error> {
     let encoded = read_certificates(chain)?;
     let key = read_key(key)?;
     let signer = any_supported_type(&key).map_err(|_| {
@@ -69,7 +65,7 @@ pub(crate) fn validate(
 }
 
 /// Returns only the certificates of a PEM text, so that a key in the same file is never stored with them.
-pub(crate) fn certificates_only(pem: &[u8]) -> Result<String, Error> {
+pub fn certificates_only(pem: &[u8]) -> Result<String, Error> {
     read_certificates(pem)?.iter().map(|der| parse(der).map(|_| armour("CERTIFICATE", der))).collect()
 }
 

@@ -22,7 +22,7 @@ const MAX_ADDRESSES: usize = 2_000;
 const MAX_CACHED: usize = 64;
 
 #[derive(Clone)]
-pub(crate) struct WebIssuer {
+pub struct WebIssuer {
     pub authority: Arc<Authority>,
     /// The addresses of all nodes. A client that dials an address sends no name, and it may have
     /// reached this server through a worker.

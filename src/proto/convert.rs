@@ -17,16 +17,20 @@ mod container;
 mod event;
 mod instance;
 mod job;
-pub(crate) mod maintenance;
-pub(crate) mod members;
+#[doc(hidden)]
+pub mod maintenance;
+#[doc(hidden)]
+pub mod members;
 mod network;
 mod node;
 mod outcome;
 mod placement;
 pub mod routes;
 pub mod secret;
-pub(crate) mod settings;
-pub(crate) mod tenant;
+#[doc(hidden)]
+pub mod settings;
+#[doc(hidden)]
+pub mod tenant;
 #[cfg(test)]
 mod tests;
 pub mod trial;
@@ -51,7 +55,8 @@ pub struct Error {
 }
 
 impl Error {
-    pub(crate) fn new(field: &str, problem: impl Into<String>) -> Self {
+    #[doc(hidden)]
+    pub fn new(field: &str, problem: impl Into<String>) -> Self {
         Self { field: field.to_owned(), problem: problem.into(), newer: false }
     }
 
@@ -60,7 +65,8 @@ impl Error {
     }
 
     /// A value that only a newer version can have written.
-    pub(crate) fn unknown(field: &str, what: impl Into<String>) -> Self {
+    #[doc(hidden)]
+    pub fn unknown(field: &str, what: impl Into<String>) -> Self {
         Self { field: field.to_owned(), problem: what.into(), newer: true }
     }
 
@@ -123,7 +129,8 @@ fn millis(duration: Duration) -> u64 {
 }
 
 /// Exactly the 32 lower-case hex digits that `Display` writes.
-pub(crate) fn hex_u128(text: &str, field: &str) -> Result<u128, Error> {
+#[doc(hidden)]
+pub fn hex_u128(text: &str, field: &str) -> Result<u128, Error> {
     let bad = || Error::new(field, format!("{text:?} is not an id of 32 hex digits"));
     if text.len() != 32 || !text.bytes().all(|b| b.is_ascii_digit() || (b'a'..=b'f').contains(&b)) {
         return Err(bad());
@@ -131,11 +138,13 @@ pub(crate) fn hex_u128(text: &str, field: &str) -> Result<u128, Error> {
     u128::from_str_radix(text, 16).map_err(|_| bad())
 }
 
-pub(crate) fn node_id(text: &str, field: &str) -> Result<NodeId, Error> {
+#[doc(hidden)]
+pub fn node_id(text: &str, field: &str) -> Result<NodeId, Error> {
     hex_u128(text, field).map(NodeId)
 }
 
-pub(crate) fn digest(text: &str, field: &str) -> Result<Digest, Error> {
+#[doc(hidden)]
+pub fn digest(text: &str, field: &str) -> Result<Digest, Error> {
     name(Digest::new(text), field)
 }
 

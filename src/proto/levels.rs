@@ -17,7 +17,7 @@ use std::sync::LazyLock;
 
 /// A message's field or an enum's value.
 #[derive(Debug)]
-pub(crate) struct Member {
+pub struct Member {
     pub name: String,
     pub level: u32,
     /// The full name of a field's message or enum type; otherwise empty.
@@ -25,7 +25,7 @@ pub(crate) struct Member {
 }
 
 /// The first field or enum value in an encoded `Command` that needs more than `level`.
-pub(crate) fn first_above(command: &[u8], level: u32) -> Option<&'static Member> {
+pub fn first_above(command: &[u8], level: u32) -> Option<&'static Member> {
     static SCHEMA: LazyLock<Schema> = LazyLock::new(|| {
         Schema::new(&FileDescriptorSet::decode(super::DESCRIPTORS).expect("build.rs wrote valid descriptors"))
     });

@@ -13,14 +13,14 @@ use tonic::{Status, Streaming};
 use tower::ServiceExt;
 
 /// Request metadata that lets a read-only method answer from the server's own state, without a quorum.
-pub(crate) const STALE_KEY: &str = "nodectl-stale";
+pub const STALE_KEY: &str = "nodectl-stale";
 /// Request metadata with the tenant of a request whose message names none.
-pub(crate) const TENANT_KEY: &str = "nodectl-tenant";
+pub const TENANT_KEY: &str = "nodectl-tenant";
 
 type Exchange = BoxFuture<'static, Result<Response<Body>, Status>>;
 
 #[derive(Clone)]
-pub(crate) struct RawClient(Arc<dyn Fn(Request<Body>) -> Exchange + Send + Sync>);
+pub struct RawClient(Arc<dyn Fn(Request<Body>) -> Exchange + Send + Sync>);
 
 impl RawClient {
     /// A client that passes its HTTP requests to `send`.

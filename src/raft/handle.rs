@@ -361,7 +361,8 @@ impl Handle {
     }
 
     /// The unreachable voters, if too few are left for a quorum right now.
-    pub(crate) async fn lost_quorum(&self) -> Option<Vec<u64>> {
+    #[doc(hidden)]
+    pub async fn lost_quorum(&self) -> Option<Vec<u64>> {
         let (dialer, election) = (self.dialer()?, self.inner.setting.election);
         // A confirmed read proves a quorum more cheaply than dialling every voter.
         if let Ok(Ok(_)) = tokio::time::timeout(election / 4, self.read()).await {
@@ -427,7 +428,8 @@ impl Handle {
 
     /// The target of a voter change that stopped half way, in a joint configuration. Until
     /// [`Handle::set_voters`] finishes it, the cluster needs a majority of the old voters as well.
-    pub(crate) fn unfinished_voters(&self) -> Option<BTreeSet<u64>> {
+    #[doc(hidden)]
+    pub fn unfinished_voters(&self) -> Option<BTreeSet<u64>> {
         let metrics = self.inner.raft.metrics();
         let now = metrics.borrow_watched();
         let is_committed = now.membership_config == now.committed_membership_config;

@@ -91,7 +91,8 @@ impl Handle {
     }
 
     /// Like [`Handle::propose_outcome`], for a command that is built already.
-    pub(crate) async fn propose_command(&self, command: Command) -> Result<Outcome, ProposeError> {
+    #[doc(hidden)]
+    pub async fn propose_command(&self, command: Command) -> Result<Outcome, ProposeError> {
         let call = self.inner.calls.begin();
         let command = self.encode(&call, command)?;
         let give_up = self.give_up();

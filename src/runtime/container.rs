@@ -61,7 +61,8 @@ struct ShimRequest {
 }
 
 /// The connection to a shim, before there is a [`Container`].
-pub(crate) struct Link {
+#[doc(hidden)]
+pub struct Link {
     state: watch::Receiver<State>,
     gone: watch::Receiver<bool>,
     requests: mpsc::Sender<ShimRequest>,
@@ -69,7 +70,7 @@ pub(crate) struct Link {
 
 impl Link {
     /// Reads a shim's first message: its container's state, or why creation failed.
-    pub(crate) async fn hear(socket: &mut UnixStream, buffer: &mut Vec<u8>) -> Result<Snapshot, String> {
+    pub async fn hear(socket: &mut UnixStream, buffer: &mut Vec<u8>) -> Result<Snapshot, String> {
         loop {
             match protocol::take::<Reply>(buffer).map_err(|e| e.to_string())?.and_then(|reply| reply.answer) {
                 Some(Answer::Snapshot(snapshot)) => return Ok(snapshot),
@@ -113,7 +114,7 @@ impl Link {
     }
 
     /// The link of a container whose shim is gone, with the record that it left.
-    pub(crate) fn ended(exit: Exit) -> Self {
+    pub fn ended(exit: Exit) -> Self {
         let (_, state) = watch::channel(State::Exited(exit));
         let (_, gone) = watch::channel(true);
         let (requests, _) = mpsc::channel(1);
@@ -121,12 +122,12 @@ impl Link {
     }
 
     /// Kills the container and waits for the end of its shim.
-    pub(crate) async fn abandon(mut self) {
+    pub async fn abandon(mut self) {
         let _ = self.ask(Verb::Kill(protocol::Kill {})).await;
         let _ = self.gone.wait_for(|gone| *gone).await;
     }
 
-    pub(crate) async fn ask(&self, verb: Verb) -> Result<(), String> {
+    pub async fn ask(&self, verb: Verb) -> Result<(), String> {
         ask(&self.requests, verb).await
     }
 }
@@ -249,17 +250,20 @@ impl Container {
         self.shared.address
     }
 
-    pub(crate) fn identity(&self) -> crate::model::routes::policy::Caller {
+    #[doc(hidden)]
+    pub fn identity(&self) -> crate::model::routes::policy::Caller {
         self.shared.order.identity()
     }
 
     /// The overlay's upper directory, which holds the files that the container changed.
-    pub(crate) fn writable_layer(&self) -> std::path::PathBuf {
+    #[doc(hidden)]
+    pub fn writable_layer(&self) -> std::path::PathBuf {
         self.shared.order.scratch.join("upper")
     }
 
     /// Removes its network interface, leaving only loopback.
-    pub(crate) async fn disconnect(&self) -> Result<(), String> {
+    #[doc(hidden)]
+    pub async fn disconnect(&self) -> Result<(), String> {
         self.shared.runtime.wiring.detach(self.key()).await
     }
 
@@ -387,16 +391,14 @@ impl Container {
     }
 
     /// Like [`exec`](Self::exec), but in the network namespace of `other`.
-    pub(crate) async fn exec_in_network_of(
-        &self,
-        other: &Container,
-        spec: ExecSpec,
-    ) -> Result<ExecSession, Error> {
+    #[doc(hidden)]
+    pub async fn exec_in_network_of(&self, other: &Container, spec: ExecSpec) -> Result<ExecSession, Error> {
         self.open_session(spec, Some((other.pid(), other.start_time()))).await
     }
 
     /// The names of the executable files in one of its directories, sorted.
-    pub(crate) async fn list_executables(&self, directory: &str) -> std::io::Result<Vec<String>> {
+    #[doc(hidden)]
+    pub async fn list_executables(&self, directory: &str) -> std::io::Result<Vec<String>> {
         let root = std::fs::File::open(format!("/proc/{}/root", self.pid())).ok();
         // Checked after the open, in case the pid has been reused.
         let root = root.filter(|_| sys::is_alive(self.pid(), self.start_time()));

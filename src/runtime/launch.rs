@@ -189,7 +189,8 @@ pub struct ContainerConfig {
 
 impl ContainerConfig {
     /// The container's identity. One that predates tenants is in the default tenant, and is named after its app.
-    pub(crate) fn identity(&self) -> Caller {
+    #[doc(hidden)]
+    pub fn identity(&self) -> Caller {
         self.caller.clone().unwrap_or_else(|| Caller {
             app: self.name.split_once('/').and_then(|(app, _)| AppName::new(app).ok()),
             ..Caller::of_tenant(TenantName::default_tenant())

@@ -216,7 +216,7 @@ mod tests {
     use super::*;
     use crate::model::app::AppSpec;
     use crate::model::resources::Resources;
-    use crate::scheduler::tests::world::{World, key};
+    use crate::scheduler::testing::{World, key};
     use proptest::prelude::*;
 
     const CAPACITY: Resources = Resources { cpu_milli: 64_000, memory_bytes: 64 << 30, disk_bytes: 1 << 40 };

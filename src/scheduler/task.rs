@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 const REASONS_MAX: usize = 5;
 
 #[derive(Default)]
-pub(crate) struct Requirements {
+pub struct Requirements {
     /// Memory that must be unreserved.
     pub memory_bytes: u64,
     /// The pool and constraints of the process or job that a command belongs to.
@@ -34,7 +34,7 @@ pub(crate) struct Requirements {
 pub(crate) struct Reservations(BTreeMap<NodeId, u64>);
 
 /// Returns the best node, or the reasons why none qualifies.
-pub(crate) fn place(state: &ClusterState, needs: &Requirements) -> Result<NodeId, String> {
+pub fn place(state: &ClusterState, needs: &Requirements) -> Result<NodeId, String> {
     Reservations::of(state).place(state, needs)
 }
 

@@ -1,5 +1,4 @@
-//! Reads Rust as tokens, and finds the paths that a file names. Not a parser: just enough to
-//! see every path from the crate's root, and to leave out what only tests compile.
+//! Reads Rust as tokens, and leaves out what only tests compile.
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct Token {
@@ -94,103 +93,29 @@ fn string(text: &str) -> Option<usize> {
     None
 }
 
-/// A file's paths and words, without what is compiled for tests alone.
+/// A file's tokens, without what is compiled for tests alone.
 #[derive(Default)]
 pub struct Names {
-    /// From the crate's root, with the line.
-    pub paths: Vec<(usize, Vec<String>)>,
     pub tokens: Vec<Token>,
     /// Files that `#[cfg(test)] mod name;` declares.
     pub test_modules: Vec<String>,
 }
 
-/// `module` is the path of the file's module: `["scheduler", "plan"]`.
-pub fn names(source: &str, module: &[String]) -> Names {
+pub fn names(source: &str) -> Names {
     let all = tokens(source);
     let mut found = Names::default();
-    // Inline modules that are open, each with the depth of braces at which it closes.
-    let mut inline: Vec<(usize, String)> = Vec::new();
-    let (mut at, mut depth) = (0, 0usize);
+    let mut at = 0;
     while at < all.len() {
-        let text = |ahead: usize| all.get(at + ahead).map_or("", |token| token.text.as_str());
         if is_test_attribute(&all[at..]) {
             let (length, declared) = test_item(&all[at..]);
             found.test_modules.extend(declared);
             at += length;
-            continue;
+        } else {
+            found.tokens.push(all[at].clone());
+            at += 1;
         }
-        match text(0) {
-            "mod" if text(2) == "{" => inline.push((depth, text(1).to_owned())),
-            "{" => depth += 1,
-            "}" => {
-                depth = depth.saturating_sub(1);
-                inline.retain(|(opened, _)| *opened < depth);
-            }
-            _ => {}
-        }
-        let starts_path = at == 0 || all[at - 1].text != "::";
-        let here: Vec<String> =
-            module.iter().cloned().chain(inline.iter().map(|(_, name)| name.clone())).collect();
-        if starts_path && let Some((skip, base)) = root_of(&all[at..], &here) {
-            let mut tree = Vec::new();
-            use_tree(&all[at + skip..], &base, &mut tree);
-            found.paths.extend(tree.into_iter().map(|path| (all[at].line, path)));
-        }
-        found.tokens.push(all[at].clone());
-        at += 1;
     }
     found
-}
-
-/// Where a path that starts here is rooted: after `crate::`, `super::`, `self::`.
-fn root_of(tokens: &[Token], here: &[String]) -> Option<(usize, Vec<String>)> {
-    let is = |at: usize, text: &str| tokens.get(at).is_some_and(|t| t.text == text);
-    if is(0, "crate") && is(1, "::") {
-        return Some((2, Vec::new()));
-    }
-    let mut base = here.to_vec();
-    let mut at = 0;
-    if is(0, "self") && is(1, "::") {
-        at = 2;
-    }
-    while is(at, "super") && is(at + 1, "::") {
-        base.pop();
-        at += 2;
-    }
-    (at > 0).then_some((at, base))
-}
-
-/// All paths of `a::b`, `a::{b, c::{d}}`, `{a, b}`; gives how many tokens they took.
-fn use_tree(tokens: &[Token], base: &[String], found: &mut Vec<Vec<String>>) -> usize {
-    let mut path = base.to_vec();
-    let mut at = 0;
-    loop {
-        match tokens.get(at).map(|t| t.text.as_str()) {
-            Some("{") => {
-                at += 1;
-                while tokens.get(at).is_some_and(|t| t.text != "}") {
-                    let taken = use_tree(&tokens[at..], &path, found);
-                    // What is no tree (`as name`, a comma) is stepped over.
-                    at += taken.max(1);
-                }
-                return at + 1;
-            }
-            Some(text) if text == "*" || text.starts_with(|c: char| c.is_alphabetic() || c == '_') => {
-                path.push(text.to_owned());
-                at += 1;
-            }
-            _ => {
-                return at;
-            }
-        }
-        if tokens.get(at).is_some_and(|t| t.text == "::") {
-            at += 1;
-        } else {
-            found.push(path);
-            let renamed = tokens.get(at).is_some_and(|t| t.text == "as");
-            return if renamed { at + 2 } else { at };
-        }
-    }
 }
 
 fn is_test_attribute(tokens: &[Token]) -> bool {

@@ -17,12 +17,14 @@ pub(super) fn is_task(container: &Container) -> bool {
 
 impl Host {
     /// Fetches the image and opens the secrets of a process without volumes.
-    pub(crate) async fn prepare_task(&self, assignment: &Assignment) -> Result<Launch, String> {
+    #[doc(hidden)]
+    pub async fn prepare_task(&self, assignment: &Assignment) -> Result<Launch, String> {
         Ok(self.launch(assignment, 1).await?.0)
     }
 
     /// Starts a container that the caller must remove. The node's shutdown waits for the guard.
-    pub(crate) async fn start_task(
+    #[doc(hidden)]
+    pub async fn start_task(
         &self,
         launch: Launch,
     ) -> Result<(Container, OwnedRwLockReadGuard<bool>), String> {

@@ -26,7 +26,7 @@ const CAPTURED_BYTES_MAX: usize = 64 << 10;
 const PIPE_CLOSE_TIMEOUT: Duration = Duration::from_millis(200);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum OnFailure {
+pub enum OnFailure {
     Stop,
     Continue,
 }
@@ -34,7 +34,8 @@ pub(crate) enum OnFailure {
 impl Host {
     /// Returns the results in name order; `None` if the process has no uptests, or if the instance or
     /// the node stopped first. Dropping the future ends the tests and removes their container.
-    pub(crate) async fn run_uptests(
+    #[doc(hidden)]
+    pub async fn run_uptests(
         &self,
         assignment: &Assignment,
         on_failure: OnFailure,

@@ -18,13 +18,13 @@ use tokio::sync::Semaphore;
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Waits until `store` has every acknowledged change, if a leader answers in time.
-pub(crate) async fn catch_up(store: &dyn Store) {
+pub async fn catch_up(store: &dyn Store) {
     let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, store.read()).await;
 }
 
 /// The credentials of a request.
 #[derive(Clone)]
-pub(in crate::api) enum Principal {
+pub(crate) enum Principal {
     /// Identified by the connection: a certificate or the Unix socket.
     Connection(Caller),
     /// The holder of a verified token.
@@ -35,15 +35,15 @@ pub(in crate::api) enum Principal {
 
 /// Gives the access layer the cluster state and the audit log.
 #[derive(Clone)]
-pub(crate) struct Authorizer {
-    pub(in crate::api) store: Arc<dyn Store>,
-    pub(in crate::api) audit: Recorder,
+pub struct Authorizer {
+    pub store: Arc<dyn Store>,
+    pub(crate) audit: Recorder,
     /// Limits the reads that refused callers cause.
     reads: Arc<Semaphore>,
 }
 
 impl Api {
-    pub(in crate::api) fn authorizer(&self) -> Authorizer {
+    pub(crate) fn authorizer(&self) -> Authorizer {
         Authorizer { store: self.store.clone(), audit: self.audit.clone(), reads: self.strangers.clone() }
     }
 }
@@ -51,7 +51,7 @@ impl Api {
 impl Authorizer {
     /// The call of `principal`, which is not checked against `rule` yet. `None` if the credentials
     /// are not valid.
-    pub(in crate::api) async fn call(
+    pub(crate) async fn call(
         &self,
         principal: &Principal,
         origin: Origin,
@@ -90,7 +90,7 @@ impl Authorizer {
     }
 
     /// The current rights of `principal`. `None` once it is revoked or has expired.
-    pub(in crate::api) fn rights_of(&self, principal: &Principal) -> Option<Rights> {
+    pub(crate) fn rights_of(&self, principal: &Principal) -> Option<Rights> {
         self.identify(&self.store.view().state, principal).map(|(_, rights)| rights)
     }
 

@@ -5,7 +5,7 @@ use crate::model::tenant::rights::Rights;
 use crate::model::time::Timestamp;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(in crate::api) enum Credential {
+pub(crate) enum Credential {
     /// The caller has no login or token.
     None,
     /// The Unix socket.

@@ -8,7 +8,7 @@ pub(super) mod authorizer;
 mod credential;
 pub(super) mod table;
 
-pub(in crate::api) use credential::Credential;
+pub(crate) use credential::Credential;
 
 use super::{Fault, Store};
 use crate::mesh::Caller;
@@ -20,7 +20,7 @@ use std::sync::Arc;
 
 /// The rights that a public RPC requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::api) enum Requirement {
+pub(crate) enum Requirement {
     Administrator,
     /// This role in the whole tenant.
     Tenant(Role),
@@ -31,7 +31,7 @@ pub(in crate::api) enum Requirement {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::api) struct Rule {
+pub(crate) struct Rule {
     pub requires: Requirement,
     /// The RPC changes nothing, so it may read stale state and be called with GET.
     pub is_read_only: bool,
@@ -48,11 +48,11 @@ impl Rule {
 }
 
 /// The rules of one service, by method name.
-pub(in crate::api) type Rules = &'static [(&'static str, Rule)];
+pub(crate) type Rules = &'static [(&'static str, Rule)];
 
 /// An authenticated call.
 #[derive(Clone, Debug)]
-pub(in crate::api) struct Call {
+pub(crate) struct Call {
     pub caller: Caller,
     pub credential: Credential,
     /// The caller's name in events and in the audit log.
@@ -127,12 +127,12 @@ fn context() -> Option<Context> {
 }
 
 /// The call that this task handles. A spawned task has none unless it uses [`inherit`].
-pub(in crate::api) fn current() -> Option<Arc<Call>> {
+pub(crate) fn current() -> Option<Arc<Call>> {
     context().map(|context| context.call)
 }
 
 /// Runs `future` on behalf of `call`. [`tenant`] looks for tenants in `store`.
-pub(in crate::api) fn scope<F: Future>(
+pub(crate) fn scope<F: Future>(
     call: Arc<Call>,
     store: Option<Arc<dyn Store>>,
     future: F,
@@ -141,12 +141,12 @@ pub(in crate::api) fn scope<F: Future>(
 }
 
 /// Runs `future` on behalf of the current call: `tokio::spawn(auth::inherit(future))`.
-pub(in crate::api) fn inherit<F: Future>(future: F) -> impl Future<Output = F::Output> {
+pub(crate) fn inherit<F: Future>(future: F) -> impl Future<Output = F::Output> {
     Captured::current().scope(future)
 }
 
 /// The current call, kept for futures that are created later.
-pub(in crate::api) struct Captured(Option<Context>);
+pub(crate) struct Captured(Option<Context>);
 
 impl Captured {
     pub fn current() -> Self {
@@ -158,12 +158,12 @@ impl Captured {
     }
 }
 
-pub(in crate::api) fn is_administrator() -> bool {
+pub(crate) fn is_administrator() -> bool {
     current().is_some_and(|call| call.rights == Rights::Administrator)
 }
 
 /// Resolves and authorizes a request's `tenant` field. An empty one selects [`Call::tenant`].
-pub(in crate::api) fn tenant(name: &str) -> Result<TenantName, Fault> {
+pub(crate) fn tenant(name: &str) -> Result<TenantName, Fault> {
     let Context { call, store } =
         context().ok_or_else(|| Fault::Internal("the caller of this request is unknown".into()))?;
     let tenant = if name.is_empty() { call.tenant.clone() } else { parse_tenant(name)? };
@@ -179,10 +179,7 @@ fn parse_tenant(name: &str) -> Result<TenantName, Fault> {
 }
 
 /// The tenant that the request metadata names, or else the default of `rights`.
-pub(in crate::api) fn requested_tenant(
-    headers: &http::HeaderMap,
-    rights: &Rights,
-) -> Result<TenantName, Fault> {
+pub(crate) fn requested_tenant(headers: &http::HeaderMap, rights: &Rights) -> Result<TenantName, Fault> {
     match headers.get(TENANT_KEY).filter(|name| !name.is_empty()) {
         Some(name) => parse_tenant(&String::from_utf8_lossy(name.as_bytes())),
         None => Ok(rights.default_tenant()),
@@ -190,7 +187,7 @@ pub(in crate::api) fn requested_tenant(
 }
 
 /// Refuses an app that the caller lacks the rule's role for. The server's own loops have no caller.
-pub(in crate::api) fn check_app(key: &AppKey) -> Result<(), Fault> {
+pub(crate) fn check_app(key: &AppKey) -> Result<(), Fault> {
     let Some(call) = current() else { return Ok(()) };
     let role = call.required_role();
     if call.rights.allows(&key.tenant, Some(&key.app), role) {
@@ -200,7 +197,7 @@ pub(in crate::api) fn check_app(key: &AppKey) -> Result<(), Fault> {
 }
 
 /// Refuses a caller that is limited to one app, for something that the tenant's apps share.
-pub(in crate::api) fn check_whole_tenant(tenant: &TenantName) -> Result<(), Fault> {
+pub(crate) fn check_whole_tenant(tenant: &TenantName) -> Result<(), Fault> {
     let Some(call) = current() else { return Ok(()) };
     let role = call.required_role();
     if call.rights.allows(tenant, None, role) {
@@ -210,11 +207,11 @@ pub(in crate::api) fn check_whole_tenant(tenant: &TenantName) -> Result<(), Faul
 }
 
 /// Whether the caller has `role` for `app`, or for the whole tenant if `app` is `None`.
-pub(in crate::api) fn has_role(tenant: &TenantName, app: Option<&AppName>, role: Role) -> bool {
+pub(crate) fn has_role(tenant: &TenantName, app: Option<&AppName>, role: Role) -> bool {
     current().is_some_and(|call| call.rights.allows(tenant, app, role))
 }
 
 /// Whether a list may show the app to the caller.
-pub(in crate::api) fn sees_app(key: &AppKey) -> bool {
+pub(crate) fn sees_app(key: &AppKey) -> bool {
     has_role(&key.tenant, Some(&key.app), Role::Viewer)
 }

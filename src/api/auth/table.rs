@@ -178,7 +178,8 @@ impl CallerKind {
         CallerKind::User,
     ];
 
-    pub(in crate::api) fn of(caller: &Caller) -> CallerKind {
+    #[doc(hidden)]
+    pub fn of(caller: &Caller) -> CallerKind {
         match caller {
             Caller::Local => CallerKind::Local,
             Caller::Stranger => CallerKind::Stranger,
@@ -209,22 +210,22 @@ pub fn allowed(service: &str, method: &str) -> &'static [CallerKind] {
 }
 
 /// The rule of a public RPC.
-pub(in crate::api) fn rule(service: &str, method: &str) -> Option<Rule> {
+pub(crate) fn rule(service: &str, method: &str) -> Option<Rule> {
     find(PUBLIC, service, method)
 }
 
-pub(in crate::api) fn is_read_only(service: &str, method: &str) -> bool {
+pub(crate) fn is_read_only(service: &str, method: &str) -> bool {
     rule(service, method).is_some_and(|rule| rule.is_read_only)
 }
 
 /// The names of the methods of `service` that have a rule.
-pub(in crate::api) fn methods(service: &str) -> impl Iterator<Item = &'static str> + use<> {
+pub(crate) fn methods(service: &str) -> impl Iterator<Item = &'static str> + use<> {
     let public = entries(PUBLIC, service).iter().map(|entry| entry.0);
     public.chain(entries(INTERNAL, service).iter().map(|entry| entry.0))
 }
 
 /// `Apps` for `nodectl.v1.Apps`. Services of other packages keep their full names.
-pub(in crate::api) fn short_name(service: &str) -> &str {
+pub(crate) fn short_name(service: &str) -> &str {
     service.strip_prefix("nodectl.v1.").unwrap_or(service)
 }
 

@@ -25,7 +25,7 @@ tokio::task_local! {
 }
 
 /// Whether the current call is a read that accepts this node's local, possibly stale state.
-pub(in crate::api) fn allows_stale() -> bool {
+pub(crate) fn allows_stale() -> bool {
     ALLOWS_STALE.try_with(|allows| *allows).unwrap_or(false)
 }
 
@@ -48,7 +48,7 @@ pub fn is_to_a_stranger(refusal: &Status) -> bool {
 }
 
 #[derive(Clone)]
-pub(in crate::api) struct AccessLayer {
+pub(crate) struct AccessLayer {
     /// Without one, members of tenants are denied and nothing is audited.
     authorizer: Option<Authorizer>,
     /// The origin of every request, if connections do not provide one.
@@ -70,7 +70,7 @@ impl AccessLayer {
 }
 
 #[derive(Clone)]
-pub(in crate::api) struct Access<S> {
+pub(crate) struct Access<S> {
     inner: S,
     layer: AccessLayer,
 }

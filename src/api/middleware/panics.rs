@@ -9,7 +9,7 @@ use tonic::body::Body;
 use tower::{Layer, Service};
 
 #[derive(Clone, Copy, Debug)]
-pub(in crate::api) struct CatchLayer;
+pub(crate) struct CatchLayer;
 
 impl<S> Layer<S> for CatchLayer {
     type Service = Catch<S>;
@@ -19,7 +19,7 @@ impl<S> Layer<S> for CatchLayer {
 }
 
 #[derive(Clone, Debug)]
-pub(in crate::api) struct Catch<S> {
+pub(crate) struct Catch<S> {
     inner: S,
 }
 

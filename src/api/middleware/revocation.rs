@@ -19,7 +19,7 @@ const RECHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The rights with which a call started. A plain HTTP request has an empty lease as an extension
 /// until its handler authenticates it.
 #[derive(Clone, Default)]
-pub(in crate::api) struct Lease(Arc<OnceLock<(Authorizer, Principal, Rights)>>);
+pub(crate) struct Lease(Arc<OnceLock<(Authorizer, Principal, Rights)>>);
 
 impl Lease {
     pub fn start(&self, authorizer: Authorizer, principal: Principal, rights: Rights) {
@@ -63,7 +63,7 @@ impl Lease {
     }
 }
 
-pub(in crate::api) fn revoked() -> Status {
+pub(crate) fn revoked() -> Status {
     Status::unauthenticated("the credentials were revoked or have expired")
 }
 

@@ -63,7 +63,8 @@ impl Heartbeats {
         self.beats.lock().expect("no panic while it is locked").clone()
     }
 
-    pub(crate) fn last(&self, node: NodeId) -> Option<Heartbeat> {
+    #[doc(hidden)]
+    pub fn last(&self, node: NodeId) -> Option<Heartbeat> {
         self.beats.lock().expect("no panic while it is locked").get(&node).copied()
     }
 
@@ -259,7 +260,7 @@ const AGES_WITHIN: Duration = Duration::from_secs(1);
 
 impl Api {
     /// Milliseconds since the leader received each node's last heartbeat; `None` if it is unreachable.
-    pub(in crate::api) async fn ages(&self) -> Option<BTreeMap<NodeId, u64>> {
+    pub(crate) async fn ages(&self) -> Option<BTreeMap<NodeId, u64>> {
         let leader = self.store.leader();
         if leader.is_this {
             return Some(self.heartbeats.ages());
@@ -274,7 +275,7 @@ impl Api {
     }
 
     /// This node's name.
-    pub(in crate::api) fn own_name(&self, state: &crate::model::ClusterState) -> String {
+    pub(crate) fn own_name(&self, state: &crate::model::ClusterState) -> String {
         let node = self.node.and_then(|node| state.nodes.get(&node));
         node.map(|node| node.name.to_string()).unwrap_or_default()
     }

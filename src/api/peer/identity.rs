@@ -13,21 +13,21 @@ use crate::proto::v1;
 use tonic::Request;
 
 /// The gRPC metadata key under which a worker sends its session, in decimal.
-pub(crate) const SESSION_KEY: &str = "nodectl-session";
+pub const SESSION_KEY: &str = "nodectl-session";
 
 /// `None` for servers and for workers older than feature level 2.
-pub(in crate::api) fn session_of<T>(request: &Request<T>) -> Option<Session> {
+pub(crate) fn session_of<T>(request: &Request<T>) -> Option<Session> {
     request.metadata().get(SESSION_KEY)?.to_str().ok()?.parse().ok().map(Session)
 }
 
 /// Whether the caller has a session that is not yet, or no longer, the holder.
-pub(in crate::api) fn must_claim(state: &ClusterState, node: NodeId, session: Option<Session>) -> bool {
+pub(crate) fn must_claim(state: &ClusterState, node: NodeId, session: Option<Session>) -> bool {
     state.feature_level >= LEVEL_2
         && state.nodes.get(&node).zip(session).is_some_and(|(node, session)| !node.is_held_by(session))
 }
 
 /// Refuses a caller whose identity is held by another session.
-pub(in crate::api) fn check_session(
+pub(crate) fn check_session(
     state: &ClusterState,
     node: NodeId,
     session: Option<Session>,
@@ -40,7 +40,7 @@ pub(in crate::api) fn check_session(
 }
 
 /// Whether the caller may be granted leases for exclusive instances.
-pub(in crate::api) fn may_lease(
+pub(crate) fn may_lease(
     state: &ClusterState,
     node: NodeId,
     session: Option<Session>,
@@ -54,7 +54,7 @@ pub(in crate::api) fn may_lease(
 
 /// The name to propose for a joining node. `apply` evicts a down node of the same name, and old log
 /// entries depend on that, so the collision is avoided here unless `replace` asks for it.
-pub(in crate::api) fn joining_name(
+pub(crate) fn joining_name(
     state: &ClusterState,
     facts: &NodeFacts,
     replace: bool,
@@ -79,13 +79,13 @@ pub(in crate::api) fn joining_name(
     }
 }
 
-pub(in crate::api) fn member(state: &ClusterState, node: NodeId) -> Result<&Node, Fault> {
+pub fn member(state: &ClusterState, node: NodeId) -> Result<&Node, Fault> {
     let found = state.nodes.get(&node).map(|node| &**node);
     found.ok_or_else(|| Fault::Denied("this node is no longer in the cluster".into()))
 }
 
 impl Api {
-    pub(in crate::api) async fn claim_identity(
+    pub(crate) async fn claim_identity(
         &self,
         node: NodeId,
         session: Session,
@@ -104,14 +104,14 @@ impl Api {
         Ok(v1::ClaimReply { granted: true, holder_silent_ms: None })
     }
 
-    pub(in crate::api) async fn record_duplicate(&self, node: NodeId) -> Result<(), Fault> {
+    pub(crate) async fn record_duplicate(&self, node: NodeId) -> Result<(), Fault> {
         if !member(&self.store.view().state, node)?.has_recent_duplicate(self.store.now()) {
             self.store.propose("node", Action::Maintain(Maintenance::RefuseDuplicate { node })).await?;
         }
         Ok(())
     }
 
-    pub(in crate::api) async fn membership_of(&self, node: NodeId) -> Result<v1::MembershipReply, Fault> {
+    pub(crate) async fn membership_of(&self, node: NodeId) -> Result<v1::MembershipReply, Fault> {
         let mut state = self.store.view().state;
         if !state.nodes.contains_key(&node) {
             // The caller may stop on this answer, so it must not come from a lagging view.

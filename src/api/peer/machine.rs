@@ -26,7 +26,7 @@ use v1::machine_client::MachineClient;
 #[derive(Clone)]
 pub struct Machine {
     pub host: Arc<dyn Host>,
-    pub(in crate::api) tasks: NodeTasks,
+    pub(crate) tasks: NodeTasks,
 }
 
 #[tonic::async_trait]
@@ -254,7 +254,8 @@ impl Remote {
     }
 
     /// The tenant is part of the name, so that an older node refuses it instead of listing another app's logs.
-    pub(crate) async fn kept_logs_of(&self, app: &AppKey) -> Result<Vec<LogSource>, HostError> {
+    #[doc(hidden)]
+    pub async fn kept_logs_of(&self, app: &AppKey) -> Result<Vec<LogSource>, HostError> {
         let mut client = self.client.clone();
         let asked = client.kept_logs(v1::KeptLogsRequest { app: app.qualified() });
         let reply = self.within(asked).await?;
@@ -275,20 +276,23 @@ impl Remote {
     }
 
     /// Takes as long as the tests do, so the caller sets the deadline.
-    pub(crate) async fn run_uptests(&self, instance: InstanceId) -> Result<Vec<UptestResult>, HostError> {
+    #[doc(hidden)]
+    pub async fn run_uptests(&self, instance: InstanceId) -> Result<Vec<UptestResult>, HostError> {
         let reply = self.client.clone().run_uptests(v1::NodeUptestRequest { instance: instance.0 }).await;
         let results = reply.map_err(|status| self.told(&status))?.into_inner().results;
         Ok(results.into_iter().map(Into::into).collect())
     }
 
-    pub(crate) async fn export_volume(&self, volume: &VolumeRecord) -> Result<Chunks, HostError> {
+    #[doc(hidden)]
+    pub async fn export_volume(&self, volume: &VolumeRecord) -> Result<Chunks, HostError> {
         let mut client = self.client.clone();
         let chunks = self.within(client.export_volume(v1::VolumeRecord::from(volume))).await?;
         Ok(to_chunks(chunks, |chunk| chunk.data))
     }
 
     /// Has no timeout, since the duration depends on the volume's size; keepalive pings detect a dead node.
-    pub(crate) async fn stage_volume(&self, volume: &VolumeRecord, tar: Chunks) -> Result<(), HostError> {
+    #[doc(hidden)]
+    pub async fn stage_volume(&self, volume: &VolumeRecord, tar: Chunks) -> Result<(), HostError> {
         let first = v1::StageVolumeRequest { volume: Some(volume.into()), ..Default::default() };
         let (data, failure) = pipe::split_error(tar);
         let messages = futures_util::stream::iter([first])

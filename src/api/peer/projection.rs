@@ -21,7 +21,7 @@ use std::time::Duration;
 
 /// The shared projection from which all of this server's streams compute their deltas.
 #[derive(Clone, Default)]
-pub(in crate::api) struct Projections(Arc<Mutex<Arc<Common>>>);
+pub(crate) struct Projections(Arc<Mutex<Arc<Common>>>);
 
 #[derive(Clone, Default)]
 struct Common {
@@ -54,7 +54,7 @@ impl Projections {
 const GATHER: Duration = Duration::from_millis(20);
 
 /// Streams the projection for `node` until it leaves the cluster or the store is closed.
-pub(in crate::api) fn stream(
+pub fn stream(
     node: NodeId,
     watch: Box<dyn Watch>,
     projections: Projections,
@@ -90,7 +90,7 @@ async fn next(following: Option<Following>) -> Option<(Result<v1::Projection, Fa
 }
 
 /// The keys for sending secrets to a worker.
-pub(in crate::api) struct Boxes {
+pub(crate) struct Boxes {
     pub vault: Vault,
     /// The sealing key from the worker's request.
     pub key: [u8; 32],
@@ -207,7 +207,7 @@ mod tests {
     use crate::model::ids::ProcessName;
     use crate::model::instance::Phase;
     use crate::model::resources::Resources;
-    use crate::scheduler::tests::world::World;
+    use crate::scheduler::testing::World;
     use std::collections::BTreeMap;
     use v1::projection::Routes;
 

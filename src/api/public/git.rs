@@ -22,7 +22,7 @@ use tonic::Status;
 use tonic::body::Body;
 use tonic::service::Routes;
 
-pub(in crate::api) const PREFIX: &str = "/git";
+pub(crate) const PREFIX: &str = "/git";
 /// Clients compress only requests that they have buffered, which are small.
 const GZIP_BYTES_MAX: usize = 16 << 20;
 /// A client may pause while it packs a large repository.
@@ -31,7 +31,7 @@ const UPLOAD_IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 type Refusal = (StatusCode, String);
 
 /// `routes`, plus `/git/[TENANT/]APP.git/…`. Pushes deploy through the services of `routes`.
-pub(in crate::api) fn with_git(routes: Routes, api: Api) -> Routes {
+pub(crate) fn with_git(routes: Routes, api: Api) -> Routes {
     let gate = Arc::new(PushGate { api: api.clone(), services: routes.clone() });
     if let Some(receiver) = api.host.git() {
         receiver.set_gate(Some(gate.clone()));

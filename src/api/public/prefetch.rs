@@ -17,7 +17,7 @@ impl Api {
     /// # Errors
     /// A node with one of the app's volumes has no space for the image or refuses it. Its instance
     /// could run nowhere else, so it must not be stopped.
-    pub(in crate::api) async fn prefetch_for_rollout(
+    pub(crate) async fn prefetch_for_rollout(
         &self,
         state: &ClusterState,
         app: &AppKey,

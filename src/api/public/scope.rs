@@ -8,7 +8,7 @@ use crate::model::ids::{AppKey, TenantName};
 use crate::model::tenant::rights::{Rights, Role};
 use std::sync::Arc;
 
-pub(in crate::api) struct Scope {
+pub(crate) struct Scope {
     pub tenant: TenantName,
     rights: Rights,
 }

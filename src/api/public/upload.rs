@@ -11,12 +11,12 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Maximum archive size: three times the largest image we have seen, and low enough that a mistake does not
 /// silently fill a small disk.
-pub(in crate::api) const UPLOAD_BYTES_MAX: u64 = 64 * 1024 * 1024 * 1024;
+pub(crate) const UPLOAD_BYTES_MAX: u64 = 64 * 1024 * 1024 * 1024;
 /// Concurrent uploads; further callers wait. Kept low, because each is limited only by the disk.
 const UPLOADS_MAX: usize = 4;
 
 /// The upload directory.
-pub(in crate::api) struct Uploads {
+pub(crate) struct Uploads {
     dir: PathBuf,
     next: AtomicU64,
     places: Arc<Semaphore>,
@@ -59,7 +59,7 @@ const PREFIX: &str = "upload-";
 const WRITE_BYTES: usize = 1024 * 1024;
 
 /// One upload. Dropping it removes its file.
-pub(in crate::api) struct Upload {
+pub(crate) struct Upload {
     file: Option<tokio::io::BufWriter<tokio::fs::File>>,
     guard: RemoveOnDrop,
     pub bytes: u64,

@@ -51,7 +51,7 @@ fn lines(reply: &v1::ShowConfigReply) -> Vec<String> {
 
 fn env(world: &World, name: &str, release: u64) -> Vec<(String, String)> {
     let state = world.store.state();
-    let key = crate::scheduler::tests::world::key(name);
+    let key = crate::scheduler::testing::key(name);
     let release = state.release(&key, crate::model::ids::ReleaseNumber(release)).expect("made");
     release.spec.env.clone().into_iter().collect()
 }

@@ -163,7 +163,7 @@ impl World {
 
     /// Ends the app's deployment as failed, without a revert.
     pub fn fail(&self, app: &str) {
-        let app = crate::scheduler::tests::world::key(app);
+        let app = crate::scheduler::testing::key(app);
         let deployment = self.store.state().app(&app).and_then(|app| app.deployment).expect("one runs");
         let status = crate::model::app::DeploymentStatus::Failed;
         let kind = ChangeKind::EndDeployment { app, deployment, status, message: "boom".into() };

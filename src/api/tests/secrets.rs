@@ -6,7 +6,7 @@ use crate::model::ids::{ReleaseNumber, SecretName, TenantName};
 use crate::proto::v1;
 use crate::proto::v1::rolled_app::What;
 use crate::proto::v1::secrets_client::SecretsClient;
-use crate::scheduler::tests::world::key;
+use crate::scheduler::testing::key;
 use std::sync::Arc;
 use tonic::Code;
 use tonic::transport::Channel;

@@ -8,27 +8,15 @@ use super::dockerfile::{self, Image, Options, Workspace};
 use super::executor::{Result, fail};
 use super::layer::{Attributes, Tree, Writer};
 use crate::model::manifest::built::PROCESSES_LABEL;
+use nodectl_project::languages::LANGUAGES;
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::path::Path;
 
 const DEFAULT_STACK: &str = "heroku/heroku:24-build";
 
-/// Files that suggest an official buildpack, in order of precedence. Its `bin/detect` decides.
-const LANGUAGES: [(&str, &[&str]); 9] = [
-    ("heroku/ruby", &["Gemfile"]),
-    ("heroku/nodejs", &["package.json"]),
-    ("heroku/clojure", &["project.clj"]),
-    ("heroku/python", &["requirements.txt", "pyproject.toml", "Pipfile", "setup.py"]),
-    ("heroku/java", &["pom.xml"]),
-    ("heroku/gradle", &["gradlew", "build.gradle", "build.gradle.kts"]),
-    ("heroku/scala", &["build.sbt"]),
-    ("heroku/php", &["composer.json", "index.php"]),
-    ("heroku/go", &["go.mod"]),
-];
-
 /// The inputs of a buildpack build. Empty values select the defaults.
-pub(crate) struct Plan {
+pub struct Plan {
     pub buildpacks: Vec<String>,
     pub stack: String,
     /// Selects Cloud Native Buildpacks.
@@ -38,19 +26,8 @@ pub(crate) struct Plan {
     pub env: BTreeMap<String, String>,
 }
 
-/// Whether a directory looks like the source of an app for a buildpack.
-pub(crate) fn recognizes(directory: &Path) -> bool {
-    let markers = LANGUAGES.iter().flat_map(|(_, files)| *files);
-    markers.chain(&["Procfile", ".buildpacks"]).any(|file| directory.join(file).is_file())
-}
-
 /// Builds the image. The context directory is consumed.
-pub(crate) fn build(
-    workspace: Workspace<'_>,
-    plan: &Plan,
-    revision: &str,
-    options: &Options,
-) -> Result<Image> {
+pub fn build(workspace: Workspace<'_>, plan: &Plan, revision: &str, options: &Options) -> Result<Image> {
     let source = Tree::open(vec![workspace.context.to_owned()])?;
     // Reports a broken Procfile before the slow part.
     procfile::parse(&source.read_text("Procfile")?)?;

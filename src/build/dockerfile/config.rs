@@ -9,7 +9,7 @@ use crate::runtime::{exit, launch};
 use serde_json::{Value, json};
 
 #[derive(Clone)]
-pub(crate) struct Config {
+pub struct Config {
     /// The `config` object of the image configuration.
     pub fields: Value,
     pub author: Option<String>,

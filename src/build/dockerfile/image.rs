@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 #[derive(Clone)]
-pub(crate) struct Image {
+pub struct Image {
     pub config: Config,
     /// Identifies the file system in cache keys. A step that runs again gets a new id, because its
     /// result may differ.
@@ -74,7 +74,7 @@ impl Image {
         Ok(())
     }
 
-    pub fn tree(&self) -> Result<Tree> {
+    pub(crate) fn tree(&self) -> Result<Tree> {
         Tree::open(self.directories.clone())
     }
 

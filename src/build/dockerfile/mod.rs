@@ -17,7 +17,7 @@ mod run;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use image::Image;
+pub use image::Image;
 
 use super::cache::{Cache, Entry};
 use super::executor::{Executor, Result, fail};
@@ -35,7 +35,7 @@ use std::sync::Arc;
 
 /// The user's choices for one build.
 #[derive(Clone)]
-pub(crate) struct Options {
+pub struct Options {
     /// The steps have the network access of this tenant.
     pub tenant: TenantName,
     /// Empty: the last stage.
@@ -54,7 +54,7 @@ pub(crate) struct Options {
 
 /// The resources of one build.
 #[derive(Clone, Copy)]
-pub(crate) struct Workspace<'a> {
+pub struct Workspace<'a> {
     pub context: &'a Path,
     pub store: &'a Store,
     pub cache: &'a Cache,
@@ -62,12 +62,12 @@ pub(crate) struct Workspace<'a> {
 }
 
 /// Checks the syntax of a Dockerfile.
-pub(crate) fn check(file: &str, text: &str) -> Result<()> {
+pub fn check(file: &str, text: &str) -> Result<()> {
     parse::parse(file, text).map(drop)
 }
 
 /// Builds the target stage. `file` names the Dockerfile in errors.
-pub(crate) fn build(workspace: Workspace<'_>, file: &str, text: &str, options: &Options) -> Result<Image> {
+pub fn build(workspace: Workspace<'_>, file: &str, text: &str, options: &Options) -> Result<Image> {
     let dockerfile = &parse::parse(file, text)?;
     let mut builder = Builder {
         workspace,

@@ -11,11 +11,12 @@ mod writer;
 pub(super) use export::{unshift, write_tar};
 pub(super) use extract::open_archive;
 pub(super) use tree::{Node, Tree};
-pub(crate) use writer::{Attributes, Owner, Writer};
+pub use writer::{Attributes, Owner, Writer};
 
+pub(super) use nodectl_project::source::normalize;
 use std::fs;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
-use std::path::{Component, Path, PathBuf};
+use std::path::Path;
 
 /// Bounds the memory needed to list a tree. The image store accepts no larger layer.
 const ENTRIES_MAX: usize = 600_000;
@@ -23,21 +24,8 @@ const ENTRIES_MAX: usize = 600_000;
 const ENTRY_BYTES: u64 = 512;
 const CAPABILITY_XATTR: &str = "security.capability";
 
-/// Removes `.`, `..` and the leading slash without reading the disk. `..` stops at the root.
-pub(super) fn normalize(path: &Path) -> PathBuf {
-    let mut normal = PathBuf::new();
-    for component in path.components() {
-        match component {
-            Component::Normal(name) => normal.push(name),
-            Component::ParentDir => _ = normal.pop(),
-            _ => {}
-        }
-    }
-    normal
-}
-
 /// Estimates the bytes used below a directory, which may be changing.
-pub(crate) fn disk_usage(root: &Path) -> u64 {
+pub fn disk_usage(root: &Path) -> u64 {
     let (mut total, mut pending) = (0, vec![root.to_owned()]);
     while let Some(directory) = pending.pop() {
         for entry in fs::read_dir(directory).into_iter().flatten().flatten() {

@@ -10,10 +10,10 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 /// User id and group id.
-pub(crate) type Owner = (u32, u32);
+pub type Owner = (u32, u32);
 
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Attributes {
+pub struct Attributes {
     pub owner: Owner,
     pub mode: u32,
     /// Unix seconds; `None` leaves the time unchanged.
@@ -60,9 +60,9 @@ impl Attributes {
     }
 }
 
-pub(crate) struct Writer {
+pub struct Writer {
     /// The new layer merged with those below it.
-    pub tree: Tree,
+    pub(crate) tree: Tree,
     /// Owns the parent directories that have to be created.
     pub parent_owner: Owner,
     /// Host paths of resolved directories. They stay valid because no directory is ever replaced.
@@ -132,7 +132,7 @@ impl Writer {
     }
 
     /// Copies one node, without its children. Devices, sockets and pipes are skipped.
-    pub fn copy(&mut self, path: &Path, source: &Node, attributes: &Attributes) -> Result<()> {
+    pub(crate) fn copy(&mut self, path: &Path, source: &Node, attributes: &Attributes) -> Result<()> {
         let metadata = &source.metadata;
         if metadata.is_dir() {
             attributes.apply(&self.directory(path)?)?;

@@ -40,7 +40,7 @@ impl Channel {
     }
 
     /// A client for encoded messages on the same connection.
-    pub(in crate::cli) fn into_raw(self) -> RawClient {
+    pub(crate) fn into_raw(self) -> RawClient {
         let raw = RawClient::from_channel(self.transport.clone());
         RawClient::new(move |request| Service::call(&mut raw.clone(), self.with_tenant(request)))
     }

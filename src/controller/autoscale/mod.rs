@@ -21,7 +21,7 @@ const COOLDOWN: Duration = Duration::from_secs(5);
 const DECISIONS_MAX: usize = 500;
 
 /// The autoscaler's view of the measurements.
-pub(crate) struct Measurements<'a> {
+pub struct Measurements<'a> {
     pub load: &'a dyn Fn(&ProcessKey) -> Load,
     /// Every node that is up would pass on a request for a sleeping process.
     pub can_wake: bool,
@@ -31,7 +31,7 @@ pub(crate) struct Measurements<'a> {
 
 /// One leader's memory between steps. A new term starts with a new value.
 #[derive(Debug, Default)]
-pub(crate) struct Autoscaler {
+pub struct Autoscaler {
     windows: BTreeMap<ProcessKey, Window>,
 }
 

@@ -12,7 +12,7 @@ use crate::model::resources::Resources;
 use crate::model::tenant::change::TenantChange;
 use crate::model::tenant::quota::Quota;
 use crate::proto::v1;
-use crate::scheduler::tests::world::{World, key};
+use crate::scheduler::testing::{World, key};
 use crate::usage::{History, INTERVAL};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};

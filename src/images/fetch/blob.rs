@@ -59,7 +59,7 @@ impl Slot {
 }
 
 /// A partial download. Its file is deleted on drop.
-pub(crate) struct Part {
+pub struct Part {
     path: PathBuf,
     file: File,
     hash: Hashed,

@@ -83,7 +83,8 @@ impl Store {
     }
 
     /// Pins a single blob, after fetching it from `peers` if it is not here.
-    pub(crate) fn fetch_blob(&self, digest: &Digest, peers: &[Arc<dyn Peer>]) -> Result<Pin, Error> {
+    #[doc(hidden)]
+    pub fn fetch_blob(&self, digest: &Digest, peers: &[Arc<dyn Peer>]) -> Result<Pin, Error> {
         let pin = self.pin_blob(digest);
         if self.has_blob(digest) {
             return Ok(pin);
@@ -101,7 +102,8 @@ impl Store {
     }
 
     /// This machine's image of the manifest or index `root`, from documents here or on `peers`.
-    pub(crate) fn select_image(&self, root: &Digest, peers: &[Arc<dyn Peer>]) -> Result<Image, Error> {
+    #[doc(hidden)]
+    pub fn select_image(&self, root: &Digest, peers: &[Arc<dyn Peer>]) -> Result<Image, Error> {
         let limits = Limits::default();
         let read = |digest: &Digest, _: DocumentKind| -> Result<Option<Vec<u8>>, Fault> {
             let reading = || format!("read {digest}");

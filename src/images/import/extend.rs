@@ -12,7 +12,7 @@ use std::io::{self, BufWriter, Write};
 
 type WriteArchive<'a> = Box<dyn Fn(&mut dyn Write) -> io::Result<()> + 'a>;
 
-pub(crate) struct NewLayer<'a> {
+pub struct NewLayer<'a> {
     /// Digest and size from an earlier export. If the store still has that layer, nothing is written.
     pub known: Option<(Digest, u64)>,
     /// Writes the uncompressed archive.
@@ -21,7 +21,8 @@ pub(crate) struct NewLayer<'a> {
 
 impl Store {
     /// Creates an image. `configuration` lacks only `rootfs`; the caller keeps `base` pinned.
-    pub(crate) fn extend(
+    #[doc(hidden)]
+    pub fn extend(
         &self,
         base: &[Layer],
         new: &[NewLayer<'_>],

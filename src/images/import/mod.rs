@@ -31,7 +31,7 @@ pub use assemble::LayerWriter;
 pub(crate) use layers::check_sum;
 pub(crate) use remote::BlobSource;
 use reuse::ReusableLayers;
-pub(crate) use reuse::Reuse;
+pub use reuse::Reuse;
 pub(crate) use select::DocumentKind;
 pub(super) use select::select_one;
 
@@ -112,7 +112,8 @@ impl Store {
 
     /// As [`Store::import`], but the source must supply every layer outside `reuse`. `what` names
     /// the source in errors.
-    pub(crate) fn import_reusing(
+    #[doc(hidden)]
+    pub fn import_reusing(
         &self,
         what: &str,
         source: &Path,

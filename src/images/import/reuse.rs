@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 /// The layers that the importer need not supply. It must prove that it has any other.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Reuse {
+pub enum Reuse {
     Any,
     /// The layers of those of these images that this store has.
     LayersOf(BTreeSet<Digest>),
@@ -39,12 +39,8 @@ impl Store {
 
     /// Checks that the blobs of a pushed image have the diff ids that its configuration claims.
     /// [`Store::fetch`] does not, for a layer that is unpacked already.
-    pub(crate) fn verify_layers(
-        &self,
-        image: &Image,
-        reuse: &Reuse,
-        peers: &[Arc<dyn Peer>],
-    ) -> Result<(), Error> {
+    #[doc(hidden)]
+    pub fn verify_layers(&self, image: &Image, reuse: &Reuse, peers: &[Arc<dyn Peer>]) -> Result<(), Error> {
         let reusable = self.reusable_layers(reuse);
         for layer in image.layers.iter().filter(|layer| !reusable.contains(layer)) {
             let _pin = self.fetch_blob(&layer.blob, peers)?;

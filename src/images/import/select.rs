@@ -29,7 +29,7 @@ pub(crate) enum DocumentKind {
 type ReadDocument<'a> = &'a dyn Fn(&Digest, DocumentKind) -> Result<Option<Vec<u8>>, Fault>;
 
 /// This machine's image of the manifest or index `root`.
-pub(in crate::images) fn select_one(
+pub(crate) fn select_one(
     root: &[u8],
     read: ReadDocument<'_>,
     limits: &Limits,

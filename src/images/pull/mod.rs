@@ -16,7 +16,7 @@ mod client;
 mod repository;
 mod tls;
 
-pub(crate) use tls::parse_certificates;
+pub use tls::parse_certificates;
 
 use super::name::ImageName;
 use super::{Imported, Progress, Reuse, Store};
@@ -28,7 +28,7 @@ use tokio_util::sync::CancellationToken;
 
 /// A registry or a mirror, and how to connect to it.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Endpoint {
+pub struct Endpoint {
     /// `HOST[:PORT]`, as in image names.
     pub host: String,
     /// Precedes every repository on a mirror that serves several registries; empty or ends in `/`.
@@ -40,13 +40,13 @@ pub(crate) struct Endpoint {
 }
 
 #[derive(Clone, Debug)]
-pub(crate) struct Login {
+pub struct Login {
     pub username: String,
     pub password: SecretValue,
 }
 
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Error {
+pub enum Error {
     /// Credentials are missing, wrong or insufficient.
     #[error("{0}")]
     Denied(String),
@@ -63,7 +63,8 @@ pub(crate) enum Error {
 
 impl Store {
     /// Pulls and unpacks this machine's variant of `name`. A failure leaves nothing behind.
-    pub(crate) fn pull(
+    #[doc(hidden)]
+    pub fn pull(
         &self,
         name: &ImageName,
         endpoint: Endpoint,
@@ -79,7 +80,7 @@ impl Store {
 }
 
 /// Checks that the registry accepts the endpoint's login.
-pub(crate) fn verify_login(endpoint: Endpoint, cancel: CancellationToken) -> Result<(), Error> {
+pub fn verify_login(endpoint: Endpoint, cancel: CancellationToken) -> Result<(), Error> {
     let client = Client::connect(endpoint, None, cancel)?;
     match client.get("", 0)? {
         Some(_) => Ok(()),

@@ -18,7 +18,7 @@ const SYSTEM_BUNDLES: [&str; 4] = [
 ];
 
 /// The usable certificates in PEM text.
-pub(crate) fn parse_certificates(pem: &str) -> Vec<CertificateDer<'static>> {
+pub fn parse_certificates(pem: &str) -> Vec<CertificateDer<'static>> {
     let certificates = CertificateDer::pem_slice_iter(pem.trim_start_matches('\u{feff}').as_bytes());
     certificates.map_while(Result::ok).filter(|der| webpki::anchor_from_trusted_cert(der).is_ok()).collect()
 }

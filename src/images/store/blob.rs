@@ -9,7 +9,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 /// A blob being written. Dropping it discards the bytes.
-pub(crate) struct BlobWriter {
+pub struct BlobWriter {
     store: Store,
     path: PathBuf,
     file: File,
@@ -18,7 +18,8 @@ pub(crate) struct BlobWriter {
 }
 
 impl Store {
-    pub(crate) fn create_blob(&self) -> Result<BlobWriter, Error> {
+    #[doc(hidden)]
+    pub fn create_blob(&self) -> Result<BlobWriter, Error> {
         let path = self.temporary_path("upload");
         let file = File::create_new(&path)
             .map_err(|error| Error::from_io("create a blob".into(), error, self.root()))?;
@@ -26,7 +27,8 @@ impl Store {
     }
 
     /// The blob's file, unverified: for readers that check the digest themselves.
-    pub(crate) fn open_blob(&self, digest: &Digest) -> std::io::Result<File> {
+    #[doc(hidden)]
+    pub fn open_blob(&self, digest: &Digest) -> std::io::Result<File> {
         File::open(self.blob_path(digest))
     }
 

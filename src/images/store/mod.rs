@@ -20,7 +20,7 @@ mod gc;
 mod read;
 mod staging;
 
-pub(crate) use blob::BlobWriter;
+pub use blob::BlobWriter;
 pub use gc::GcReport;
 pub use read::BlobReader;
 pub(crate) use staging::Staging;
@@ -273,7 +273,8 @@ impl Store {
     }
 
     /// Reads and verifies a document blob.
-    pub(crate) fn read_blob(&self, digest: &Digest) -> Result<Vec<u8>, Error> {
+    #[doc(hidden)]
+    pub fn read_blob(&self, digest: &Digest) -> Result<Vec<u8>, Error> {
         let damaged = |reason: String| Error::Damaged { what: format!("blob {digest}"), reason };
         let file = File::open(self.blob_path(digest)).map_err(|error| match error.kind() {
             std::io::ErrorKind::NotFound => damaged("it is missing".to_owned()),
@@ -297,7 +298,8 @@ impl Store {
         }
     }
 
-    pub(crate) fn root(&self) -> &Path {
+    #[doc(hidden)]
+    pub fn root(&self) -> &Path {
         &self.0.root
     }
     pub(crate) fn fetches(&self) -> &Fetches {

@@ -26,7 +26,7 @@ const SATURATED: u64 = 0o77_777_777_777;
 
 /// The file type of an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub enum Kind {
     File,
     HardLink,
     Symlink,
@@ -51,7 +51,7 @@ impl Kind {
 
 /// One member, its extension headers applied.
 #[derive(Debug)]
-pub(crate) struct Entry {
+pub struct Entry {
     pub path: Vec<u8>,
     pub link: Vec<u8>,
     pub kind: Kind,
@@ -90,7 +90,7 @@ impl Extensions {
     }
 }
 
-pub(crate) struct Reader<'a, R> {
+pub struct Reader<'a, R> {
     inner: R,
     limits: &'a Limits,
     position: u64,

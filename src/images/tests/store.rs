@@ -263,7 +263,7 @@ fn a_killed_process_leaves_whole_images_or_none() {
     archive(at, "b", &[layer_of("shared"), layer_of("b")]);
     for round in 0..12u64 {
         let _ = std::fs::remove_file(at.join("started"));
-        let name = "images::tests::store::child_process_loads_and_collects";
+        let name = "tests::store::child_process_loads_and_collects";
         let mut child = Command::new(std::env::current_exe().unwrap())
             .args(["--exact", name, "--ignored", "--test-threads", "1"])
             .env("NODECTL_TEST_FOLDER", at)

@@ -43,7 +43,7 @@ pub(crate) struct Unpacked {
 /// Unpacks the archive from `source` into the empty directory `into`, reading to the end. After an error the
 /// caller must remove the partial content of `into`. `lower` lists the directories of the layers below, top
 /// first, and may be empty.
-pub(crate) fn unpack(
+pub fn unpack(
     source: &mut dyn Read,
     into: BorrowedFd<'_>,
     lower: &[PathBuf],

@@ -4,17 +4,26 @@ use crate::model::syntax::quantity::Span;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-pub(crate) const TOO_FEW_REPLICAS: &str = "too-few-replicas";
-pub(crate) const CRASH_LOOP: &str = "crash-loop";
-pub(crate) const OOM: &str = "oom";
-pub(crate) const ERROR_RATIO: &str = "error-ratio";
-pub(crate) const DEPLOY_FAILED: &str = "deploy-failed";
-pub(crate) const JOB_FAILED: &str = "job-failed";
-pub(crate) const JOB_LATE: &str = "job-late";
-pub(crate) const UPTEST_FAILED: &str = "uptest-failed";
+#[doc(hidden)]
+pub const TOO_FEW_REPLICAS: &str = "too-few-replicas";
+#[doc(hidden)]
+pub const CRASH_LOOP: &str = "crash-loop";
+#[doc(hidden)]
+pub const OOM: &str = "oom";
+#[doc(hidden)]
+pub const ERROR_RATIO: &str = "error-ratio";
+#[doc(hidden)]
+pub const DEPLOY_FAILED: &str = "deploy-failed";
+#[doc(hidden)]
+pub const JOB_FAILED: &str = "job-failed";
+#[doc(hidden)]
+pub const JOB_LATE: &str = "job-late";
+#[doc(hidden)]
+pub const UPTEST_FAILED: &str = "uptest-failed";
 
 /// The rules that a manifest can disable.
-pub(crate) const APP_RULES: [&str; 8] =
+#[doc(hidden)]
+pub const APP_RULES: [&str; 8] =
     [TOO_FEW_REPLICAS, CRASH_LOOP, OOM, ERROR_RATIO, DEPLOY_FAILED, JOB_FAILED, JOB_LATE, UPTEST_FAILED];
 
 const TEAM_BYTES_MAX: usize = 64;
@@ -33,12 +42,14 @@ pub struct AlertSpec {
 }
 
 impl AlertSpec {
-    pub(crate) fn error_threshold(&self) -> u32 {
+    #[doc(hidden)]
+    pub fn error_threshold(&self) -> u32 {
         self.error_basis_points.unwrap_or(500)
     }
 
     /// One minute by default, which outlasts an ordinary restart or move of an instance.
-    pub(crate) fn delay(&self) -> Duration {
+    #[doc(hidden)]
+    pub fn delay(&self) -> Duration {
         self.after.unwrap_or(Duration::from_secs(60))
     }
 
@@ -58,13 +69,15 @@ impl AlertSpec {
 }
 
 /// Formats hundredths of a percent: `5%`, `0.25%`.
-pub(crate) fn percent(basis_points: u32) -> String {
+#[doc(hidden)]
+pub fn percent(basis_points: u32) -> String {
     let number = format!("{}.{:02}", basis_points / 100, basis_points % 100);
     format!("{}%", number.trim_end_matches('0').trim_end_matches('.'))
 }
 
 /// Returns a team's name in lower case, so that manifests and receivers match however it is written.
-pub(crate) fn parse_team(text: &str) -> Result<String, String> {
+#[doc(hidden)]
+pub fn parse_team(text: &str) -> Result<String, String> {
     let team = text.trim().to_lowercase();
     let is_allowed = |c: char| c.is_alphanumeric() || " -_./".contains(c);
     if team.is_empty() || team.len() > TEAM_BYTES_MAX || !team.chars().all(is_allowed) {

@@ -66,7 +66,8 @@ pub struct ScalingDecision {
 
 /// The recent load of a process, summed over its ready instances.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Load {
+#[doc(hidden)]
+pub struct Load {
     pub ready: u32,
     /// Ready instances whose CPU and memory are known.
     pub with_resources: u32,
@@ -82,7 +83,8 @@ pub(crate) struct Load {
 
 /// The outcome of comparing a [`Load`] with a policy.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Demand {
+#[doc(hidden)]
+pub struct Demand {
     /// The most that any metric needs, without `min` and `max`.
     pub instances: u32,
     /// A metric exceeds the targets of the current count by more than the tolerance.
@@ -95,7 +97,8 @@ pub(crate) struct Demand {
 
 /// An autoscaled process, with the spec of the release that serves.
 #[derive(Clone, Copy)]
-pub(crate) struct AutoscaledProcess<'a> {
+#[doc(hidden)]
+pub struct AutoscaledProcess<'a> {
     pub app: &'a App,
     pub name: &'a ProcessName,
     pub spec: &'a ProcessSpec,
@@ -150,10 +153,8 @@ impl fmt::Display for AutoscaleSpec {
 
 impl ClusterState {
     /// The app's autoscaled processes. A new policy applies once its deployment is done.
-    pub(crate) fn autoscaled_processes<'a>(
-        &'a self,
-        app: &'a App,
-    ) -> impl Iterator<Item = AutoscaledProcess<'a>> {
+    #[doc(hidden)]
+    pub fn autoscaled_processes<'a>(&'a self, app: &'a App) -> impl Iterator<Item = AutoscaledProcess<'a>> {
         let release = app.serving.or(app.target).and_then(|number| self.release(&app.key, number));
         let processes = release.into_iter().flat_map(|release| &release.spec.processes);
         processes.filter(|(_, spec)| !spec.once).filter_map(move |(name, spec)| {
@@ -161,12 +162,14 @@ impl ClusterState {
         })
     }
 
-    pub(crate) fn autoscaled_process(&self, key: &ProcessKey) -> Option<AutoscaledProcess<'_>> {
+    #[doc(hidden)]
+    pub fn autoscaled_process(&self, key: &ProcessKey) -> Option<AutoscaledProcess<'_>> {
         self.autoscaled_processes(self.app(&key.app)?).find(|process| *process.name == key.process)
     }
 
     /// The decision that starts a process for a waiting request; `None` unless it is asleep.
-    pub(crate) fn plan_wake(&self, key: &ProcessKey) -> Option<ScalingDecision> {
+    #[doc(hidden)]
+    pub fn plan_wake(&self, key: &ProcessKey) -> Option<ScalingDecision> {
         self.autoscaled_process(key).filter(AutoscaledProcess::is_asleep)?;
         Some(ScalingDecision { process: key.clone(), from: 0, to: 1, reason: "a request is waiting".into() })
     }

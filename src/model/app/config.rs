@@ -109,7 +109,8 @@ impl ConfigRecord {
     ///
     /// # Errors
     /// A user-facing message if the config would be too large.
-    pub(in crate::model) fn change(
+    #[doc(hidden)]
+    pub fn change(
         &mut self,
         at: Timestamp,
         by: &str,

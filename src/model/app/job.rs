@@ -1,6 +1,7 @@
 //! A scheduled job, as its manifest defines it. The records of its runs are in `model::task::job`.
 
-pub(crate) mod schedule;
+#[doc(hidden)]
+pub mod schedule;
 
 use super::placement::Extent;
 use super::{AppSpec, ProcessSpec};
@@ -61,33 +62,38 @@ pub enum CatchUp {
 }
 
 impl Overlap {
-    pub(crate) const NAMES: [(&str, Self); 3] =
+    #[doc(hidden)]
+    pub const NAMES: [(&str, Self); 3] =
         [("skip", Self::Skip), ("queue", Self::Queue), ("allow", Self::Allow)];
 
-    pub(crate) fn name(self) -> &'static str {
+    #[doc(hidden)]
+    pub fn name(self) -> &'static str {
         Self::NAMES[self as usize].0
     }
 }
 
 impl CatchUp {
-    pub(crate) const NAMES: [(&str, Self); 3] =
-        [("once", Self::Once), ("all", Self::All), ("none", Self::None)];
+    #[doc(hidden)]
+    pub const NAMES: [(&str, Self); 3] = [("once", Self::Once), ("all", Self::All), ("none", Self::None)];
 
-    pub(crate) fn name(self) -> &'static str {
+    #[doc(hidden)]
+    pub fn name(self) -> &'static str {
         Self::NAMES[self as usize].0
     }
 }
 
 impl AppSpec {
     /// The container settings of the processes and of the jobs.
-    pub(crate) fn all_processes(&self) -> impl Iterator<Item = &ProcessSpec> {
+    #[doc(hidden)]
+    pub fn all_processes(&self) -> impl Iterator<Item = &ProcessSpec> {
         self.processes.values().chain(self.jobs.iter().map(|job| &job.process))
     }
 }
 
 impl JobSpec {
     /// A job without a schedule or actions, and with the default policies.
-    pub(crate) fn new(name: ProcessName) -> Self {
+    #[doc(hidden)]
+    pub fn new(name: ProcessName) -> Self {
         Self {
             name,
             schedule: None,
@@ -104,7 +110,8 @@ impl JobSpec {
         }
     }
 
-    pub(crate) fn is_everywhere(&self) -> bool {
+    #[doc(hidden)]
+    pub fn is_everywhere(&self) -> bool {
         self.process.placement.extent == Extent::Everywhere
     }
 

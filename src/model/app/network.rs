@@ -26,12 +26,14 @@ pub struct Dependency {
 }
 
 impl Dependency {
-    pub(crate) fn key(&self, own: &TenantName) -> AppKey {
+    #[doc(hidden)]
+    pub fn key(&self, own: &TenantName) -> AppKey {
         AppKey { tenant: self.tenant.as_ref().unwrap_or(own).clone(), app: self.app.clone() }
     }
 
     /// The start of the names of its variables: `DB_`, `BILLING_API_`.
-    pub(crate) fn variable_prefix(&self) -> String {
+    #[doc(hidden)]
+    pub fn variable_prefix(&self) -> String {
         format!("{self}_").to_ascii_uppercase().replace(['-', '/'], "_")
     }
 }

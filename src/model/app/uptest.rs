@@ -18,13 +18,15 @@ use std::time::Duration;
 
 const KEY_PREFIX: &str = "uptest/";
 /// The start of the message of an attempt that was ended by a failed uptest.
-pub(crate) const FAILURE_PREFIX: &str = "uptest ";
+#[doc(hidden)]
+pub const FAILURE_PREFIX: &str = "uptest ";
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 const DEFAULT_INTERVAL: Duration = Duration::from_secs(3600);
 /// Allows for the creation of the test container.
 const SETUP_TIMEOUT: Duration = Duration::from_secs(120);
 /// Bounds the duration of a run and the size of its record.
-pub(crate) const TESTS_MAX: usize = 50;
+#[doc(hidden)]
+pub const TESTS_MAX: usize = 50;
 /// A setting holds 64 KiB, and JSON may double the size of text without control characters.
 const RECORDED_TEXT_BYTES_MAX: usize = 16 << 10;
 
@@ -45,7 +47,8 @@ impl UptestSpec {
     }
 
     /// The longest time that all tests of one instance can take.
-    pub(crate) fn run_timeout(&self) -> Duration {
+    #[doc(hidden)]
+    pub fn run_timeout(&self) -> Duration {
         self.timeout.saturating_mul(TESTS_MAX as u32).saturating_add(SETUP_TIMEOUT)
     }
 
@@ -72,7 +75,8 @@ pub struct UptestResult {
 
 impl UptestResult {
     /// `uptest login exited with status 1`, if it failed.
-    pub(crate) fn summary(&self) -> Option<String> {
+    #[doc(hidden)]
+    pub fn summary(&self) -> Option<String> {
         let kind = if self.name.starts_with('/') { "directory " } else { "" };
         Some(format!("{FAILURE_PREFIX}{kind}{} {}", self.name, self.failure.as_ref()?))
     }
@@ -81,7 +85,8 @@ impl UptestResult {
 /// The tests of one instance.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct UptestRun {
+#[doc(hidden)]
+pub struct UptestRun {
     pub finished_at_ms: u64,
     pub results: Vec<UptestResult>,
 }
@@ -111,7 +116,8 @@ impl UptestRun {
 
 /// A test that failed in the latest run against an instance that is still wanted.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct UptestFailure {
+#[doc(hidden)]
+pub struct UptestFailure {
     pub app: AppKey,
     /// Such as `shop/web.1`.
     pub target: String,
@@ -121,7 +127,8 @@ pub(crate) struct UptestFailure {
 }
 
 impl ClusterState {
-    pub(crate) fn uptest_failures(&self) -> Vec<UptestFailure> {
+    #[doc(hidden)]
+    pub fn uptest_failures(&self) -> Vec<UptestFailure> {
         let mut failures = Vec::new();
         for (id, record) in self.settings_under(KEY_PREFIX) {
             let Some((instance, run)) = self.tested_instance(id).zip(record.json::<UptestRun>()) else {
@@ -140,16 +147,19 @@ impl ClusterState {
         failures
     }
 
-    pub(crate) fn uptests_of(&self, instance: &Instance) -> Option<&UptestSpec> {
+    #[doc(hidden)]
+    pub fn uptests_of(&self, instance: &Instance) -> Option<&UptestSpec> {
         self.release(&instance.app, instance.release)?.spec.processes.get(&instance.process)?.uptests.as_ref()
     }
 
-    pub(crate) fn latest_uptest_run(&self, instance: InstanceId) -> Option<UptestRun> {
+    #[doc(hidden)]
+    pub fn latest_uptest_run(&self, instance: InstanceId) -> Option<UptestRun> {
         self.setting(&key(instance))?.json()
     }
 
     /// The serving instances whose interval has passed since their last run, most overdue last.
-    pub(crate) fn due_uptests(&self, now: Timestamp) -> Vec<InstanceId> {
+    #[doc(hidden)]
+    pub fn due_uptests(&self, now: Timestamp) -> Vec<InstanceId> {
         let has_uptests = |app: &&Arc<App>| {
             let mut processes = self.current_releases(app).flat_map(|r| r.spec.processes.values());
             app.split.is_some() || processes.any(|process| process.uptests.is_some())
@@ -164,7 +174,8 @@ impl ClusterState {
 
     /// The change that stores a run, and its event. A periodic run that passes again has no event,
     /// since large apps would displace all others.
-    pub(crate) fn plan_uptest_record(
+    #[doc(hidden)]
+    pub fn plan_uptest_record(
         &self,
         instance: &Instance,
         run: &UptestRun,
@@ -189,7 +200,8 @@ impl ClusterState {
     }
 
     /// The changes that drop the records of stopped instances.
-    pub(crate) fn plan_uptest_cleanup(&self) -> Vec<SettingChange> {
+    #[doc(hidden)]
+    pub fn plan_uptest_cleanup(&self) -> Vec<SettingChange> {
         let stale = self.settings_under(KEY_PREFIX).filter(|(id, _)| self.tested_instance(id).is_none());
         stale.map(|(id, _)| SettingChange::remove(format!("{KEY_PREFIX}{id}"))).collect()
     }
@@ -202,78 +214,4 @@ impl ClusterState {
 
 fn key(instance: InstanceId) -> String {
     format!("{KEY_PREFIX}{}", instance.0)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::model::app::{AppSpec, ProcessSpec};
-    use crate::model::command::Action;
-    use crate::model::ids::ProcessName;
-    use crate::model::resources::Resources;
-    use crate::scheduler::tests::world::{World, key};
-
-    const ID: InstanceId = InstanceId(1);
-
-    fn serving() -> World {
-        let mut world = World::new();
-        world.add_node("one", "a", Resources { cpu_milli: 4000, memory_bytes: 8 << 30, disk_bytes: 0 });
-        let web = ProcessSpec { uptests: Some(UptestSpec::new("/u".into())), ..ProcessSpec::default() };
-        let processes = [(ProcessName::new("web").unwrap(), web)].into();
-        world.deploy("shop", AppSpec { processes, ..AppSpec::default() }, false);
-        world.apply(&world.plan());
-        world.all_ready();
-        world
-    }
-
-    /// Records a periodic run and returns the message of its event.
-    fn record(world: &mut World, results: Vec<UptestResult>) -> Option<String> {
-        let instance = world.state.instance(ID).unwrap();
-        let run = UptestRun { finished_at_ms: 0, results };
-        let (change, notice) = world.state.plan_uptest_record(instance, &run, false);
-        assert_eq!(world.act(Action::ChangeSettings(vec![change])).result, None);
-        notice.map(|notice| notice.message)
-    }
-
-    fn result(failure: Option<&str>) -> UptestResult {
-        let failure = failure.map(str::to_owned);
-        UptestResult { name: "login".into(), failure, output: "500".into(), duration_ms: 1 }
-    }
-
-    #[test]
-    fn uptests_are_due_an_hour_after_the_start_and_after_each_run() {
-        let mut world = serving();
-        for event in [Some("uptests passed (1 of 1)".to_owned()), None] {
-            world.advance(Duration::from_secs(3599));
-            assert_eq!(world.state.due_uptests(world.now), []);
-            world.advance(Duration::from_secs(1));
-            assert_eq!(world.state.due_uptests(world.now), [ID]);
-            assert_eq!(record(&mut world, vec![result(None)]), event);
-        }
-    }
-
-    #[test]
-    fn a_failure_lasts_until_a_pass_or_the_end_of_the_instance() {
-        let mut world = serving();
-        assert_eq!(record(&mut world, vec![result(Some("failed"))]).unwrap(), "uptest login failed");
-        let (target, test, output) = ("shop/web.1".into(), "login".into(), "failed\n500".into());
-        assert_eq!(world.state.uptest_failures(), [UptestFailure { app: key("shop"), target, test, output }]);
-        record(&mut world, vec![result(None)]);
-        assert_eq!(world.state.uptest_failures(), []);
-        record(&mut world, vec![result(Some("failed"))]);
-        assert_eq!(world.state.plan_uptest_cleanup(), []);
-        world.act(Action::SetStopped { app: key("shop"), stopped: true });
-        world.apply(&world.plan());
-        assert_eq!(world.state.uptest_failures(), []);
-        assert_eq!(world.state.plan_uptest_cleanup(), [SettingChange::remove("uptest/1")]);
-    }
-
-    #[test]
-    fn the_largest_run_fits_a_record() {
-        let mut world = serving();
-        let [name, failure, output] = [255, 300, 4096].map(|length| "\"".repeat(length));
-        let largest = UptestResult { name, failure: Some(failure), output, duration_ms: u64::MAX };
-        record(&mut world, vec![largest; TESTS_MAX]);
-        assert_eq!(world.state.uptest_failures().len(), TESTS_MAX);
-    }
 }

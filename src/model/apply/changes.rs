@@ -13,10 +13,10 @@ use crate::model::state::ClusterState;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Slots of an app, by release, with the newest generation that fills each.
-pub(in crate::model) type FilledSlots = BTreeMap<(ProcessName, u32, ReleaseNumber), u64>;
+pub(crate) type FilledSlots = BTreeMap<(ProcessName, u32, ReleaseNumber), u64>;
 
 impl ClusterState {
-    pub(in crate::model) fn apply_change(&mut self, fx: &mut Effects<'_>, change: &Change) {
+    pub(crate) fn apply_change(&mut self, fx: &mut Effects<'_>, change: &Change) {
         let holds = change.expects.iter().all(|expect| self.holds(expect));
         if !holds && !is_planted(Bug::IgnoresWhatChangesExpect) {
             fx.refused += 1;
@@ -101,7 +101,7 @@ impl ClusterState {
         }
     }
 
-    pub(in crate::model) fn stop_instance(&mut self, fx: &mut Effects<'_>, old: &Instance, reason: &str) {
+    pub(crate) fn stop_instance(&mut self, fx: &mut Effects<'_>, old: &Instance, reason: &str) {
         let mut instance = Instance::clone(old);
         instance.desired = Desired::Stop;
         instance.cause = Cause { index: fx.index, reason: reason.to_owned() };
@@ -155,7 +155,7 @@ impl ClusterState {
         }
     }
 
-    pub(in crate::model) fn forget(&mut self, fx: &mut Effects<'_>, id: InstanceId, reason: &str) {
+    pub(crate) fn forget(&mut self, fx: &mut Effects<'_>, id: InstanceId, reason: &str) {
         let Some(old) = self.instance(id).cloned() else { return };
         self.fence(fx, &old);
         self.remove_instance(id);
@@ -192,14 +192,14 @@ impl ClusterState {
         fx.event(EventKind::Removed, Some(key), key.to_string(), "app removed".into());
     }
 
-    pub(in crate::model) fn touch_instance(&self, fx: &mut Effects<'_>, instance: &Instance) {
+    pub(crate) fn touch_instance(&self, fx: &mut Effects<'_>, instance: &Instance) {
         fx.touch(&instance.app);
         fx.touched.nodes.insert(instance.node);
     }
 
     /// Applies an agent's report. (attempt, step) only increases, so late and duplicate reports change
     /// nothing. An instance that was asked to stop and has stopped is removed.
-    pub(in crate::model) fn observe(
+    pub(crate) fn observe(
         &mut self,
         fx: &mut Effects<'_>,
         node: crate::model::ids::NodeId,

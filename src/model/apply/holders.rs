@@ -66,7 +66,7 @@ impl ClusterState {
     }
 
     /// Ignores additions for unneeded images and for removed nodes.
-    pub(in crate::model) fn set_holders(
+    pub(crate) fn set_holders(
         &mut self,
         fx: &mut Effects<'_>,
         changes: &[HolderChange],
@@ -101,7 +101,7 @@ impl ClusterState {
     }
 
     /// Removes the node from the holders of every image.
-    pub(in crate::model) fn forget_holder(&mut self, node: NodeId) {
+    pub(crate) fn forget_holder(&mut self, node: NodeId) {
         let held = self.holders.iter().filter(|(_, nodes)| nodes.contains(&node));
         for image in held.map(|(image, _)| image.clone()).collect::<Vec<_>>() {
             let Some(nodes) = self.holders.get_mut(&image) else { continue };
@@ -203,39 +203,5 @@ mod tests {
         assert_eq!(state.images_to_keep_on(NodeId(1)), [digest(3)].into(), "nobody needs it");
         act(&mut state, Action::SetNodeStatus { node: NodeId(2), status: NodeStatus::Down }).unwrap();
         assert_eq!(state.images_to_keep_on(NodeId(1)), [digest(2), digest(3)].into(), "its holder is down");
-    }
-
-    #[test]
-    fn a_node_keeps_the_images_of_the_last_five_releases_of_what_it_runs() {
-        use crate::scheduler::tests::world::{World, key};
-        let mut world = World::new();
-        let room =
-            crate::model::resources::Resources { cpu_milli: 4000, memory_bytes: 8 << 30, disk_bytes: 0 };
-        let (own, other) = (world.add_node("one", "a", room), world.add_node("two", "a", room));
-        let process = crate::model::app::ProcessSpec::default();
-        let web = crate::model::ids::ProcessName::new("web").unwrap();
-        let spec =
-            Arc::new(crate::model::app::AppSpec { processes: [(web, process)].into(), ..Default::default() });
-        for image in 1..=7 {
-            world.act(Action::Deploy {
-                app: key("shop"),
-                image: digest(image),
-                image_name: "shop".into(),
-                spec: spec.clone(),
-                hash: image.to_string(),
-                force: true,
-                reset_scale: false,
-                reads: Default::default(),
-            });
-            // Record another node as the holder.
-            world.act(change(image, &[9], &[]));
-            world.state.holders.insert(digest(image), [NodeId(9)].into_iter().collect());
-        }
-        let plan = world.plan();
-        world.apply(&plan);
-        let on = world.state.instances().next().expect("placed").node;
-        let idle = if on == own { other } else { own };
-        assert_eq!(world.state.images_to_keep_on(on), (3..=7).map(digest).collect());
-        assert!(world.state.images_to_keep_on(idle).is_empty());
     }
 }

@@ -15,7 +15,7 @@ use std::sync::Arc;
 /// The limit per tenant; secrets are set by hand.
 const SECRETS_MAX: usize = 1000;
 /// The limit per tenant, over all retained versions. Every server's memory and every snapshot holds them.
-const TENANT_BYTES_MAX: usize = 16 << 20;
+pub const TENANT_BYTES_MAX: usize = 16 << 20;
 /// The size of the XChaCha20-Poly1305 authentication tag.
 const TAG_BYTES: usize = 16;
 
@@ -48,11 +48,7 @@ impl ClusterState {
     ///
     /// # Errors
     /// The name of a secret that does not exist.
-    pub(in crate::model) fn pin_secrets(
-        &self,
-        tenant: &TenantName,
-        spec: &mut AppSpec,
-    ) -> Result<(), SecretName> {
+    pub(crate) fn pin_secrets(&self, tenant: &TenantName, spec: &mut AppSpec) -> Result<(), SecretName> {
         for secret in spec.secrets_mut() {
             let id = SecretId { tenant: tenant.clone(), name: secret.name.clone() };
             secret.version = self.secrets.get(&id).ok_or_else(|| secret.name.clone())?.newest();
@@ -85,11 +81,7 @@ impl ClusterState {
         users
     }
 
-    pub(in crate::model) fn add_data_key(
-        &mut self,
-        key: &DataKey,
-        replaces: u64,
-    ) -> Result<Reply, Rejection> {
+    pub(crate) fn add_data_key(&mut self, key: &DataKey, replaces: u64) -> Result<Reply, Rejection> {
         // The key is bound to the cluster id, so one wrapped without an id could never be unwrapped.
         if self.cluster_id == 0 {
             return Err(Rejection::Conflict(
@@ -105,7 +97,7 @@ impl ClusterState {
         Ok(Reply::Done)
     }
 
-    pub(in crate::model) fn set_secret(
+    pub(crate) fn set_secret(
         &mut self,
         fx: &mut Effects<'_>,
         id: &SecretId,
@@ -143,11 +135,7 @@ impl ClusterState {
         Ok(Reply::Done)
     }
 
-    pub(in crate::model) fn remove_secret(
-        &mut self,
-        fx: &mut Effects<'_>,
-        id: &SecretId,
-    ) -> Result<Reply, Rejection> {
+    pub(crate) fn remove_secret(&mut self, fx: &mut Effects<'_>, id: &SecretId) -> Result<Reply, Rejection> {
         let Some(secret) = self.secrets.get(id) else {
             return Err(Rejection::NotFound(format!("there is no secret {id}: see `nodectl secret ls`")));
         };
@@ -183,7 +171,7 @@ impl ClusterState {
     }
 
     /// Stores re-encrypted values, skipping versions that have since been removed.
-    pub(in crate::model) fn reseal(
+    pub(crate) fn reseal(
         &mut self,
         fx: &mut Effects<'_>,
         items: &[(SecretId, u64, Sealed)],
@@ -211,7 +199,7 @@ impl ClusterState {
     }
 
     /// Forgets versions of these secrets that are not the newest and that no release pins.
-    pub(in crate::model) fn drop_versions(&mut self, tenant: &TenantName, names: BTreeSet<SecretName>) {
+    pub(crate) fn drop_versions(&mut self, tenant: &TenantName, names: BTreeSet<SecretName>) {
         if names.is_empty() {
             return;
         }
@@ -253,14 +241,15 @@ impl ClusterState {
     }
 
     /// Every encrypted value in the state: secret versions and settings.
-    pub(crate) fn sealed_values(&self) -> impl Iterator<Item = &Sealed> {
+    #[doc(hidden)]
+    pub fn sealed_values(&self) -> impl Iterator<Item = &Sealed> {
         let versions = self.secrets.values().flat_map(|secret| secret.versions.values());
         let settings = self.settings.values().filter_map(|setting| setting.secret.as_ref());
         versions.map(|version| &version.sealed).chain(settings)
     }
 
     /// Removes data keys that encrypt nothing, except the current one.
-    pub(in crate::model) fn drop_data_keys(&mut self) {
+    pub(crate) fn drop_data_keys(&mut self) {
         if self.data_keys.len() <= 1 {
             return;
         }
@@ -270,189 +259,5 @@ impl ClusterState {
         for id in unused {
             self.data_keys.remove(&id);
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::model::app::secret::Ciphertext;
-    use crate::model::command::Action;
-    use crate::model::ids::Digest;
-    use crate::scheduler::tests::world::{World, key};
-
-    fn act(world: &mut World, action: Action) -> Result<Reply, Rejection> {
-        world.act(action).into_result()
-    }
-
-    fn id(name: &str) -> SecretId {
-        SecretId { tenant: TenantName::default_tenant(), name: SecretName::new(name).unwrap() }
-    }
-
-    fn text(byte: u8) -> Ciphertext {
-        Ciphertext { nonce: [byte; 24], bytes: vec![byte; 20].into() }
-    }
-
-    fn new_key(world: &mut World, key: u64) -> Result<Reply, Rejection> {
-        let replaces = world.state.data_key;
-        let key = DataKey { id: key, wrapped: text(0), made_at: world.now };
-        act(world, Action::AddDataKey { key, replaces })
-    }
-
-    fn set(world: &mut World, name: &str, version: u64) -> Result<Reply, Rejection> {
-        let sealed = Sealed { data_key: world.state.data_key, text: text(version as u8) };
-        act(world, Action::SetSecret { id: id(name), version, sealed })
-    }
-
-    fn remove(world: &mut World, name: &str) -> Result<Reply, Rejection> {
-        act(world, Action::RemoveSecret { id: id(name) })
-    }
-
-    fn spec(secret: &str) -> AppSpec {
-        let secret = SecretRef::newest(SecretName::new(secret).unwrap());
-        AppSpec { secrets: [("PASSWORD".to_owned(), secret)].into(), ..AppSpec::default() }
-    }
-
-    /// Deploys the spec with the newest secret versions, and completes the deployment.
-    fn deploy(world: &mut World, app: &str, spec: &AppSpec) {
-        let configured = world.state.configure(&key(app), spec).expect("it is there");
-        let action = Action::Deploy {
-            app: key(app),
-            image: Digest::new(&format!("sha256:{:064x}", 1)).unwrap(),
-            image_name: "shop".into(),
-            hash: format!("{:?}", configured.spec),
-            spec: Arc::new(configured.spec),
-            force: true,
-            reset_scale: false,
-            reads: configured.reads,
-        };
-        act(world, action).expect("deploys");
-        let deployment = world.state.app(&key(app)).and_then(|app| app.deployment).unwrap();
-        let kind = crate::model::command::ChangeKind::EndDeployment {
-            app: key(app),
-            deployment,
-            status: crate::model::app::DeploymentStatus::Done,
-            message: String::new(),
-        };
-        let changes = vec![crate::model::command::Change { expects: Vec::new(), kind }];
-        act(world, Action::Apply { term: 1, changes }).unwrap();
-    }
-
-    fn versions(world: &World, name: &str) -> Vec<u64> {
-        world.state.secret(&id(name)).unwrap().versions.keys().copied().collect()
-    }
-
-    #[test]
-    fn a_release_pins_a_version_and_what_nobody_pins_is_dropped() {
-        let mut world = World::new();
-        new_key(&mut world, 7).unwrap();
-        let unknown = world.state.configure(&key("shop"), &spec("db")).expect_err("not there");
-        assert_eq!(unknown, crate::model::Missing::Secret(SecretName::new("db").unwrap()));
-        set(&mut world, "db", 1).unwrap();
-        set(&mut world, "db", 2).unwrap();
-        assert_eq!(versions(&world, "db"), [2]);
-        deploy(&mut world, "shop", &spec("db"));
-        set(&mut world, "db", 3).unwrap();
-        set(&mut world, "db", 4).unwrap();
-        assert_eq!(versions(&world, "db"), [2, 4]);
-        assert_eq!(world.state.apps_with_secret(&id("db")), [(key("shop"), 2)].into());
-        deploy(&mut world, "shop", &spec("db"));
-        assert_eq!(world.state.apps_with_secret(&id("db")), [(key("shop"), 4)].into());
-        assert_eq!(versions(&world, "db"), [2, 4], "v1 is kept, and can be gone back to");
-        assert!(set(&mut world, "db", 4).is_err(), "somebody was faster");
-    }
-
-    #[test]
-    fn a_secret_in_use_is_not_removed_and_a_version_never_means_two_values() {
-        let mut world = World::new();
-        new_key(&mut world, 7).unwrap();
-        set(&mut world, "db", 1).unwrap();
-        deploy(&mut world, "shop", &spec("db"));
-        let refused = remove(&mut world, "db").expect_err("in use").to_string();
-        assert!(refused.contains("in use by shop"), "{refused}");
-        deploy(&mut world, "shop", &AppSpec::default());
-        remove(&mut world, "db").expect("no more in use");
-        assert!(matches!(remove(&mut world, "db"), Err(Rejection::NotFound(_))));
-        // The rollback is rejected even after the secret is set again, since versions are not reused.
-        let back = |world: &mut World| {
-            let release = crate::model::ids::ReleaseNumber(1);
-            act(world, Action::Rollback { app: key("shop"), release, force: false })
-        };
-        let refused = back(&mut world).expect_err("it is gone").to_string();
-        assert!(refused.contains("the secret db (version 1)"), "{refused}");
-        assert_eq!(world.state.next_version(&id("db")), 2);
-        assert!(set(&mut world, "db", 1).is_err());
-        set(&mut world, "db", 2).unwrap();
-        assert!(back(&mut world).is_err());
-    }
-
-    #[test]
-    fn a_key_goes_when_nothing_is_sealed_under_it() {
-        let mut world = World::new();
-        new_key(&mut world, 7).unwrap();
-        set(&mut world, "a", 1).unwrap();
-        set(&mut world, "b", 1).unwrap();
-        new_key(&mut world, 8).unwrap();
-        let keys = |world: &World| world.state.data_keys.keys().copied().collect::<Vec<_>>();
-        assert_eq!((keys(&world), world.state.data_key), (vec![7, 8], 8));
-        let item = |name: &str, data_key| (id(name), 1, Sealed { data_key, text: text(9) });
-        let stale = Action::Reseal { items: vec![item("a", 7)] };
-        assert!(act(&mut world, stale).is_err(), "under the old one");
-        act(&mut world, Action::Reseal { items: vec![item("a", 8), item("gone", 8)] }).unwrap();
-        assert_eq!(keys(&world), [7, 8]);
-        assert_eq!(world.state.sealed(&id("a"), 1).unwrap().sealed.data_key, 8);
-        act(&mut world, Action::Reseal { items: vec![item("b", 8)] }).unwrap();
-        assert_eq!(keys(&world), [8]);
-        let replaced = DataKey { id: 9, wrapped: text(0), made_at: world.now };
-        assert!(act(&mut world, Action::AddDataKey { key: replaced, replaces: 7 }).is_err());
-    }
-
-    #[test]
-    fn all_secrets_of_a_tenant_have_a_bound_and_each_can_still_be_replaced() {
-        let mut world = World::new();
-        new_key(&mut world, 7).unwrap();
-        let long = Ciphertext { nonce: [0; 24], bytes: vec![0; VALUE_BYTES_MAX].into() };
-        let mut put = |name: &str, version| {
-            let sealed = Sealed { data_key: 7, text: long.clone() };
-            act(&mut world, Action::SetSecret { id: id(name), version, sealed })
-        };
-        let full = TENANT_BYTES_MAX / VALUE_BYTES_MAX;
-        for n in 0..full {
-            put(&format!("s-{n}"), 1).unwrap();
-        }
-        let refused = put("more", 1).expect_err("full").to_string();
-        assert!(refused.contains("already take 16 MiB"), "{refused}");
-        put("s-0", 2).expect("nothing keeps its first version");
-        assert_eq!(world.state.secrets.len(), full);
-    }
-
-    #[test]
-    fn a_cluster_that_is_not_made_yet_takes_no_key() {
-        let mut world = World::new();
-        world.state.cluster_id = 0;
-        let refused = new_key(&mut world, 7).expect_err("it would be bound to cluster 0").to_string();
-        assert!(refused.contains("still being initialized"), "{refused}");
-        assert!(world.state.data_keys.is_empty());
-    }
-
-    #[test]
-    fn an_apps_own_config_hides_a_secret_and_gives_it_back() {
-        use crate::model::app::config::ConfigKey;
-        let mut world = World::new();
-        new_key(&mut world, 7).unwrap();
-        set(&mut world, "db", 1).unwrap();
-        let shop = key("shop");
-        let own = |value: Option<&str>| Action::SetConfig {
-            key: ConfigKey::of_app(&shop),
-            values: [("PASSWORD".to_owned(), value.map(str::to_owned))].into(),
-        };
-        act(&mut world, own(Some("plain"))).unwrap();
-        let hidden = world.state.configure(&shop, &spec("db")).unwrap();
-        assert_eq!((hidden.spec.env["PASSWORD"].as_str(), hidden.spec.secrets.len()), ("plain", 0));
-        assert_eq!(hidden.overrides.len(), 1);
-        act(&mut world, own(None)).unwrap();
-        let back = world.state.configure(&shop, &hidden.spec).unwrap();
-        assert!(back.spec.env.is_empty());
-        assert_eq!(back.spec.secrets["PASSWORD"].version, 1);
     }
 }

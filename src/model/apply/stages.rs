@@ -25,7 +25,8 @@ impl Deployment {
     }
 
     /// Begins a stage. Each stage gets the full deadline, so a late promotion leaves time for the rollout.
-    pub(in crate::model) fn enter(&mut self, app: &mut App, spec: &AppSpec, stage: Stage, at: Timestamp) {
+    #[doc(hidden)]
+    pub fn enter(&mut self, app: &mut App, spec: &AppSpec, stage: Stage, at: Timestamp) {
         self.stage = stage;
         self.stage_since = at;
         self.deadline_at = at.saturating_add(spec.deploy.deadline);
@@ -91,11 +92,7 @@ impl ClusterState {
         fx.touch(&key);
     }
 
-    pub(in crate::model) fn promote(
-        &mut self,
-        fx: &mut Effects<'_>,
-        key: &AppKey,
-    ) -> Result<Reply, Rejection> {
+    pub(crate) fn promote(&mut self, fx: &mut Effects<'_>, key: &AppKey) -> Result<Reply, Rejection> {
         let (mut app, mut deployment) = self.deploying(key)?;
         let release = deployment.release;
         match deployment.stage {
@@ -122,7 +119,7 @@ impl ClusterState {
         Ok(Reply::Done)
     }
 
-    pub(in crate::model) fn set_paused(
+    pub(crate) fn set_paused(
         &mut self,
         fx: &mut Effects<'_>,
         key: &AppKey,
@@ -155,13 +152,7 @@ impl ClusterState {
         self.deploying(key).ok().filter(|(_, deployment)| deployment.id == id)
     }
 
-    pub(in crate::model) fn advance(
-        &mut self,
-        fx: &mut Effects<'_>,
-        key: &AppKey,
-        id: DeploymentId,
-        stage: Stage,
-    ) {
+    pub(crate) fn advance(&mut self, fx: &mut Effects<'_>, key: &AppKey, id: DeploymentId, stage: Stage) {
         let Some((mut app, mut deployment)) = self.named(key, id).filter(|(_, d)| d.stage != stage) else {
             fx.refused += 1;
             return;
@@ -181,7 +172,7 @@ impl ClusterState {
         self.put_deploying(fx, app, deployment);
     }
 
-    pub(in crate::model) fn note_judgement(
+    pub(crate) fn note_judgement(
         &mut self,
         fx: &mut Effects<'_>,
         key: &AppKey,
@@ -202,7 +193,7 @@ impl ClusterState {
     }
 
     /// Whether the release command may be placed: once per deployment, regardless of its outcome.
-    pub(in crate::model) fn may_run_command(&self, key: &AppKey, release: ReleaseNumber) -> bool {
+    pub(crate) fn may_run_command(&self, key: &AppKey, release: ReleaseNumber) -> bool {
         self.deploying(key).is_ok_and(|(_, deployment)| {
             deployment.stage == Stage::Preparing
                 && deployment.release == release
@@ -210,12 +201,7 @@ impl ClusterState {
         })
     }
 
-    pub(in crate::model) fn note_command(
-        &mut self,
-        fx: &mut Effects<'_>,
-        key: &AppKey,
-        instance: InstanceId,
-    ) {
+    pub(crate) fn note_command(&mut self, fx: &mut Effects<'_>, key: &AppKey, instance: InstanceId) {
         if let Ok((_, mut deployment)) = self.deploying(key) {
             deployment.command = Some(instance);
             deployment.modified = fx.index;
@@ -225,7 +211,7 @@ impl ClusterState {
 
     /// Stops the instances of a deployment that ended before its rollout. This happens in the same command,
     /// so proxies stop routing to them in the view that ends the deployment.
-    pub(in crate::model) fn take_back(&mut self, fx: &mut Effects<'_>, deployment: &Deployment) {
+    pub(crate) fn take_back(&mut self, fx: &mut Effects<'_>, deployment: &Deployment) {
         let reason = format!("the deployment of v{} is over", deployment.release);
         if let Some(previous) = deployment.previous.filter(|previous| *previous != deployment.release) {
             self.leave_to(fx, &deployment.app, previous, &reason, |i| i.release == deployment.release);
@@ -235,7 +221,7 @@ impl ClusterState {
 
     /// Stops the instances that `goes` selects. A ready one is kept while `release` has no serving instance
     /// of its process; the scheduler stops it once its replacement is ready.
-    pub(in crate::model) fn leave_to(
+    pub(crate) fn leave_to(
         &mut self,
         fx: &mut Effects<'_>,
         key: &AppKey,
@@ -249,7 +235,7 @@ impl ClusterState {
         self.stop_all(fx, key, reason, |i| goes(i) && (!i.is_ready() || serving.contains(&i.process)));
     }
 
-    pub(in crate::model) fn stop_all(
+    pub(crate) fn stop_all(
         &mut self,
         fx: &mut Effects<'_>,
         key: &AppKey,

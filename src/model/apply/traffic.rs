@@ -12,13 +12,13 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 
 /// `v12=90 v13=10`.
-pub(in crate::model) fn spelled(weights: &Weights) -> String {
+pub fn spelled(weights: &Weights) -> String {
     let each: Vec<String> = weights.iter().map(|(release, weight)| format!("v{release}={weight}")).collect();
     each.join(" ")
 }
 
 impl ClusterState {
-    pub(in crate::model) fn set_traffic(
+    pub(crate) fn set_traffic(
         &mut self,
         fx: &mut Effects<'_>,
         key: &AppKey,
@@ -110,7 +110,7 @@ impl ClusterState {
     }
 
     /// Makes the desired split live, once the instances that it needs are ready.
-    pub(in crate::model) fn share_requests(&mut self, fx: &mut Effects<'_>, key: &AppKey) {
+    pub(crate) fn share_requests(&mut self, fx: &mut Effects<'_>, key: &AppKey) {
         let app = self.living_app(key).ok();
         let Some((mut app, mut split)) = app.and_then(|app| app.split.clone().map(|split| (app, split)))
         else {
@@ -139,11 +139,7 @@ impl ClusterState {
     }
 
     /// The release, if it exists and can run: its secrets still exist and its routes are free.
-    pub(in crate::model) fn check_release(
-        &self,
-        app: &App,
-        number: ReleaseNumber,
-    ) -> Result<Arc<Release>, Rejection> {
+    pub(crate) fn check_release(&self, app: &App, number: ReleaseNumber) -> Result<Arc<Release>, Rejection> {
         let key = &app.key;
         let release = self.release(key, number).cloned().ok_or_else(|| {
             Rejection::NotFound(format!(

@@ -54,7 +54,7 @@ impl ClusterState {
 
     /// Whether the placement is allowed: volumes pin a slot to their node, and an exclusive process must have
     /// no other copy.
-    pub(in crate::model) fn may_place(
+    pub(crate) fn may_place(
         &self,
         app: &AppKey,
         process: &ProcessName,
@@ -81,12 +81,7 @@ impl ClusterState {
     }
 
     /// Records the location of a newly placed slot's volumes.
-    pub(in crate::model) fn bind_volumes(
-        &mut self,
-        fx: &mut Effects<'_>,
-        spec: &ProcessSpec,
-        instance: &Instance,
-    ) {
+    pub(crate) fn bind_volumes(&mut self, fx: &mut Effects<'_>, spec: &ProcessSpec, instance: &Instance) {
         let key = ProcessKey { app: instance.app.clone(), process: instance.process.clone() };
         self.fences.remove(&key);
         for name in spec.volumes() {
@@ -115,7 +110,7 @@ impl ClusterState {
 
     /// Call before removing an instance: an exclusive one that is not known to be gone may run until its
     /// shim's deadline, so its process is fenced.
-    pub(in crate::model) fn fence(&mut self, fx: &Effects<'_>, instance: &Instance) {
+    pub(crate) fn fence(&mut self, fx: &Effects<'_>, instance: &Instance) {
         let at = fx.command.at;
         let exclusive = self
             .release(&instance.app, instance.release)
@@ -127,7 +122,7 @@ impl ClusterState {
         }
     }
 
-    pub(in crate::model) fn remove_volumes(
+    pub(crate) fn remove_volumes(
         &mut self,
         fx: &mut Effects<'_>,
         app: &AppKey,
@@ -169,7 +164,7 @@ impl ClusterState {
     }
 
     /// Removes a deleted app's expired fences and, if requested, its volumes.
-    pub(in crate::model) fn forget_volumes(&mut self, fx: &mut Effects<'_>, app: &App) {
+    pub(crate) fn forget_volumes(&mut self, fx: &mut Effects<'_>, app: &App) {
         let fences: Vec<_> = self.fences.keys().filter(|key| key.app == app.key).cloned().collect();
         // A fence outlives its app: one deployed again under the name must wait as well.
         for key in fences {
@@ -186,12 +181,7 @@ impl ClusterState {
     }
 
     /// Checks that the process can be scaled to `count`.
-    pub(in crate::model) fn check_scale(
-        &self,
-        app: &App,
-        process: &ProcessName,
-        count: u32,
-    ) -> Result<(), Rejection> {
+    pub(crate) fn check_scale(&self, app: &App, process: &ProcessName, count: u32) -> Result<(), Rejection> {
         let release = app.target.and_then(|n| self.release(&app.key, n));
         let Some(spec) = release.and_then(|release| release.spec.processes.get(process)) else {
             return Ok(());

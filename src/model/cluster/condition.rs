@@ -151,7 +151,8 @@ impl Condition {
         )
     }
 
-    pub(crate) fn of_node(kind: Kind, node: &Node, finding: &str) -> Self {
+    #[doc(hidden)]
+    pub fn of_node(kind: Kind, node: &Node, finding: &str) -> Self {
         Self {
             kind,
             node: Some(node.name.clone()),
@@ -218,7 +219,8 @@ impl ClusterState {
     }
 
     /// Images whose recorded holders are all down, and that no live node runs.
-    pub(crate) fn unavailable_images(&self) -> BTreeSet<Digest> {
+    #[doc(hidden)]
+    pub fn unavailable_images(&self) -> BTreeSet<Digest> {
         let is_up = |id: &NodeId| self.nodes.get(id).is_some_and(|node| node.status == NodeStatus::Up);
         let unheld = self.holders.iter().filter(|(_, nodes)| !nodes.iter().any(is_up));
         let mut images: BTreeSet<Digest> = unheld.map(|(image, _)| image.clone()).collect();

@@ -13,17 +13,13 @@ const NODES_KEPT: usize = 3;
 
 impl ClusterState {
     /// Oldest first. Empty after a successful deployment.
-    pub(crate) fn nodes_of_failed_deploys(&self, app: &AppKey) -> Vec<NodeId> {
+    #[doc(hidden)]
+    pub fn nodes_of_failed_deploys(&self, app: &AppKey) -> Vec<NodeId> {
         self.setting(&key(app)).and_then(|setting| setting.json()).unwrap_or_default()
     }
 
     /// Call before the deployment ends with `status`.
-    pub(in crate::model) fn record_deploy_outcome(
-        &mut self,
-        app: &AppKey,
-        id: DeploymentId,
-        status: DeploymentStatus,
-    ) {
+    pub(crate) fn record_deploy_outcome(&mut self, app: &AppKey, id: DeploymentId, status: DeploymentStatus) {
         let running = self.deployments.get(&(app.clone(), id)).filter(|d| !d.status.is_over());
         let Some(release) = running.map(|d| d.release).filter(|_| self.feature_level >= LEVEL_2) else {
             return;
@@ -43,7 +39,7 @@ impl ClusterState {
         let _ = self.change_settings(&[SettingChange::json(key(app), &nodes)]);
     }
 
-    pub(in crate::model) fn forget_failed_deploys(&mut self, app: &AppKey) {
+    pub(crate) fn forget_failed_deploys(&mut self, app: &AppKey) {
         self.settings.remove(&key(app));
     }
 }

@@ -11,20 +11,20 @@ use crate::model::event::EventKind;
 use crate::model::state::ClusterState;
 
 /// The commands and fields added in version 0.2.
-pub(crate) const LEVEL_2: u32 = 2;
+pub const LEVEL_2: u32 = 2;
 
 /// The commands and fields added in version 0.3.
 #[doc(hidden)]
 pub const LEVEL_3: u32 = 3;
 
 /// The highest level that this binary supports.
-pub(crate) const NEWEST: u32 = FIRST_VERSIONS.len() as u32;
+pub const NEWEST: u32 = FIRST_VERSIONS.len() as u32;
 
 /// The first (major, minor) version of each level, starting with level 1.
 const FIRST_VERSIONS: [(u32, u32); 3] = [(0, 1), (0, 2), (0, 3)];
 
 /// The highest known level that `version` supports. An unreadable version supports level 1.
-pub(crate) fn supported_by(version: &str) -> u32 {
+pub fn supported_by(version: &str) -> u32 {
     let mut numbers = version.split('.').map_while(|number| number.parse::<u32>().ok());
     let version = numbers.next().zip(numbers.next()).unwrap_or_default();
     FIRST_VERSIONS.iter().filter(|first| **first <= version).count().max(1) as u32
@@ -40,7 +40,8 @@ fn required_version(level: u32) -> String {
 impl ClusterState {
     /// The level to raise the cluster to, if every node supports a higher one. Nodes that are down
     /// count too, because they replay the log when they return.
-    pub(crate) fn next_feature_level(&self) -> Option<u32> {
+    #[doc(hidden)]
+    pub fn next_feature_level(&self) -> Option<u32> {
         if self.feature_level >= NEWEST {
             return None;
         }
@@ -52,7 +53,8 @@ impl ClusterState {
     ///
     /// # Errors
     /// Names the nodes to upgrade.
-    pub(crate) fn require_level(&self, level: u32, feature: &str) -> Result<(), Rejection> {
+    #[doc(hidden)]
+    pub fn require_level(&self, level: u32, feature: &str) -> Result<(), Rejection> {
         if self.feature_level >= level {
             return Ok(());
         }
@@ -70,7 +72,7 @@ impl ClusterState {
         (!names.is_empty()).then(|| format!("upgrade {} to {}", names.join(", "), required_version(level)))
     }
 
-    pub(in crate::model) fn raise_feature_level(
+    pub(crate) fn raise_feature_level(
         &mut self,
         fx: &mut Effects<'_>,
         level: u32,
@@ -94,7 +96,7 @@ impl ClusterState {
     }
 
     /// Refuses a node whose version cannot read this cluster's state.
-    pub(in crate::model) fn check_node_version(&self, facts: &NodeFacts) -> Result<(), Rejection> {
+    pub(crate) fn check_node_version(&self, facts: &NodeFacts) -> Result<(), Rejection> {
         // Hypothetical nodes, as `simulate` adds them, have no version.
         if facts.version.is_empty() || supported_by(&facts.version) >= self.feature_level {
             return Ok(());

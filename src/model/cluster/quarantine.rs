@@ -64,13 +64,15 @@ impl Suspects {
         self.quarantined.keys().map(|node| (*node, false)).chain(own.map(|(node, _)| (node, true))).collect()
     }
 
-    pub(crate) fn failed_release(&self, process: &ProcessKey, release: ReleaseNumber) -> BTreeSet<NodeId> {
+    #[doc(hidden)]
+    pub fn failed_release(&self, process: &ProcessKey, release: ReleaseNumber) -> BTreeSet<NodeId> {
         let own = self.failures().filter(|(_, f)| f.process == *process && f.release == release.0);
         own.map(|(node, _)| node).collect()
     }
 
     /// Each process with a node that it failed on, and until when it avoids that node.
-    pub(crate) fn avoidances(&self) -> BTreeMap<(&ProcessKey, NodeId), Timestamp> {
+    #[doc(hidden)]
+    pub fn avoidances(&self) -> BTreeMap<(&ProcessKey, NodeId), Timestamp> {
         self.failures().map(|(node, failure)| ((&failure.process, node), failure.expires_at())).collect()
     }
 
@@ -126,7 +128,7 @@ impl ClusterState {
     }
 
     /// Records that an instance is evicted from its node, which may start a quarantine.
-    pub(in crate::model) fn record_node_failure(&mut self, fx: &mut Effects<'_>, instance: &Instance) {
+    pub(crate) fn record_node_failure(&mut self, fx: &mut Effects<'_>, instance: &Instance) {
         let Some(node) = self.nodes.get(&instance.node).cloned() else { return };
         let now = self.now;
         let mut suspects = self.suspects(now);
@@ -155,7 +157,7 @@ impl ClusterState {
     }
 
     /// Ends a node's quarantine and forgets its failures. Returns whether there were any.
-    pub(in crate::model) fn clear_node_failures(&mut self, fx: &mut Effects<'_>, id: NodeId) -> bool {
+    pub(crate) fn clear_node_failures(&mut self, fx: &mut Effects<'_>, id: NodeId) -> bool {
         let Some(name) = self.nodes.get(&id).map(|node| node.name.to_string()) else { return false };
         let had_record = self.settings.remove(&key(id)).is_some();
         if had_record {

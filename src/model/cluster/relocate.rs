@@ -11,7 +11,8 @@ use std::sync::Arc;
 
 impl Instance {
     /// Whether this is the successor of a moved instance.
-    pub(crate) fn is_rebalancing(&self, old: &Instance) -> bool {
+    #[doc(hidden)]
+    pub fn is_rebalancing(&self, old: &Instance) -> bool {
         old.superseded && self.slot == old.slot && self.cause.reason.starts_with(REBALANCED)
     }
 }
@@ -52,7 +53,8 @@ impl ClusterState {
     }
 
     /// Checks that no instance can be writing to the volume.
-    pub(crate) fn check_volume_unused(&self, record: &VolumeRecord) -> Result<(), Rejection> {
+    #[doc(hidden)]
+    pub fn check_volume_unused(&self, record: &VolumeRecord) -> Result<(), Rejection> {
         let Some(user) = self.user_of(record) else { return Ok(()) };
         Err(Rejection::Conflict(format!(
             "volume {} is in use by {}: run `nodectl stop {}` first, or `nodectl node rm` if its node is gone for good",

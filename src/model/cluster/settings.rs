@@ -118,7 +118,7 @@ impl ClusterState {
     }
 
     /// Applies `changes` and, if they are accepted, emits `notices`.
-    pub(in crate::model) fn record(
+    pub(crate) fn record(
         &mut self,
         fx: &mut Effects<'_>,
         changes: &[SettingChange],
@@ -133,10 +133,7 @@ impl ClusterState {
     }
 
     /// Applies all of `changes`, or none.
-    pub(in crate::model) fn change_settings(
-        &mut self,
-        changes: &[SettingChange],
-    ) -> Result<Reply, Rejection> {
+    pub(crate) fn change_settings(&mut self, changes: &[SettingChange]) -> Result<Reply, Rejection> {
         changes.iter().try_for_each(|change| self.check_setting_change(change))?;
         for SettingChange { key, op, .. } in changes {
             match op {

@@ -3,9 +3,6 @@
 //! A release stores a copy of those variables, like the rest of its environment. A change in a
 //! dependency therefore reaches a dependent only with the dependent's next release.
 
-#[cfg(test)]
-mod tests;
-
 use super::ClusterState;
 use super::app::config::{Merged, Origin, check_variable};
 use super::app::network::Dependency;
@@ -20,7 +17,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 impl ClusterState {
     /// The entries of `depends_on` that `app` cannot use, each with the cause and the fix.
-    pub(crate) fn unresolved_dependencies<'a>(
+    #[doc(hidden)]
+    pub fn unresolved_dependencies<'a>(
         &self,
         app: &AppKey,
         spec: &'a AppSpec,
@@ -33,7 +31,8 @@ impl ClusterState {
     }
 
     /// Refuses a new release that has an unresolved dependency or an unknown egress group.
-    pub(crate) fn check_dependencies(&self, app: &AppKey, spec: &AppSpec) -> Result<(), Rejection> {
+    #[doc(hidden)]
+    pub fn check_dependencies(&self, app: &AppKey, spec: &AppSpec) -> Result<(), Rejection> {
         if let Some((_, problem)) = self.unresolved_dependencies(app, spec).into_iter().next() {
             return Err(Rejection::Conflict(problem));
         }
@@ -55,7 +54,8 @@ impl ClusterState {
     }
 
     /// A note that names the dependents whose variables `spec` would make outdated.
-    pub(crate) fn note_outdated_dependents(&self, key: &AppKey, spec: &AppSpec) -> Option<String> {
+    #[doc(hidden)]
+    pub fn note_outdated_dependents(&self, key: &AppKey, spec: &AppSpec) -> Option<String> {
         let app = self.app(key)?;
         let current = self.offering_spec(app)?;
         let offer = |spec: &AppSpec| (plain_variables(app, spec, ""), spec.network.published_secrets.clone());
@@ -71,7 +71,7 @@ impl ClusterState {
 
     /// Adds the variables of every resolved dependency to `merged`, and returns a warning for each
     /// variable that is left out.
-    pub(in crate::model) fn inject_dependencies(
+    pub(crate) fn inject_dependencies(
         &self,
         key: &AppKey,
         spec: &AppSpec,
@@ -123,7 +123,7 @@ impl ClusterState {
     }
 
     /// The apps whose current releases publish the secret.
-    pub(in crate::model) fn publishers_of(&self, id: &SecretId) -> Vec<AppKey> {
+    pub(crate) fn publishers_of(&self, id: &SecretId) -> Vec<AppKey> {
         self.apps_where(&id.tenant, |spec| {
             spec.network.published_secrets.values().any(|name| *name == id.name)
         })
@@ -135,7 +135,8 @@ impl ClusterState {
     }
 
     /// A secret that the manifest of `spec` names, and that no retained release of the app names.
-    pub(crate) fn newly_named_secret(&self, app: &AppKey, spec: &AppSpec) -> Option<SecretName> {
+    #[doc(hidden)]
+    pub fn newly_named_secret(&self, app: &AppKey, spec: &AppSpec) -> Option<SecretName> {
         named_secrets(spec).difference(&self.secrets_named_by(app)).next().cloned()
     }
 

@@ -8,41 +8,41 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
 /// Followed by `manual/NAME`, `tenant/TENANT/NAME` or `acme/HOST`. The secret is the private key in PEM.
-pub(crate) const CERTIFICATES: &str = "ingress/cert/";
+pub const CERTIFICATES: &str = "ingress/cert/";
 /// Followed by `TENANT/NAME`: the uploads of tenants. Those under `manual/` belong to the cluster.
-pub(crate) const TENANT_CERTIFICATES: &str = "ingress/cert/tenant/";
+pub const TENANT_CERTIFICATES: &str = "ingress/cert/tenant/";
 /// Followed by the host.
-pub(crate) const CHALLENGES: &str = "ingress/challenge/";
+pub const CHALLENGES: &str = "ingress/challenge/";
 /// Followed by the host. The secret is the private key of the ordered certificate. Orders are
 /// outside `ingress/` because proxies do not need them.
-pub(crate) const ORDERS: &str = "acme/order/";
+pub const ORDERS: &str = "acme/order/";
 
 /// An uploaded certificate is the operator's to replace; ACME steps in only this close to its expiry.
 const MANUAL_MARGIN_MS: u64 = 7 * 24 * 3600 * 1000;
 
-pub(crate) fn manual_key(name: &str) -> String {
+pub fn manual_key(name: &str) -> String {
     format!("{CERTIFICATES}manual/{name}")
 }
 
-pub(crate) fn tenant_key(tenant: &TenantName, name: &str) -> String {
+pub fn tenant_key(tenant: &TenantName, name: &str) -> String {
     format!("{TENANT_CERTIFICATES}{tenant}/{name}")
 }
 
-pub(crate) fn acme_key(host: &str) -> String {
+pub fn acme_key(host: &str) -> String {
     format!("{CERTIFICATES}acme/{host}")
 }
 
-pub(crate) fn challenge_key(host: &str) -> String {
+pub fn challenge_key(host: &str) -> String {
     format!("{CHALLENGES}{host}")
 }
 
-pub(crate) fn order_key(host: &str) -> String {
+pub fn order_key(host: &str) -> String {
     format!("{ORDERS}{host}")
 }
 
 /// The public part of a stored certificate.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Certificate {
+pub struct Certificate {
     pub hosts: Vec<String>,
     pub issuer: String,
     pub not_before_ms: u64,
@@ -63,7 +63,7 @@ impl Certificate {
 /// The progress of issuance for one host. It is removed when the certificate is stored.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct OrderRecord {
+pub struct OrderRecord {
     /// The open order at the CA, which a new leader resumes.
     pub url: Option<String>,
     /// Consecutive attempts that the CA rejected.
@@ -78,7 +78,7 @@ pub(crate) struct OrderRecord {
 
 /// The stored certificates, indexed by the names that they cover.
 #[derive(Debug, Default)]
-pub(crate) struct CertificateIndex {
+pub struct CertificateIndex {
     /// Each with its name, in key order. The name of a tenant's upload is `TENANT/NAME`.
     pub all: Vec<(String, Certificate)>,
     by_host: BTreeMap<String, Vec<usize>>,

@@ -1,8 +1,8 @@
 //! Rules for incoming traffic beyond routes: the cluster domain, certificates and public TCP ports.
 //! The records are cluster settings; `model::edge` is the form in which a proxy receives them.
 
-pub(crate) mod certificates;
-pub(crate) mod options;
+pub mod certificates;
+pub mod options;
 
 use super::app::AppSpec;
 use super::apply::Effects;
@@ -26,29 +26,29 @@ use std::sync::Arc;
 /// Proxies are updated whenever a setting under this prefix changes.
 const PREFIX: &str = "ingress/";
 /// Followed by a fingerprint: the keys that may `git push`.
-pub(crate) const SSH_KEYS: &str = "ingress/ssh-key/";
+pub const SSH_KEYS: &str = "ingress/ssh-key/";
 /// The options on which every app's routing rules depend.
 const DOMAIN_OPTIONS: [IngressOption; 2] = [IngressOption::Domain, IngressOption::DomainTls];
 
 /// The ACME directory in use. A development cluster has none unless one is configured.
-pub(crate) fn acme_directory(state: &ClusterState, has_local_ca: bool) -> Option<&str> {
+pub fn acme_directory(state: &ClusterState, has_local_ca: bool) -> Option<&str> {
     IngressOption::AcmeDirectory.get(state).or((!has_local_ca).then_some(LETS_ENCRYPT))
 }
 
 /// Whether a CA could validate `host` by connecting to it.
-pub(crate) fn is_orderable(host: &str) -> bool {
+pub fn is_orderable(host: &str) -> bool {
     host != "localhost"
         && !host.ends_with(".localhost")
         && !host.starts_with('*')
         && host.parse::<IpAddr>().is_err()
 }
 
-pub(crate) fn is_draining(state: &ClusterState, node: NodeId) -> bool {
+pub fn is_draining(state: &ClusterState, node: NodeId) -> bool {
     state.nodes.get(&node).is_some_and(|node| node.draining)
 }
 
 /// Whether the edge configuration of `node` may differ between two states. Costs only their difference.
-pub(crate) fn edge_differs(old: &ClusterState, new: &ClusterState, node: NodeId) -> bool {
+pub fn edge_differs(old: &ClusterState, new: &ClusterState, node: NodeId) -> bool {
     is_draining(old, node) != is_draining(new, node)
         || differing(&old.settings, &new.settings).any(|(key, _)| key.starts_with(PREFIX))
         || differing(&old.apps, &new.apps).any(|(app, _)| old.public_ports(app) != new.public_ports(app))
@@ -61,7 +61,8 @@ pub(super) fn domain_differs(old: &ClusterState, new: &ClusterState) -> bool {
 impl ClusterState {
     /// The app's host under the cluster domain with its certificate source, if there is a domain and the app
     /// serves HTTP.
-    pub(crate) fn domain_host(&self, app: &AppKey, spec: &AppSpec) -> Option<(String, TlsMode)> {
+    #[doc(hidden)]
+    pub fn domain_host(&self, app: &AppKey, spec: &AppSpec) -> Option<(String, TlsMode)> {
         let domain = IngressOption::Domain.get(self)?;
         public_process(spec)?;
         let host = app.default_host(domain);
@@ -81,24 +82,28 @@ impl ClusterState {
     }
 
     /// The hosts for which an app asks for HTTPS.
-    pub(crate) fn tls_hosts(&self, app: &AppKey, spec: &AppSpec) -> BTreeSet<(String, TlsMode)> {
+    #[doc(hidden)]
+    pub fn tls_hosts(&self, app: &AppKey, spec: &AppSpec) -> BTreeSet<(String, TlsMode)> {
         let written = spec.routes.iter().filter_map(|route| Some((route.host.clone()?, route.options.tls)));
         written.chain(self.domain_host(app, spec)).filter(|(_, tls)| *tls != TlsMode::Off).collect()
     }
 
     /// [`Self::tls_hosts`] of all apps, including releases that are still being deployed.
-    pub(crate) fn all_tls_hosts(&self) -> BTreeSet<(String, TlsMode)> {
+    #[doc(hidden)]
+    pub fn all_tls_hosts(&self) -> BTreeSet<(String, TlsMode)> {
         self.live_specs().flat_map(|(app, spec)| self.tls_hosts(app, spec)).collect()
     }
 
     /// [`Self::all_tls_hosts`] of one tenant.
-    pub(crate) fn tls_hosts_of(&self, tenant: &TenantName) -> BTreeSet<(String, TlsMode)> {
+    #[doc(hidden)]
+    pub fn tls_hosts_of(&self, tenant: &TenantName) -> BTreeSet<(String, TlsMode)> {
         let specs = self.live_specs().filter(|(app, _)| app.tenant == *tenant);
         specs.flat_map(|(app, spec)| self.tls_hosts(app, spec)).collect()
     }
 
     /// The hosts that get their certificates through ACME.
-    pub(crate) fn acme_hosts(&self) -> BTreeSet<String> {
+    #[doc(hidden)]
+    pub fn acme_hosts(&self) -> BTreeSet<String> {
         let hosts = self.all_tls_hosts().into_iter();
         hosts
             .filter(|(host, tls)| *tls == TlsMode::Auto && is_orderable(host))
@@ -106,12 +111,14 @@ impl ClusterState {
             .collect()
     }
 
-    pub(crate) fn acme_order(&self, host: &str) -> Option<OrderRecord> {
+    #[doc(hidden)]
+    pub fn acme_order(&self, host: &str) -> Option<OrderRecord> {
         self.setting(&order_key(host))?.json()
     }
 
     /// The public TCP ports of the release that the routing table has for `key`.
-    pub(crate) fn public_ports(&self, key: &AppKey) -> BTreeMap<u16, TcpTarget> {
+    #[doc(hidden)]
+    pub fn public_ports(&self, key: &AppKey) -> BTreeMap<u16, TcpTarget> {
         let app = self.apps.get(key).filter(|app| !app.removing);
         let release = app.and_then(|app| self.release(key, app.serving.or(app.target)?));
         let Some((app, release)) = app.zip(release) else { return BTreeMap::new() };
@@ -147,7 +154,8 @@ impl ClusterState {
     }
 
     /// Refuses a cluster domain that would give an app a host that another app routes.
-    pub(crate) fn check_domain(&self, domain: &str) -> Result<(), Rejection> {
+    #[doc(hidden)]
+    pub fn check_domain(&self, domain: &str) -> Result<(), Rejection> {
         self.check_reservations(domain)?;
         self.live_specs().try_for_each(|(app, spec)| self.check_domain_routes(domain, app, spec))
     }

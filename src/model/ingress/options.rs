@@ -12,7 +12,7 @@ const DOMAIN_BYTES_MAX: usize = 189;
 
 /// A cluster-wide option, stored as one setting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum IngressOption {
+pub enum IngressOption {
     Domain,
     DomainTls,
     TrustedProxies,

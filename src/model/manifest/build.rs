@@ -29,7 +29,7 @@ const BUILD_KEYS: Keys = Keys {
 
 /// The settings of a build from source. `dockerfile` is relative to `context`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct SourceBuild {
+pub struct SourceBuild {
     pub context: Option<String>,
     pub dockerfile: Option<String>,
     pub target: Option<String>,

@@ -7,14 +7,14 @@ use crate::model::project::main_process;
 use std::collections::BTreeMap;
 
 /// A JSON object of process names and their commands.
-pub(crate) const PROCESSES_LABEL: &str = "nodectl.processes";
-pub(crate) const REVISION_LABEL: &str = "nodectl.revision";
+pub const PROCESSES_LABEL: &str = "nodectl.processes";
+pub const REVISION_LABEL: &str = "nodectl.revision";
 const REVISION_VARIABLE: &str = "NODECTL_REVISION";
 /// Marks a process whose command came from the image, so that the next image replaces it.
 const PROCFILE_VARIABLE: &str = "NODECTL_PROCFILE";
 
 /// The source revision of a release; empty if unknown.
-pub(crate) fn revision(spec: &AppSpec) -> &str {
+pub fn revision(spec: &AppSpec) -> &str {
     spec.processes.values().find_map(|process| process.env.get(REVISION_VARIABLE)).map_or("", String::as_str)
 }
 
@@ -22,7 +22,8 @@ type Commands = BTreeMap<String, Vec<String>>;
 
 impl Resolved {
     /// Adds the image's processes and revision. Commands in the manifest take precedence.
-    pub(crate) fn with_labels(mut self, labels: &BTreeMap<String, String>) -> Result<Self, String> {
+    #[doc(hidden)]
+    pub fn with_labels(mut self, labels: &BTreeMap<String, String>) -> Result<Self, String> {
         let commands =
             labels.get(PROCESSES_LABEL).map(|json| serde_json::from_str::<Commands>(json)).transpose();
         let commands = commands.map_err(|error| format!("invalid image label {PROCESSES_LABEL}: {error}"))?;

@@ -18,14 +18,14 @@ const ENVIRONMENTS_MAX: usize = 30;
 pub(super) type Variants<'a> = BTreeMap<Option<&'a str>, Manifest>;
 
 /// The names of a manifest's environments, sorted. Invalid TOML has none.
-pub(crate) fn environments(text: &str) -> Vec<String> {
+pub fn environments(text: &str) -> Vec<String> {
     let Ok(document) = DeTable::parse(text) else { return Vec::new() };
     tables(document.get_ref()).into_keys().map(str::to_owned).collect()
 }
 
 /// Returns an equivalent manifest without environments or a pipeline, for builds and pulls, which
 /// know nothing of them. Line numbers are lost, so check `text` first.
-pub(crate) fn flatten(text: &str, environment: Option<&str>) -> String {
+pub fn flatten(text: &str, environment: Option<&str>) -> String {
     let Ok(document) = DeTable::parse(text) else { return text.to_owned() };
     let document = document.get_ref();
     let overrides = environment.and_then(|name| tables(document).get(name).copied());

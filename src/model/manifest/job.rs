@@ -372,7 +372,5 @@ mod tests {
         assert_eq!(process.env.keys().collect::<Vec<_>>(), ["A"]);
         assert!(process.mounts.is_empty());
         assert_eq!(spec.all_secrets().len(), 1);
-        let decoded = crate::proto::v1::AppSpec::from(&spec).try_into();
-        assert_eq!(decoded, Ok(spec));
     }
 }

@@ -12,7 +12,8 @@
 mod alert;
 mod autoscale;
 mod build;
-pub(crate) mod built;
+#[doc(hidden)]
+pub mod built;
 mod canary;
 mod config;
 mod container;
@@ -32,21 +33,27 @@ mod route;
 mod secrets;
 mod shell;
 mod signal;
-pub(crate) mod site;
+#[doc(hidden)]
+pub mod site;
 mod tcp;
 #[cfg(test)]
 mod tests;
 mod uptest;
 mod volumes;
 
-pub(crate) use build::SourceBuild;
-pub(crate) use environment::{environments, flatten};
-pub(crate) use overrides::Overrides;
-pub(crate) use pipeline::{Destination, parse_pipeline};
+#[doc(hidden)]
+pub use build::SourceBuild;
+#[doc(hidden)]
+pub use environment::{environments, flatten};
+#[doc(hidden)]
+pub use overrides::Overrides;
+#[doc(hidden)]
+pub use pipeline::{Destination, parse_pipeline};
 pub use process::COUNT_MAX;
 pub use reader::ManifestError;
 pub use resolve::{ImageFacts, Resolved, from_image};
-pub(crate) use resolve::{volume_warnings, with_new_image};
+#[doc(hidden)]
+pub use resolve::{volume_warnings, with_new_image};
 pub(crate) use shell::shell_words;
 
 use super::app::config::Config;
@@ -73,7 +80,8 @@ pub struct Manifest {
     /// `None` if the image is built or specified separately.
     pub image: Option<String>,
     pub build: Option<Static>,
-    pub(crate) source_build: Option<SourceBuild>,
+    #[doc(hidden)]
+    pub source_build: Option<SourceBuild>,
     pub spec: AppSpec,
     /// The defaults that were applied: `web: count 1, cpu 100m, memory 256 MB (defaults)`.
     pub notes: Vec<String>,
@@ -165,7 +173,8 @@ pub fn parse(file_name: &str, text: &str) -> Result<Manifest, Vec<ManifestError>
 }
 
 /// Reads a manifest with the overrides of an environment. The other environments are checked too.
-pub(crate) fn parse_environment(
+#[doc(hidden)]
+pub fn parse_environment(
     file_name: &str,
     text: &str,
     environment: Option<&str>,

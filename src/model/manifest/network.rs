@@ -49,13 +49,15 @@ pub(super) fn read(top: &Section<'_>, app: Option<&AppName>) -> (NetworkSpec, Li
 
 impl Manifest {
     /// An error at the entry of `depends_on` that names `dependency`.
-    pub(crate) fn dependency_error(&self, dependency: &Dependency, message: String) -> ManifestError {
+    #[doc(hidden)]
+    pub fn dependency_error(&self, dependency: &Dependency, message: String) -> ManifestError {
         let line = self.network_lines.dependencies.get(dependency).copied().unwrap_or(1);
         ManifestError { file: self.file.clone(), line, key: "depends_on".into(), message }
     }
 
     /// An error at `egress` in `[network]`.
-    pub(crate) fn egress_error(&self, message: String) -> ManifestError {
+    #[doc(hidden)]
+    pub fn egress_error(&self, message: String) -> ManifestError {
         let line = self.network_lines.egress.max(1);
         ManifestError { file: self.file.clone(), line, key: "network.egress".into(), message }
     }

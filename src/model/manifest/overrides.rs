@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 /// Settings laid over a manifest, or over the previous release.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Overrides {
+pub struct Overrides {
     /// Treated as entries of `[env]`.
     pub env: BTreeMap<String, String>,
     /// `NAME:PATH[:ro]`, for the primary process.

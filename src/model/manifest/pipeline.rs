@@ -11,7 +11,7 @@ const STEP_KEYS: Keys =
     Keys { known: &["name", "context", "environment", "tenant", "approval"], later: &[], elsewhere: &[] };
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Step {
+pub struct Step {
     pub name: String,
     /// `None` for an approval.
     pub destination: Option<Destination>,
@@ -20,14 +20,14 @@ pub(crate) struct Step {
 
 /// The cluster that a step deploys to, and the overrides that it uses.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Destination {
+pub struct Destination {
     pub context: String,
     pub environment: Option<String>,
     pub tenant: Option<String>,
 }
 
 /// Checks a manifest and returns its steps. If there are any, the first and the last are deploys.
-pub(crate) fn parse_pipeline(file: &str, text: &str) -> Result<Vec<Step>, Vec<ManifestError>> {
+pub fn parse_pipeline(file: &str, text: &str) -> Result<Vec<Step>, Vec<ManifestError>> {
     super::parse(file, text)?;
     let (document, _) = DeTable::parse_recoverable(text);
     let reader = Reader::new(file, text);

@@ -120,11 +120,7 @@ pub fn from_image(image: &ImageFacts, port: Option<u16>) -> Result<Resolved, Str
 ///
 /// # Errors
 /// The spec relies on a command or a HEALTHCHECK that the new image lacks.
-pub(crate) fn with_new_image(
-    current: &AppSpec,
-    image: &ImageFacts,
-    port: Option<u16>,
-) -> Result<Resolved, String> {
+pub fn with_new_image(current: &AppSpec, image: &ImageFacts, port: Option<u16>) -> Result<Resolved, String> {
     let mut spec = current.clone();
     let mut notes = vec!["keeping the app's processes, environment, volumes and routes".to_owned()];
     for (name, process) in &mut spec.processes {
@@ -147,7 +143,7 @@ pub(crate) fn with_new_image(
 }
 
 /// One warning for each VOLUME of the image at which no process mounts anything.
-pub(crate) fn volume_warnings(spec: &AppSpec, declared: &[String]) -> Vec<String> {
+pub fn volume_warnings(spec: &AppSpec, declared: &[String]) -> Vec<String> {
     let Some(process) = primary_process(spec) else { return Vec::new() };
     let mounts = || spec.processes.values().flat_map(|process| &process.mounts);
     let taken: BTreeSet<&str> = mounts().filter_map(|mount| mount.volume()).collect();

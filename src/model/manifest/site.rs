@@ -6,9 +6,9 @@ use crate::model::routes::path_matches;
 use std::collections::BTreeSet;
 
 /// `true`: unknown pages get `index.html`.
-pub(crate) const SPA_VARIABLE: &str = "STATIC_SITE_SPA";
+pub const SPA_VARIABLE: &str = "STATIC_SITE_SPA";
 /// Paths, separated by spaces, under which the site's root appears.
-pub(crate) const PREFIXES_VARIABLE: &str = "STATIC_SITE_PREFIXES";
+pub const PREFIXES_VARIABLE: &str = "STATIC_SITE_PREFIXES";
 
 /// Applies `spa` of `[build]`.
 pub(super) fn read_spa(top: &Section<'_>, spec: &mut AppSpec) {

@@ -60,7 +60,8 @@ impl Changed {
 }
 
 /// The entries that differ between two maps. A replaced value yields both versions.
-pub(in crate::model) fn differing<'a, K: Ord, V: PartialEq>(
+#[doc(hidden)]
+pub fn differing<'a, K: Ord, V: PartialEq>(
     old: &'a OrdMap<K, V>,
     new: &'a OrdMap<K, V>,
 ) -> impl Iterator<Item = (&'a K, &'a V)> {

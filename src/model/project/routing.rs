@@ -12,7 +12,7 @@ use std::sync::Arc;
 /// Returns an app's rules in manifest order, followed by those for `APP.localhost`.
 ///
 /// A route without a host matches any host in the default tenant, and only the app's own hosts in the others.
-pub(in crate::model) fn rules(key: &AppKey, spec: &AppSpec) -> Vec<Rule> {
+pub fn rules(key: &AppKey, spec: &AppSpec) -> Vec<Rule> {
     let written = spec.routes.iter().filter(|route| route.host.is_some() || key.tenant.is_default());
     let implicit = implicit_rules(key, spec, &key.default_host(LOCALHOST));
     written.map(|route| rule(key, route)).chain(implicit).collect()
@@ -21,7 +21,7 @@ pub(in crate::model) fn rules(key: &AppKey, spec: &AppSpec) -> Vec<Rule> {
 /// Returns the rules for a host that the app gets without a route, such as `APP.localhost`.
 ///
 /// Any client can name that host, so it must not be a way around the access restrictions of the app's routes.
-pub(in crate::model) fn implicit_rules(key: &AppKey, spec: &AppSpec, host: &str) -> Vec<Rule> {
+pub(crate) fn implicit_rules(key: &AppKey, spec: &AppSpec, host: &str) -> Vec<Rule> {
     let is_claimed =
         spec.routes.iter().any(|route| route.host.as_deref() == Some(host) && is_catch_all(route));
     let Some(main) = public_process(spec).filter(|_| !is_claimed) else { return Vec::new() };
@@ -85,7 +85,7 @@ fn rule(key: &AppKey, route: &RouteSpec) -> Rule {
 
 /// Sorts rules for first-match lookup: exact hosts, then wildcards from longest to shortest, then rules without
 /// a host. Rules of one host keep their order, except that a rule moves ahead of one that would hide it.
-pub(in crate::model) fn in_order(mut rules: Vec<Rule>) -> Vec<Rule> {
+pub(crate) fn in_order(mut rules: Vec<Rule>) -> Vec<Rule> {
     let rank = |rule: &Rule| match &rule.host {
         Some(host) if host.starts_with('*') => (1, Reverse(host.len())),
         Some(_) => (0, Reverse(0)),
@@ -115,5 +115,38 @@ fn lift_hidden_rules(rules: &mut [Rule]) {
         let Some(first_hiding) = earlier.iter().position(|other| hides(other, rule)) else { continue };
         let after_hidden = earlier.iter().rposition(|other| hides(rule, other)).map_or(0, |last| last + 1);
         rules[first_hiding.max(after_hidden)..=at].rotate_right(1);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::rules;
+    use crate::model::app::{AppSpec, ProcessSpec, TcpSpec};
+    use crate::model::ids::{AppKey, AppName, ProcessName, TenantName};
+
+    /// Checks which process is public. Each case lists processes; those after `|` have a TCP service.
+    #[test]
+    fn process_with_a_tcp_service_is_public_only_if_named_web() {
+        let public = |processes: &str| {
+            let name = |text: &str| ProcessName::new(text).unwrap();
+            let (plain, tcp) = processes.split_once('|').unwrap();
+            let serving = ProcessSpec { port: Some(80), ..ProcessSpec::default() };
+            let all = plain.split_whitespace().chain(tcp.split_whitespace());
+            let spec = AppSpec {
+                processes: all.map(|text| (name(text), serving.clone())).collect(),
+                tcp: tcp
+                    .split_whitespace()
+                    .map(|text| TcpSpec { process: name(text), port: None, public_port: None })
+                    .collect(),
+                ..AppSpec::default()
+            };
+            let key = AppKey { tenant: TenantName::default_tenant(), app: AppName::new("shop").unwrap() };
+            let rules = rules(&key, &spec);
+            rules.into_iter().map(|rule| rule.to.process.to_string()).collect::<Vec<_>>()
+        };
+        assert_eq!(public("| db"), [""; 0]);
+        assert_eq!(public("front | db"), ["front"]);
+        assert_eq!(public("api front | db"), ["api"]);
+        assert_eq!(public("api | web"), ["web"]);
     }
 }

@@ -21,7 +21,8 @@ pub const HTTP_PORT: u16 = 80;
 /// The last label of every name.
 pub const DOMAIN: &str = "internal";
 /// The label below [`DOMAIN`] for names that include a tenant.
-pub(crate) const TENANT_ZONE: &str = "tenant";
+#[doc(hidden)]
+pub const TENANT_ZONE: &str = "tenant";
 
 /// The services at an app's internal address.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -83,7 +84,8 @@ pub fn parse_host(host: &str) -> Option<(Option<&str>, &str)> {
 }
 
 /// `[PROCESS.]APP.TENANT.tenant.internal`, as (process, app, tenant); not checked against any table.
-pub(crate) fn parse_qualified_host(host: &str) -> Option<(Option<&str>, &str, &str)> {
+#[doc(hidden)]
+pub fn parse_qualified_host(host: &str) -> Option<(Option<&str>, &str, &str)> {
     let rest = host.strip_suffix(DOMAIN)?.strip_suffix('.')?.strip_suffix(TENANT_ZONE)?.strip_suffix('.')?;
     let (rest, tenant) = rest.rsplit_once('.')?;
     let (process, app) = rest.split_once('.').map_or((None, rest), |(process, app)| (Some(process), app));
@@ -91,7 +93,8 @@ pub(crate) fn parse_qualified_host(host: &str) -> Option<(Option<&str>, &str, &s
 }
 
 /// The name at which containers of any tenant reach an app.
-pub(crate) fn qualified_host(key: &AppKey) -> String {
+#[doc(hidden)]
+pub fn qualified_host(key: &AppKey) -> String {
     format!("{}.{}.{TENANT_ZONE}.{DOMAIN}", key.app, key.tenant)
 }
 

@@ -7,7 +7,8 @@ pub mod internal;
 pub mod matcher;
 pub mod options;
 pub mod path;
-pub(crate) mod policy;
+#[doc(hidden)]
+pub mod policy;
 
 use super::ids::{AppKey, InstanceId, NodeId, ProcessKey, ReleaseNumber, ViewVersion, Zone};
 use super::planted::{Bug, is_planted};

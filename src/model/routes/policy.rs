@@ -42,7 +42,7 @@ pub struct Source {
 
 /// The rule that denies a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Refusal {
+pub enum Refusal {
     /// The caller is in another tenant and has no allowance.
     NotAllowed,
     /// The callee accepts only declared callers.
@@ -51,14 +51,14 @@ pub(crate) enum Refusal {
 
 impl Caller {
     /// A container that belongs to no app, such as a build step.
-    pub(crate) fn of_tenant(tenant: TenantName) -> Self {
+    pub fn of_tenant(tenant: TenantName) -> Self {
         Self { tenant, app: None, depends_on: BTreeSet::new() }
     }
 }
 
 impl CallerPolicy {
     /// Checks a connection to `callee`, the app that has this policy.
-    pub(crate) fn check(&self, caller: &Caller, callee: &AppKey) -> Result<(), Refusal> {
+    pub fn check(&self, caller: &Caller, callee: &AppKey) -> Result<(), Refusal> {
         if caller.tenant == callee.tenant {
             if caller.app.as_ref() == Some(&callee.app) {
                 return Ok(());
@@ -73,7 +73,7 @@ impl CallerPolicy {
     }
 
     /// Whether `caller` may learn that `callee` exists.
-    pub(crate) fn is_visible_to(&self, caller: &Caller, callee: &AppKey) -> bool {
+    pub fn is_visible_to(&self, caller: &Caller, callee: &AppKey) -> bool {
         caller.tenant == callee.tenant
             || caller.depends_on.contains(callee)
             || self.allowance_for(caller).is_some()
@@ -86,26 +86,28 @@ impl CallerPolicy {
     }
 
     /// The form in the routing table's protocols: JSON, and empty for the default.
-    pub(crate) fn encode(&self) -> String {
+    pub fn encode(&self) -> String {
         if *self == Self::default() {
             return String::new();
         }
         serde_json::to_string(self).expect("a policy serializes to JSON")
     }
 
-    pub(crate) fn decode(json: &str) -> Result<Self, serde_json::Error> {
+    pub fn decode(json: &str) -> Result<Self, serde_json::Error> {
         if json.is_empty() { Ok(Self::default()) } else { serde_json::from_str(json) }
     }
 }
 
 impl super::RoutingTable {
     /// Whether any app is outside the default tenant.
-    pub(crate) fn has_tenants(&self) -> bool {
+    #[doc(hidden)]
+    pub fn has_tenants(&self) -> bool {
         self.internal.keys().any(|app| !app.tenant.is_default())
     }
 
     /// Whether the caller's identity matters for any connection.
-    pub(crate) fn has_caller_policy(&self) -> bool {
+    #[doc(hidden)]
+    pub fn has_caller_policy(&self) -> bool {
         self.has_tenants() || self.internal.values().any(|internal| internal.callers.declared_only)
     }
 }

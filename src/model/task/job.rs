@@ -16,20 +16,20 @@ use crate::model::time::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-pub(crate) const STATE_PREFIX: &str = "job/state/";
-pub(crate) const ACTIVE_PREFIX: &str = "job/active/";
-pub(crate) const HISTORY_PREFIX: &str = "job/history/";
-pub(crate) const HEALTH_PREFIX: &str = "job/health/";
+pub const STATE_PREFIX: &str = "job/state/";
+pub const ACTIVE_PREFIX: &str = "job/active/";
+pub const HISTORY_PREFIX: &str = "job/history/";
+pub const HEALTH_PREFIX: &str = "job/health/";
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct JobKey {
+pub struct JobKey {
     pub app: AppKey,
     pub name: ProcessName,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct JobState {
+pub struct JobState {
     /// The expression and zone that `next_due_ms` comes from; empty while nothing is scheduled.
     pub schedule: String,
     /// The first due time that has no run yet.
@@ -43,7 +43,7 @@ pub(crate) struct JobState {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct RunRequest {
+pub struct RunRequest {
     pub number: u64,
     pub trigger: Trigger,
     pub due_ms: u64,
@@ -51,7 +51,7 @@ pub(crate) struct RunRequest {
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Trigger {
+pub enum Trigger {
     #[default]
     Schedule,
     Manual,
@@ -60,7 +60,7 @@ pub(crate) enum Trigger {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Run {
+pub struct Run {
     pub request: RunRequest,
     pub state: State,
     pub message: String,
@@ -79,7 +79,7 @@ pub(crate) struct Run {
 /// One attempt at one action on one node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct RunTask {
+pub struct RunTask {
     /// Empty if the attempt failed before it was given to its node.
     pub id: String,
     pub action: String,
@@ -94,7 +94,7 @@ pub(crate) struct RunTask {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Health {
+pub struct Health {
     /// Describes the last run that ended by itself, unless it succeeded.
     pub failure: Option<String>,
     /// The time from which the job is late, and the reason.
@@ -103,7 +103,7 @@ pub(crate) struct Health {
 
 /// A job that needs attention.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct JobProblem {
+pub struct JobProblem {
     pub app: AppKey,
     pub job: String,
     /// The job is late; otherwise its last run failed or was lost.
@@ -182,7 +182,8 @@ impl Health {
 
 impl ClusterState {
     /// The jobs that are failing or late. Healthy jobs cost nothing.
-    pub(crate) fn job_problems(&self, now: Timestamp) -> Vec<JobProblem> {
+    #[doc(hidden)]
+    pub fn job_problems(&self, now: Timestamp) -> Vec<JobProblem> {
         let problems = self
             .settings_under(HEALTH_PREFIX)
             .filter_map(|(path, record)| Some(record.json::<Health>()?.problems(&JobKey::parse(path)?, now)));
@@ -190,7 +191,8 @@ impl ClusterState {
     }
 
     /// The jobs of the release that serves.
-    pub(crate) fn jobs_of(&self, app: &AppKey) -> impl Iterator<Item = (JobKey, &JobSpec)> + use<'_> {
+    #[doc(hidden)]
+    pub fn jobs_of(&self, app: &AppKey) -> impl Iterator<Item = (JobKey, &JobSpec)> + use<'_> {
         let number = self.app(app).filter(|app| !app.removing).and_then(|app| app.serving);
         let release = number.and_then(|number| self.release(app, number));
         let app = app.clone();
@@ -199,36 +201,43 @@ impl ClusterState {
     }
 
     /// The job as the release that serves defines it.
-    pub(crate) fn job(&self, key: &JobKey) -> Option<(&Arc<Release>, &JobSpec)> {
+    #[doc(hidden)]
+    pub fn job(&self, key: &JobKey) -> Option<(&Arc<Release>, &JobSpec)> {
         self.job_in_release(key, self.app(&key.app).filter(|app| !app.removing)?.serving?.0)
     }
 
-    pub(crate) fn job_in_release(&self, key: &JobKey, number: u64) -> Option<(&Arc<Release>, &JobSpec)> {
+    #[doc(hidden)]
+    pub fn job_in_release(&self, key: &JobKey, number: u64) -> Option<(&Arc<Release>, &JobSpec)> {
         let release = self.release(&key.app, ReleaseNumber(number))?;
         Some((release, release.spec.jobs.iter().find(|job| job.name == key.name)?))
     }
 
-    pub(crate) fn job_state(&self, key: &JobKey) -> JobState {
+    #[doc(hidden)]
+    pub fn job_state(&self, key: &JobKey) -> JobState {
         self.setting(&key.setting(STATE_PREFIX)).and_then(|record| record.json()).unwrap_or_default()
     }
 
-    pub(crate) fn job_health(&self, key: &JobKey) -> Health {
+    #[doc(hidden)]
+    pub fn job_health(&self, key: &JobKey) -> Health {
         self.setting(&key.setting(HEALTH_PREFIX)).and_then(|record| record.json()).unwrap_or_default()
     }
 
     /// A job's active or finished runs, oldest first.
-    pub(crate) fn job_runs(&self, prefix: &str, key: &JobKey) -> Vec<Run> {
+    #[doc(hidden)]
+    pub fn job_runs(&self, prefix: &str, key: &JobKey) -> Vec<Run> {
         self.settings_under(&format!("{}/", key.setting(prefix)))
             .filter_map(|(_, record)| record.json())
             .collect()
     }
 
     /// The active or finished runs of all jobs.
-    pub(crate) fn all_job_runs(&self, prefix: &str) -> impl Iterator<Item = (JobKey, Run)> + use<'_> {
+    #[doc(hidden)]
+    pub fn all_job_runs(&self, prefix: &str) -> impl Iterator<Item = (JobKey, Run)> + use<'_> {
         self.settings_under(prefix).filter_map(|(path, record)| Some((JobKey::parse(path)?, record.json()?)))
     }
 
-    pub(crate) fn job_task(&self, id: &str) -> Option<(JobKey, RunTask)> {
+    #[doc(hidden)]
+    pub fn job_task(&self, id: &str) -> Option<(JobKey, RunTask)> {
         let records = self.settings_under(ACTIVE_PREFIX).chain(self.settings_under(HISTORY_PREFIX));
         records.filter(|(_, record)| !id.is_empty() && record.value.contains(id)).find_map(
             |(path, record)| {

@@ -47,7 +47,7 @@ pub enum TenantChange {
 }
 
 impl ClusterState {
-    pub(in crate::model) fn change_tenant(
+    pub(crate) fn change_tenant(
         &mut self,
         fx: &mut Effects<'_>,
         change: &TenantChange,
@@ -73,7 +73,7 @@ impl ClusterState {
 
     /// Refuses to create anything in a tenant that does not exist, so that no command races with
     /// the tenant's removal. Level 1 has no tenant records, and its logs replay as they were.
-    pub(in crate::model) fn check_tenant_exists(&self, action: &Action) -> Result<(), Rejection> {
+    pub(crate) fn check_tenant_exists(&self, action: &Action) -> Result<(), Rejection> {
         if self.feature_level < LEVEL_2 {
             return Ok(());
         }

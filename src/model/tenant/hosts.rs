@@ -15,23 +15,25 @@ use std::cell::LazyCell;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-pub(crate) const LOCALHOST: &str = "localhost";
+pub const LOCALHOST: &str = "localhost";
 /// Keeps one tenant from using up the cluster's settings.
-const CERTIFICATES_MAX: usize = 500;
+pub const CERTIFICATES_MAX: usize = 500;
 
 impl AppKey {
     /// `shop` in the default tenant, else `shop.billing`. Unique, because names have no dots.
-    pub(crate) fn dotted(&self) -> String {
+    #[doc(hidden)]
+    pub fn dotted(&self) -> String {
         if self.tenant.is_default() { self.app.to_string() } else { format!("{}.{}", self.app, self.tenant) }
     }
 
     /// The host that the app gets under `domain` without a route.
-    pub(crate) fn default_host(&self, domain: &str) -> String {
+    #[doc(hidden)]
+    pub fn default_host(&self, domain: &str) -> String {
         format!("{}.{domain}", self.dotted())
     }
 
     /// The app of `tenant` that would have `host` as its default host under `domain`.
-    pub(in crate::model) fn of_default_host(tenant: &TenantName, host: &str, domain: &str) -> Option<Self> {
+    pub(crate) fn of_default_host(tenant: &TenantName, host: &str, domain: &str) -> Option<Self> {
         let app = AppName::new(host.split_once('.')?.0).ok()?;
         Some(Self { tenant: tenant.clone(), app }).filter(|key| key.default_host(domain) == host)
     }
@@ -39,7 +41,7 @@ impl AppKey {
 
 impl ClusterState {
     /// Refuses a release whose hosts, paths or public ports belong to another tenant or app.
-    pub(in crate::model) fn check_routes(&self, key: &AppKey, spec: &AppSpec) -> Result<(), Rejection> {
+    pub(crate) fn check_routes(&self, key: &AppKey, spec: &AppSpec) -> Result<(), Rejection> {
         let domain = IngressOption::Domain.get(self);
         self.check_default_hosts(key, spec, domain)?;
         self.check_claims(&key.tenant, routed_hosts(spec))?;
@@ -48,7 +50,7 @@ impl ClusterState {
     }
 
     /// Refuses a tenant's certificate for hosts that the tenant may not claim. Ignores other settings.
-    pub(in crate::model) fn check_certificate_claim(&self, key: &str, value: &str) -> Result<(), Rejection> {
+    pub(crate) fn check_certificate_claim(&self, key: &str, value: &str) -> Result<(), Rejection> {
         let Some(name) = key.strip_prefix(TENANT_CERTIFICATES) else { return Ok(()) };
         let tenant = certificate_tenant(name).filter(|tenant| self.has_tenant(tenant));
         let tenant = tenant
@@ -66,7 +68,7 @@ impl ClusterState {
     }
 
     /// Refuses a cluster domain that would reserve a claimed host for another tenant.
-    pub(in crate::model) fn check_reservations(&self, domain: &str) -> Result<(), Rejection> {
+    pub(crate) fn check_reservations(&self, domain: &str) -> Result<(), Rejection> {
         let refusal = |tenant: &TenantName, host: &str, problem: String| {
             Rejection::Conflict(format!("tenant {tenant} uses {host}, but with this domain {problem}"))
         };
@@ -81,14 +83,16 @@ impl ClusterState {
     }
 
     /// The hosts that `tenant` claims, and the default hosts of its apps.
-    pub(crate) fn hosts_of(&self, tenant: &TenantName) -> BTreeSet<String> {
+    #[doc(hidden)]
+    pub fn hosts_of(&self, tenant: &TenantName) -> BTreeSet<String> {
         let domain = IngressOption::Domain.get(self);
         let defaults = self.apps_of(tenant).flat_map(|app| default_hosts(&app.key, domain));
         self.claims(|owner| owner == tenant).into_iter().map(|(_, host)| host).chain(defaults).collect()
     }
 
     /// Whether a route of `key` for `host` could take requests from another app of its tenant.
-    pub(crate) fn is_host_shared(&self, key: &AppKey, host: Option<&str>) -> bool {
+    #[doc(hidden)]
+    pub fn is_host_shared(&self, key: &AppKey, host: Option<&str>) -> bool {
         let domain = IngressOption::Domain.get(self);
         self.apps_of(&key.tenant).filter(|app| app.key != *key).any(|app| {
             let mut routes = self.claiming_specs(app).flat_map(|spec| &spec.routes);
@@ -285,6 +289,3 @@ fn covers(pattern: &str, host: &str) -> bool {
 fn overlaps(one: &str, other: &str) -> bool {
     one == other || covers(one, other) || covers(other, one)
 }
-
-#[cfg(test)]
-mod tests;

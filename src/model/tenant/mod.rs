@@ -1,15 +1,13 @@
 //! Tenants: who may act in one, what it may use, and who may connect to its apps.
 
-pub(crate) mod change;
-pub(crate) mod hosts;
-pub(crate) mod network;
-pub(crate) mod quota;
+pub mod change;
+pub mod hosts;
+pub mod network;
+pub mod quota;
 mod removal;
-pub(crate) mod reservation;
-pub(crate) mod rights;
+pub mod reservation;
+pub mod rights;
 mod tasks;
-#[cfg(test)]
-mod tests;
 mod users;
 
 use super::ClusterState;
@@ -21,12 +19,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// The settings area that has one record for each tenant, by name.
-pub(crate) const PREFIX: &str = "tenant/";
+pub const PREFIX: &str = "tenant/";
 
 /// A tenant's record.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Tenant {
+pub struct Tenant {
     pub quota: quota::Quota,
     /// `None` for the default tenant. Older records of this name belong to a removed tenant.
     pub created_at_ms: Option<u64>,
@@ -34,27 +32,32 @@ pub(crate) struct Tenant {
 
 impl ClusterState {
     /// The tenant's record, or an empty one.
-    pub(crate) fn tenant(&self, name: &TenantName) -> Tenant {
+    #[doc(hidden)]
+    pub fn tenant(&self, name: &TenantName) -> Tenant {
         self.setting(&format!("{PREFIX}{name}")).and_then(|record| record.json()).unwrap_or_default()
     }
 
     /// `None` for the default tenant and for one that does not exist.
-    pub(crate) fn tenant_created_at(&self, name: &TenantName) -> Option<Timestamp> {
+    #[doc(hidden)]
+    pub fn tenant_created_at(&self, name: &TenantName) -> Option<Timestamp> {
         self.tenant(name).created_at_ms.map(Timestamp::from_unix_ms)
     }
 
-    pub(crate) fn tenant_names(&self) -> BTreeSet<TenantName> {
+    #[doc(hidden)]
+    pub fn tenant_names(&self) -> BTreeSet<TenantName> {
         let recorded = self.settings_under(PREFIX).filter_map(|(name, _)| TenantName::new(name).ok());
         recorded.chain([TenantName::default_tenant()]).collect()
     }
 
     /// The default tenant always exists, with or without a record.
-    pub(crate) fn has_tenant(&self, name: &TenantName) -> bool {
+    #[doc(hidden)]
+    pub fn has_tenant(&self, name: &TenantName) -> bool {
         name.is_default() || self.setting(&format!("{PREFIX}{name}")).is_some()
     }
 
     /// The apps of `tenant` in name order, without visiting other tenants.
-    pub(crate) fn apps_of<'a>(&'a self, tenant: &TenantName) -> impl Iterator<Item = &'a Arc<App>> + use<'a> {
+    #[doc(hidden)]
+    pub fn apps_of<'a>(&'a self, tenant: &TenantName) -> impl Iterator<Item = &'a Arc<App>> + use<'a> {
         let tenant = tenant.clone();
         let from_first = self.apps.range(AppKey { tenant: tenant.clone(), app: AppName::lowest() }..);
         from_first.map_while(move |(key, app)| (key.tenant == tenant).then_some(app))

@@ -52,12 +52,12 @@ const DIMENSIONS: [Dimension; 3] = [
 ];
 
 impl Quota {
-    pub(crate) fn is_unlimited(&self) -> bool {
+    pub fn is_unlimited(&self) -> bool {
         *self == Self::default()
     }
 
     /// `1 GB of its memory quota of 4 GB`, for each limit.
-    pub(crate) fn describe_usage(&self, used: Reservation) -> String {
+    pub fn describe_usage(&self, used: Reservation) -> String {
         let describe = |Dimension { name, limit, amount, format }: &Dimension| {
             Some(format!("{} of its {name} quota of {}", format(amount(&used)), format(limit(self)?)))
         };
@@ -95,7 +95,7 @@ impl fmt::Display for Quota {
 
 impl ClusterState {
     /// Runs `act`, and undoes it if the command takes a tenant over its quota.
-    pub(in crate::model) fn within_quota(
+    pub(crate) fn within_quota(
         &mut self,
         fx: &mut Effects<'_>,
         act: impl FnOnce(&mut Self, &mut Effects<'_>) -> Result<Reply, Rejection>,
@@ -120,7 +120,8 @@ impl ClusterState {
     }
 
     /// Checks that a task fits, on top of the `starting` ones that the state does not have yet.
-    pub(crate) fn check_task_quota(
+    #[doc(hidden)]
+    pub fn check_task_quota(
         &self,
         tenant: &TenantName,
         starting: Reservation,
@@ -138,7 +139,8 @@ impl ClusterState {
 
     /// The highest count up to `wanted` that the quota allows an autoscaled process. The quota never
     /// lowers the current count.
-    pub(crate) fn count_within_quota(&self, process: &AutoscaledProcess<'_>, wanted: u32) -> u32 {
+    #[doc(hidden)]
+    pub fn count_within_quota(&self, process: &AutoscaledProcess<'_>, wanted: u32) -> u32 {
         let tenant = &process.app.key.tenant;
         let quota = self.tenant(tenant).quota;
         if quota.is_unlimited() || wanted <= process.count() {

@@ -12,7 +12,7 @@ use crate::model::ids::{ProcessName, TenantName, Zone};
 use std::collections::BTreeSet;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Reservation {
+pub struct Reservation {
     pub cpu_milli: u64,
     pub memory_bytes: u64,
     pub instances: u64,
@@ -62,7 +62,8 @@ impl std::iter::Sum for Reservation {
 }
 
 impl ClusterState {
-    pub(crate) fn tenant_usage(&self, tenant: &TenantName) -> Reservation {
+    #[doc(hidden)]
+    pub fn tenant_usage(&self, tenant: &TenantName) -> Reservation {
         let apps: Reservation = self.apps_of(tenant).map(|app| self.app_reservation(app)).sum();
         apps.plus(self.task_reservation(tenant))
     }

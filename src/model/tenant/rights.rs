@@ -38,7 +38,7 @@ pub struct Grant {
 
 impl Grant {
     /// An owner manages the whole tenant, so that role cannot be limited to an app.
-    pub(crate) fn validate(&self) -> Result<(), Rejection> {
+    pub fn validate(&self) -> Result<(), Rejection> {
         match (&self.app, self.role) {
             (Some(app), Role::Owner) => Err(Rejection::Invalid(format!(
                 "the role owner cannot be limited to app {app}: use viewer or deployer"
@@ -57,7 +57,7 @@ pub struct Membership {
 
 /// Everything that a caller may do.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Rights {
+pub enum Rights {
     Administrator,
     /// At most one grant for each tenant. The first names the default tenant of the caller.
     Member(Vec<Grant>),
@@ -65,19 +65,19 @@ pub(crate) enum Rights {
 
 impl Rights {
     /// The rights of a token or SSH key. One without a grant is valid for the whole cluster.
-    pub(crate) fn of_grant(grant: Option<&Grant>) -> Self {
+    pub fn of_grant(grant: Option<&Grant>) -> Self {
         grant.map_or(Rights::Administrator, |grant| Rights::Member(vec![grant.clone()]))
     }
 
     /// The rights of a login.
-    pub(crate) fn of_memberships(memberships: Option<&[Membership]>) -> Self {
+    pub fn of_memberships(memberships: Option<&[Membership]>) -> Self {
         memberships.map_or(Rights::Administrator, |memberships| {
             Rights::Member(memberships.iter().map(|membership| membership.grant.clone()).collect())
         })
     }
 
     /// The tenant of a request that names none.
-    pub(crate) fn default_tenant(&self) -> TenantName {
+    pub fn default_tenant(&self) -> TenantName {
         match self {
             Rights::Member(grants) if !grants.is_empty() => grants[0].tenant.clone(),
             _ => TenantName::default_tenant(),
@@ -85,7 +85,7 @@ impl Rights {
     }
 
     /// Whether the caller has `role` for `app`, or for the whole tenant if `app` is `None`.
-    pub(crate) fn allows(&self, tenant: &TenantName, app: Option<&AppName>, role: Role) -> bool {
+    pub fn allows(&self, tenant: &TenantName, app: Option<&AppName>, role: Role) -> bool {
         let Rights::Member(grants) = self else { return true };
         grants.iter().any(|grant| {
             grant.tenant == *tenant

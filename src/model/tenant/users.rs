@@ -20,7 +20,8 @@ impl Operator {
 
     /// The name in events and records. Members choose their names freely, so theirs carry the ID:
     /// `ann#1a2b3c4d`.
-    pub(crate) fn label(&self) -> String {
+    #[doc(hidden)]
+    pub fn label(&self) -> String {
         if self.memberships.is_none() {
             return self.name.clone();
         }
@@ -31,13 +32,15 @@ impl Operator {
     }
 
     /// An administrator has no grants.
-    pub(crate) fn grant_in(&self, tenant: &TenantName) -> Option<&Grant> {
+    #[doc(hidden)]
+    pub fn grant_in(&self, tenant: &TenantName) -> Option<&Grant> {
         let mut grants = self.memberships.iter().flatten().map(|membership| &membership.grant);
         grants.find(|grant| grant.tenant == *tenant)
     }
 
     /// Whether revoking the token takes the login, or one of its memberships, away.
-    pub(crate) fn depends_on_token(&self, id: &str) -> bool {
+    #[doc(hidden)]
+    pub fn depends_on_token(&self, id: &str) -> bool {
         match &self.memberships {
             Some(memberships) => memberships.iter().any(|membership| membership.token == id),
             None => self.token == id,
@@ -123,7 +126,7 @@ impl ClusterState {
     }
 
     /// Removes the memberships that `ends` selects, and each login that has none left.
-    pub(in crate::model) fn end_memberships(&mut self, ends: impl Fn(u128, &Membership) -> bool) {
+    pub(crate) fn end_memberships(&mut self, ends: impl Fn(u128, &Membership) -> bool) {
         let affected: Vec<Arc<Operator>> = self
             .operators
             .values()

@@ -100,7 +100,7 @@ pub(super) fn resume_from_wire(wire: v1::ResumeAutoscaling) -> Result<Action, Er
 mod tests {
     use super::*;
     use crate::model::command::Command;
-    use crate::scheduler::tests::world::key;
+    use crate::scheduler::testing::key;
 
     #[test]
     fn policies_counts_and_commands_survive_the_wire() {

@@ -86,11 +86,11 @@ impl TryFrom<v1::NodeHealth> for NodeHealth {
     }
 }
 
-pub(crate) fn findings_to_wire(findings: &Findings) -> BTreeMap<String, String> {
+pub fn findings_to_wire(findings: &Findings) -> BTreeMap<String, String> {
     findings.iter().map(|(kind, text)| (kind.as_str().to_owned(), text.clone())).collect()
 }
 
-pub(crate) fn findings_from_wire(findings: BTreeMap<String, String>) -> Result<Findings, Error> {
+pub fn findings_from_wire(findings: BTreeMap<String, String>) -> Result<Findings, Error> {
     let kind = |name: &str| {
         Kind::from_name(name)
             .ok_or_else(|| Error::unknown("findings", format!("has the unknown kind {name:?}")))

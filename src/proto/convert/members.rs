@@ -41,7 +41,7 @@ pub(super) fn hash(bytes: &[u8], field: &str) -> Result<[u8; 32], Error> {
     bytes.try_into().map_err(|_| Error::new(field, "is not 32 bytes long"))
 }
 
-pub(crate) fn token_kind(value: i32, field: &str) -> Result<TokenKind, Error> {
+pub fn token_kind(value: i32, field: &str) -> Result<TokenKind, Error> {
     match super::known::<v1::TokenKind>(value, field)? {
         v1::TokenKind::Server => Ok(TokenKind::Server),
         v1::TokenKind::Worker => Ok(TokenKind::Worker),

@@ -33,7 +33,7 @@ impl TryFrom<v1::SettingChange> for SettingChange {
     }
 }
 
-pub(crate) fn to_record(key: &str, setting: &Setting) -> v1::SettingRecord {
+pub fn to_record(key: &str, setting: &Setting) -> v1::SettingRecord {
     v1::SettingRecord {
         key: key.to_owned(),
         value: setting.value.clone(),
@@ -43,7 +43,7 @@ pub(crate) fn to_record(key: &str, setting: &Setting) -> v1::SettingRecord {
     }
 }
 
-pub(crate) fn restore(state: &mut ClusterState, record: v1::SettingRecord) -> Result<(), Error> {
+pub fn restore(state: &mut ClusterState, record: v1::SettingRecord) -> Result<(), Error> {
     let setting = Setting {
         value: record.value,
         secret: secret(record.secret)?,

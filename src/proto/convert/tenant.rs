@@ -20,7 +20,7 @@ impl From<Role> for v1::TenantRole {
     }
 }
 
-pub(crate) fn role(value: i32, field: &str) -> Result<Role, Error> {
+pub fn role(value: i32, field: &str) -> Result<Role, Error> {
     match known(value, field)? {
         v1::TenantRole::Viewer => Ok(Role::Viewer),
         v1::TenantRole::Deployer => Ok(Role::Deployer),

@@ -982,3 +982,13 @@ fn what_a_newer_version_may_have_written_is_told_apart() {
     let name = AppKey::try_from(v1::AppKey { tenant: "default".into(), app: "Shop".into() });
     assert!(!name.expect_err("upper case").newer);
 }
+
+#[test]
+fn job_overrides_survive_encoding() {
+    let text = "app = 'shop'\n[process.web]\nmemory = '1GB'\nuser = 'app'\nvolumes = ['data:/data']\n\
+                env = { A = '1', B = '2' }\n[[job]]\nname = 'j'\ncommand = 'x'\nmemory = '2GB'\n\
+                env = { B = { secret = 'key' } }";
+    let spec = crate::model::manifest::parse("f", text).unwrap().spec;
+    let decoded = v1::AppSpec::from(&spec).try_into();
+    assert_eq!(decoded, Ok(spec));
+}

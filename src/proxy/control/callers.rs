@@ -27,7 +27,7 @@ pub(super) struct CallerList {
 
 /// Edits the list. The supervisor sends each version to the proxy.
 #[derive(Debug)]
-pub(crate) struct CallerHandle {
+pub struct CallerHandle {
     pub(super) list: watch::Sender<CallerList>,
     /// The newest version that the proxy has confirmed.
     pub(super) applied: watch::Sender<u64>,
@@ -40,7 +40,7 @@ impl CallerHandle {
     }
 
     /// Starts the list with the containers that an earlier node process left running.
-    pub(crate) fn restore(&self, adopted: Vec<(String, IpAddr, Caller)>) {
+    pub fn restore(&self, adopted: Vec<(String, IpAddr, Caller)>) {
         self.edit(|list| {
             let entries =
                 adopted.into_iter().map(|(key, address, caller)| (key, (address, Arc::new(caller))));
@@ -49,14 +49,14 @@ impl CallerHandle {
         });
     }
 
-    pub(crate) fn insert(&self, key: &str, address: IpAddr, caller: Caller) {
+    pub fn insert(&self, key: &str, address: IpAddr, caller: Caller) {
         self.edit(|list| {
             list.containers.retain(|_, (other, _)| *other != address);
             list.containers.insert(key.to_owned(), (address, Arc::new(caller)));
         });
     }
 
-    pub(crate) fn remove(&self, key: &str) {
+    pub fn remove(&self, key: &str) {
         self.edit(|list| drop(list.containers.remove(key)));
     }
 
@@ -64,7 +64,7 @@ impl CallerHandle {
     ///
     /// # Errors
     /// A running proxy did not confirm them in time.
-    pub(crate) async fn flush(&self) -> Result<(), Error> {
+    pub async fn flush(&self) -> Result<(), Error> {
         let version = self.list.borrow().version;
         let mut applied = self.applied.subscribe();
         let confirmed = async { applied.wait_for(|applied| *applied >= version).await.is_ok() };

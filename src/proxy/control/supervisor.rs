@@ -152,23 +152,27 @@ impl Supervisor {
     }
 
     /// Certificates, trusted proxies and additional listeners.
-    pub(crate) fn edge(&self) -> &EdgeHandle {
+    #[doc(hidden)]
+    pub fn edge(&self) -> &EdgeHandle {
         &self.edge
     }
 
     /// The identities of the node's containers.
-    pub(crate) fn callers(&self) -> &CallerHandle {
+    #[doc(hidden)]
+    pub fn callers(&self) -> &CallerHandle {
         &self.callers
     }
 
     /// Whether a network policy may be in force. An adopted proxy may have one before the first table
     /// is published.
-    pub(crate) fn may_have_caller_policy(&self) -> bool {
+    #[doc(hidden)]
+    pub fn may_have_caller_policy(&self) -> bool {
         self.table.borrow().as_ref().is_none_or(|table| table.has_caller_policy())
     }
 
     /// The tables that are published, as they change.
-    pub(crate) fn tables(&self) -> watch::Receiver<Option<Arc<RoutingTable>>> {
+    #[doc(hidden)]
+    pub fn tables(&self) -> watch::Receiver<Option<Arc<RoutingTable>>> {
         self.table.subscribe()
     }
 

@@ -11,14 +11,14 @@ use tokio::sync::watch;
 
 #[derive(Debug)]
 pub struct EdgeHandle {
-    pub(in crate::proxy) config: watch::Sender<Option<wire::Edge>>,
-    pub(in crate::proxy) listeners: watch::Sender<ListenerSet>,
+    pub config: watch::Sender<Option<wire::Edge>>,
+    pub(crate) listeners: watch::Sender<ListenerSet>,
     workers: usize,
 }
 
 impl EdgeHandle {
     /// `adopted` are the listeners of a proxy that was already running.
-    pub(in crate::proxy) fn new(adopted: ListenerSet, workers: usize) -> Self {
+    pub fn new(adopted: ListenerSet, workers: usize) -> Self {
         Self { config: watch::Sender::new(None), listeners: watch::Sender::new(adopted), workers }
     }
 

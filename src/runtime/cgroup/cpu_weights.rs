@@ -38,7 +38,7 @@ fn disable_wakeup_preemption(pid: u32) -> io::Result<()> {
 
 /// Resets an adopted container to its configured weight and cap. Version 0.1 adjusted both at
 /// run time and may have left them changed. Best effort: the container may have just exited.
-pub(crate) fn restore(order: &ContainerConfig) {
+pub fn restore(order: &ContainerConfig) {
     if let Some(milli) = order.resources.cpu_milli {
         let _ = order.cgroup.set_cpu(milli);
     }

@@ -33,7 +33,7 @@ pub(crate) fn quota_us(milli: u32) -> u64 {
 ///
 /// # Errors
 /// A directory cannot be created.
-pub(crate) fn make(place: &CgroupPath) -> io::Result<()> {
+pub fn make(place: &CgroupPath) -> io::Result<()> {
     for controller in CONTROLLERS {
         if CgroupPath::root(place.layout).file(controller, "tasks").exists() {
             fs::create_dir_all(place.file(controller, ""))?;
@@ -46,7 +46,7 @@ pub(crate) fn make(place: &CgroupPath) -> io::Result<()> {
 ///
 /// # Errors
 /// The kernel rejects the move.
-pub(crate) fn join(place: &CgroupPath) -> io::Result<()> {
+pub fn join(place: &CgroupPath) -> io::Result<()> {
     for controller in CONTROLLERS {
         match fs::write(place.file(controller, "tasks"), "0") {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),

@@ -87,7 +87,7 @@ impl Creator {
 
 /// Why container creation failed.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Error {
+pub enum Error {
     #[error("could not write the specification")]
     Write(#[source] io::Error),
     #[error("could not create the container")]
@@ -148,7 +148,7 @@ impl ErrorCapture {
 ///
 /// # Errors
 /// The kernel or libcontainer rejects part of the spec.
-pub(crate) fn make(spec: Spec, bundle: Bundle<'_>) -> Result<i32, Error> {
+pub fn make(spec: Spec, bundle: Bundle<'_>) -> Result<i32, Error> {
     let told = ErrorCapture::new().map_err(Error::Write)?;
     let dispatch = told.dispatch().map_err(Error::Write)?;
     let made = tracing::dispatcher::with_default(&dispatch, || build(spec, bundle));

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 /// Why a hook failed.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Error {
+pub enum Error {
     #[error("hook {path} could not be run")]
     Run { path: String, source: io::Error },
     #[error("hook {path} failed: {status}")]
@@ -28,7 +28,7 @@ pub(crate) enum Error {
 ///
 /// # Errors
 /// A hook cannot be executed, exits with a non-zero status, or times out.
-pub(crate) fn run(hooks: &[Hook], state: &Value) -> Result<(), Error> {
+pub fn run(hooks: &[Hook], state: &Value) -> Result<(), Error> {
     hooks.iter().try_for_each(|hook| run_one(hook, state))
 }
 

@@ -24,7 +24,7 @@ use std::sync::Arc;
 
 /// The steps to perform; none by default.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Inside {
+pub struct Inside {
     /// Staged mounts, in mount order.
     pub aside: Vec<Aside>,
     pub mounts: Vec<Finish>,
@@ -144,7 +144,7 @@ impl Finish {
 impl Inside {
     /// # Errors
     /// A system call fails.
-    pub(crate) fn finish(&self) -> io::Result<()> {
+    pub fn finish(&self) -> io::Result<()> {
         reopen_null().map_err(|error| named("open /dev/null", &error))?;
         let is_in = as_root(|| {
             self.mount()?;

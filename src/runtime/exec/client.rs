@@ -64,7 +64,8 @@ pub struct ExecSession {
 impl ExecSession {
     /// Executes the command; returns when it runs, or with the reason why it doesn't.
     /// `network`: the pid and start time of a container whose network it joins.
-    pub(crate) async fn open(
+    #[doc(hidden)]
+    pub async fn open(
         exe: &SealedExe,
         folder: &Path,
         pid: i32,

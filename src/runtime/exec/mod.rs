@@ -7,7 +7,8 @@
 //! the socket kills the process.
 
 pub mod client;
-pub(crate) mod command;
+#[doc(hidden)]
+pub mod command;
 pub(crate) mod enter;
 pub mod helper;
 pub(crate) mod pty;
@@ -69,7 +70,8 @@ pub(crate) enum Say {
 
 /// Why a command can't be executed, with the status that a shell would end with.
 #[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct Refused {
+#[doc(hidden)]
+pub struct Refused {
     #[prost(int32, tag = "1")]
     pub status: i32,
     /// The message text after the container's name: ``has no command `foo` ``.

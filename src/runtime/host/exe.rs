@@ -114,7 +114,8 @@ fn same_arguments(program: &Path) -> Command {
 const INSTALLED: &str = "NODECTL_INSTALLED_BINARY";
 
 /// The file that this process was started from.
-pub(crate) fn installed_binary() -> io::Result<PathBuf> {
+#[doc(hidden)]
+pub fn installed_binary() -> io::Result<PathBuf> {
     std::env::var_os(INSTALLED).map_or_else(std::env::current_exe, |path| Ok(path.into()))
 }
 

@@ -4,5 +4,6 @@ pub mod boottime;
 pub mod exe;
 pub mod ids;
 pub(super) mod nameservers;
-pub(crate) mod preflight;
+#[doc(hidden)]
+pub mod preflight;
 pub(super) mod sys;

@@ -12,7 +12,7 @@ const READ_BY_RESOLVERS: usize = 3;
 const FILES: [&str; 2] = ["/etc/resolv.conf", "/run/systemd/resolve/resolv.conf"];
 
 /// The name servers of this host that are not on its loopback.
-pub(in crate::runtime) fn of_host() -> Vec<IpAddr> {
+pub(crate) fn of_host() -> Vec<IpAddr> {
     let read = |file: &&str| std::fs::read_to_string(file).map(|text| servers(&text)).unwrap_or_default();
     FILES.iter().map(read).find(|servers| !servers.is_empty()).unwrap_or_default()
 }
@@ -24,7 +24,7 @@ fn servers(text: &str) -> Vec<IpAddr> {
 }
 
 /// The host's search domains, separated by spaces.
-pub(in crate::runtime) fn search_of_host() -> String {
+pub(crate) fn search_of_host() -> String {
     search(&std::fs::read_to_string(FILES[0]).unwrap_or_default())
 }
 
@@ -38,7 +38,7 @@ fn search(text: &str) -> String {
 }
 
 /// The text of /etc/resolv.conf. A container without a network gets none.
-pub(in crate::runtime) fn resolv_conf(
+pub(crate) fn resolv_conf(
     gateway: Option<IpAddr>,
     answers: bool,
     of_host: &[IpAddr],

@@ -7,12 +7,12 @@ use std::io;
 use std::path::Path;
 
 /// Why containers with data under `folder` cannot have user namespaces; `None` if they can.
-pub(crate) async fn why_no_user_namespaces(folder: &Path) -> Result<Option<String>, Error> {
+pub async fn why_no_user_namespaces(folder: &Path) -> Result<Option<String>, Error> {
     spawn::probe(&SealedExe::of_self().map_err(Error::Spawn)?, folder).await
 }
 
 /// Builds a node's bridge and firewall in a temporary network namespace.
-pub(crate) fn try_network() -> io::Result<()> {
+pub fn try_network() -> io::Result<()> {
     let attempt = std::thread::spawn(|| {
         nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET)?;
         let folder = tempfile::tempdir()?;
@@ -32,7 +32,7 @@ pub(crate) fn try_network() -> io::Result<()> {
 }
 
 /// Whether a time daemon disciplines the kernel's clock (adjtimex(2)).
-pub(crate) fn is_clock_synchronized() -> io::Result<bool> {
+pub fn is_clock_synchronized() -> io::Result<bool> {
     // SAFETY: `timex` consists of integers, so all zeroes are valid; with `modes` zero, adjtimex
     // only fills in the struct, which outlives the call.
     match unsafe { libc::adjtimex(&mut std::mem::zeroed()) } {

@@ -70,7 +70,7 @@ pub(crate) fn raise_file_limit() -> rustix::process::Rlimit {
 }
 
 /// A pipe that execve closes: (read, write).
-pub(crate) fn pipe() -> io::Result<(OwnedFd, OwnedFd)> {
+pub fn pipe() -> io::Result<(OwnedFd, OwnedFd)> {
     Ok(nix::unistd::pipe2(nix::fcntl::OFlag::O_CLOEXEC)?)
 }
 

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
 /// The allowed networks by container address. A container without an entry has no limit.
-pub(crate) type EgressLimits = BTreeMap<Ipv4Addr, Vec<Ipv4Net>>;
+pub type EgressLimits = BTreeMap<Ipv4Addr, Vec<Ipv4Net>>;
 
 const CHAIN: &str = "egress";
 /// The addresses of limited containers.

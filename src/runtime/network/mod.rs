@@ -45,12 +45,14 @@ use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-pub(crate) use egress::EgressLimits;
+#[doc(hidden)]
+pub use egress::EgressLimits;
 pub use foreign::Warning;
 use host::Host;
 use inside::Namespace;
 use records::{Records, is_key};
-pub(crate) use rules::METADATA;
+#[doc(hidden)]
+pub use rules::METADATA;
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
@@ -95,7 +97,8 @@ fn kernel(what: impl Into<String>) -> impl FnOnce(io::Error) -> Error {
 }
 
 /// The MTU that a new container gets; `None` if the host has no IPv4 uplink.
-pub(crate) fn container_mtu() -> io::Result<Option<u32>> {
+#[doc(hidden)]
+pub fn container_mtu() -> io::Result<Option<u32>> {
     links::container_mtu(&mut netlink::Socket::route()?)
 }
 
@@ -145,7 +148,8 @@ pub struct Addressing {
 }
 
 /// Checks that this host could give its containers the subnet.
-pub(crate) fn check_subnet(text: &str) -> Result<(), Error> {
+#[doc(hidden)]
+pub fn check_subnet(text: &str) -> Result<(), Error> {
     let in_use = netlink::Socket::route().and_then(|mut socket| links::networks_in_use(&mut socket));
     let in_use: Vec<_> = in_use
         .map_err(kernel("list the host's addresses and routes"))?
@@ -328,7 +332,8 @@ impl Network {
     ///
     /// # Errors
     /// The kernel refuses the update; the previous limits stay.
-    pub(crate) async fn set_egress(&self, limits: EgressLimits) -> Result<(), Error> {
+    #[doc(hidden)]
+    pub async fn set_egress(&self, limits: EgressLimits) -> Result<(), Error> {
         self.with(move |shared| {
             shared.write_set(|host| host.set_egress(limits.clone()))?;
             let firewall = shared.firewall();
@@ -338,7 +343,8 @@ impl Network {
     }
 
     /// The limits that were set last, also by a previous node process.
-    pub(crate) fn saved_egress(&self) -> EgressLimits {
+    #[doc(hidden)]
+    pub fn saved_egress(&self) -> EgressLimits {
         self.shared.records.egress()
     }
 

@@ -306,7 +306,7 @@ fn forward(facts: &Facts) -> Chain {
 }
 
 /// Cloud metadata services (credentials, settings) outside the link-local range: Azure, Alibaba, Oracle.
-pub(crate) const METADATA: [Ipv4Addr; 3] =
+pub const METADATA: [Ipv4Addr; 3] =
     [Ipv4Addr::new(168, 63, 129, 16), Ipv4Addr::new(100, 100, 100, 200), Ipv4Addr::new(192, 0, 0, 192)];
 
 fn to_world(facts: &Facts) -> Vec<Rule> {

@@ -69,7 +69,8 @@ pub fn plug(switch: &str, cable: &str, pid: i32, address: Ipv4Addr, prefix_len: 
 }
 
 /// Removes a cable, if it still exists.
-pub(crate) fn unplug(cable: &str) -> io::Result<()> {
+#[doc(hidden)]
+pub fn unplug(cable: &str) -> io::Result<()> {
     links::delete(&mut Socket::route()?, cable)
 }
 

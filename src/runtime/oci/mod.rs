@@ -48,7 +48,8 @@ pub use config::judge;
 
 /// Why something was not done.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Error {
+#[doc(hidden)]
+pub enum Error {
     /// podman knows a container to be gone by these words.
     #[error("container {0} does not exist")]
     Missing(String),

@@ -24,7 +24,7 @@ pub(crate) const READ_ONLY: u64 =
 const DEFAULT_TMPFS_BYTES: u64 = 64 << 20;
 
 /// Mounts /dev, /dev/shm and the /etc files over the image's.
-pub(crate) fn make(root: &Root, stage: &Stage, order: &ContainerConfig) -> Result<(), Error> {
+pub fn make(root: &Root, stage: &Stage, order: &ContainerConfig) -> Result<(), Error> {
     let owner = order.id_base.unwrap_or(0);
     // Entrypoint scripts append to /etc/hosts. Each container has its own copy of these files.
     let attributes = if order.read_only_root { READ_ONLY } else { READ_ONLY & !libc::MOUNT_ATTR_RDONLY };

@@ -33,7 +33,7 @@ pub(crate) struct Opened<'a> {
 }
 
 /// Opens the mounts' sources, outermost path first: an image's symlinks may nest one mount in another.
-pub(crate) fn open(mounts: &[Mount]) -> Result<Vec<Opened<'_>>, Error> {
+pub fn open(mounts: &[Mount]) -> Result<Vec<Opened<'_>>, Error> {
     let mut mounts: Vec<&Mount> = mounts.iter().collect();
     mounts.sort_by_key(|mount| (mount.path.matches('/').count(), &mount.path));
     mounts.into_iter().map(open_one).collect()

@@ -13,7 +13,7 @@ use std::path::Path;
 ///
 /// # Errors
 /// Disk I/O fails, or the tree contains a mount.
-pub(crate) fn remove_all(path: &Path) -> io::Result<()> {
+pub fn remove_all(path: &Path) -> io::Result<()> {
     match std::fs::symlink_metadata(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         Err(error) => return Err(error),

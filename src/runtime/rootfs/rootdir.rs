@@ -25,7 +25,7 @@ use std::path::{Path, PathBuf};
 
 /// Why a root directory could not be made.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Error {
+pub enum Error {
     #[error("could not {what}")]
     Io { what: String, source: io::Error },
     #[error(

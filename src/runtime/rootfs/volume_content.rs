@@ -23,7 +23,7 @@ const DEPTH_MAX: usize = 200;
 ///
 /// # Errors
 /// Disk I/O fails, or directories are nested too deeply.
-pub(crate) fn copy(from: &OwnedFd, to: &OwnedFd, id_base: Option<u32>) -> io::Result<()> {
+pub fn copy(from: &OwnedFd, to: &OwnedFd, id_base: Option<u32>) -> io::Result<()> {
     Copier { id_base, links: BTreeMap::new(), root: to.try_clone()? }.folder(from, to, &mut Vec::new())
 }
 

@@ -54,12 +54,14 @@ impl TryFrom<String> for Program {
 
 impl Program {
     /// Instructions as (code, jump if true, jump if false, constant).
-    pub(crate) fn new(instructions: Vec<(u16, u8, u8, u32)>) -> Self {
+    #[doc(hidden)]
+    pub fn new(instructions: Vec<(u16, u8, u8, u32)>) -> Self {
         Self(instructions)
     }
 
     #[cfg(test)]
-    pub(crate) fn instructions(&self) -> &[(u16, u8, u8, u32)] {
+    #[doc(hidden)]
+    pub fn instructions(&self) -> &[(u16, u8, u8, u32)] {
         &self.0
     }
 }

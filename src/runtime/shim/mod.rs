@@ -35,7 +35,8 @@ use std::process::ExitCode;
 pub(crate) const ORDER: &str = "order";
 /// The cgroup of all shims, a sibling of the containers' cgroups (v2).
 pub(crate) const GROUP: &str = "shims";
-pub(crate) const SOCKET: &str = "socket";
+#[doc(hidden)]
+pub const SOCKET: &str = "socket";
 pub(crate) const EXIT_RECORD: &str = "exit";
 pub(crate) const SHIM_LOG: &str = "shim.log";
 
@@ -59,7 +60,8 @@ pub fn main(argv: &[std::ffi::OsString]) -> ExitCode {
 }
 
 /// An error and its causes on one line.
-pub(crate) fn chain(error: &dyn std::error::Error) -> String {
+#[doc(hidden)]
+pub fn chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
     while let Some(source) = cause {

@@ -15,7 +15,7 @@ use tokio::net::UnixStream;
 use tokio::task::JoinHandle;
 
 /// Spawns a shim for a run directory; returns the connection and a task that waits for its exit.
-pub(in crate::runtime) fn shim(exe: &SealedExe, folder: &Path) -> io::Result<(UnixStream, JoinHandle<()>)> {
+pub(crate) fn shim(exe: &SealedExe, folder: &Path) -> io::Result<(UnixStream, JoinHandle<()>)> {
     let (ours, its) = std::os::unix::net::UnixStream::pair()?;
     ours.set_nonblocking(true)?;
     let log = File::create(folder.join(shim::SHIM_LOG))?;
@@ -40,7 +40,7 @@ pub(in crate::runtime) fn shim(exe: &SealedExe, folder: &Path) -> io::Result<(Un
 }
 
 /// Connects to the shim of a run directory; `None` if it does not respond.
-pub(in crate::runtime) async fn connect(folder: &Path) -> Option<(UnixStream, Vec<u8>, Snapshot)> {
+pub async fn connect(folder: &Path) -> Option<(UnixStream, Vec<u8>, Snapshot)> {
     // Connect through a descriptor: socket paths are limited to 107 bytes, and this one may be longer.
     let dir = File::open(folder).ok()?;
     let path = sys::fd_path(&dir).join(shim::SOCKET);
@@ -57,7 +57,7 @@ pub(in crate::runtime) async fn connect(folder: &Path) -> Option<(UnixStream, Ve
 }
 
 /// Probes the host's capabilities in a helper process; `Some` is the reason that id mapping fails.
-pub(in crate::runtime) async fn probe(exe: &SealedExe, data_dir: &Path) -> Result<Option<String>, Error> {
+pub async fn probe(exe: &SealedExe, data_dir: &Path) -> Result<Option<String>, Error> {
     let folder = data_dir.join(format!("probe-{}", std::process::id()));
     let lower = folder.join("lower");
     fs::create_dir_all(&lower).map_err(io_error("create the directory", &lower))?;

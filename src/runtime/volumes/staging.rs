@@ -23,11 +23,8 @@ impl Volumes {
     }
 
     /// Has `fill` write the content for `record` into an empty directory, and makes it durable.
-    pub(crate) fn stage(
-        &self,
-        record: &VolumeRecord,
-        fill: impl FnOnce(&Path) -> io::Result<()>,
-    ) -> io::Result<()> {
+    #[doc(hidden)]
+    pub fn stage(&self, record: &VolumeRecord, fill: impl FnOnce(&Path) -> io::Result<()>) -> io::Result<()> {
         let (area, staged) = (self.staging_area(&record.key), self.staged(record));
         fs::DirBuilder::new().recursive(true).mode(0o700).create(&area)?;
         let (area, partial) = (File::open(area)?, staged.with_extension("partial"));
@@ -41,7 +38,8 @@ impl Volumes {
         finish().inspect_err(|_| drop(remove_all(&partial)))
     }
 
-    pub(crate) fn is_staged(&self, record: &VolumeRecord) -> bool {
+    #[doc(hidden)]
+    pub fn is_staged(&self, record: &VolumeRecord) -> bool {
         self.staged(record).exists()
     }
 
@@ -60,7 +58,8 @@ impl Volumes {
     }
 
     /// Opens the volume's content, installed or not; `None` if it was never mounted.
-    pub(crate) fn open_content(&self, record: &VolumeRecord) -> io::Result<Option<File>> {
+    #[doc(hidden)]
+    pub fn open_content(&self, record: &VolumeRecord) -> io::Result<Option<File>> {
         let open = |path: PathBuf| match File::open(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             opened => opened.map(Some),

@@ -414,7 +414,7 @@ mod tests {
     use super::*;
     use crate::model::app::{AppSpec, ProcessSpec};
     use crate::model::command::Action;
-    use crate::scheduler::tests::world::World;
+    use crate::scheduler::testing::World;
 
     #[test]
     fn what_is_on_a_node_that_is_down_is_wanted_and_not_ready() {
@@ -434,8 +434,7 @@ mod tests {
         assert_eq!(totals(&world.state), (2, 2));
         world.act(Action::SetNodeStatus { node: one, status: NodeStatus::Down });
         assert_eq!(totals(&world.state), (2, 1));
-        let later =
-            why(&world.state, &Subject::App(crate::scheduler::tests::world::key("shop")), world.state.now);
+        let later = why(&world.state, &Subject::App(crate::scheduler::testing::key("shop")), world.state.now);
         assert!(later.findings.iter().any(|finding| matches!(finding, Finding::Later { alone: false, .. })));
     }
 }

@@ -18,12 +18,12 @@ use crate::model::time::Timestamp;
 use std::collections::BTreeSet;
 
 /// A year of daily runs. The queue must fit into one setting.
-pub(crate) const QUEUE_MAX: usize = 400;
+pub const QUEUE_MAX: usize = 400;
 const AUTHOR_BYTES_MAX: usize = 40;
 /// A run that is still queued this long after its time is reported as late.
 const LATE_AFTER_MS: u64 = 60_000;
 
-pub(crate) struct Draft<'a> {
+pub struct Draft<'a> {
     pub(super) state: &'a ClusterState,
     pub(super) key: &'a JobKey,
     pub(super) now_ms: u64,

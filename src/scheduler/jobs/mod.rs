@@ -17,7 +17,7 @@ mod simulation;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use draft::{Draft, QUEUE_MAX};
+pub use draft::{Draft, QUEUE_MAX};
 
 use super::task::Reservations;
 use crate::model::ClusterState;
@@ -42,7 +42,7 @@ const HISTORY_TOTAL_MAX: usize = 20_000;
 /// An index over the state, so that a step reads only the jobs that changed or are due. A new
 /// leader starts with an empty one.
 #[derive(Default)]
-pub(crate) struct Planner {
+pub struct Planner {
     seen: ClusterState,
     job_count: usize,
     dirty: BTreeSet<JobKey>,
@@ -55,7 +55,7 @@ pub(crate) struct Planner {
     unreachable: BTreeMap<NodeId, u64>,
 }
 
-pub(crate) struct Decision {
+pub struct Decision {
     pub job: JobKey,
     pub action: Action,
     /// The nodes that get new tasks.
@@ -64,7 +64,7 @@ pub(crate) struct Decision {
 
 /// A task that is committed as running.
 #[derive(Clone, Debug)]
-pub(crate) struct Assigned {
+pub struct Assigned {
     pub job: JobKey,
     pub request: RunRequest,
     pub release: u64,

@@ -11,7 +11,7 @@ use crate::model::task::State;
 use crate::model::task::job::{ACTIVE_PREFIX, HISTORY_PREFIX, Trigger};
 use crate::model::tenant::change::TenantChange;
 use crate::model::tenant::quota::Quota;
-use crate::scheduler::tests::world::{World, key};
+use crate::scheduler::testing::{World, key};
 use std::time::Duration;
 
 /// 2026-01-01.

@@ -8,14 +8,14 @@ use crate::model::resources::Resources;
 
 /// A node and its free capacity after the placements planned so far.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::scheduler) struct Offer<'a> {
+pub(crate) struct Offer<'a> {
     pub node: &'a Node,
     pub free: Resources,
 }
 
 /// The reason that a node rejected an instance. The numbers are indexes into [`PlacementRequirements`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(in crate::scheduler) enum No {
+pub(crate) enum No {
     Witness,
     Pool,
     Constraint(usize),
@@ -36,7 +36,7 @@ type Filter = fn(&PlacementRequirements<'_>, &Offer<'_>) -> Result<(), No>;
 
 /// Ordered by how useful the reason is to report: the node's attributes, then its current status, then its
 /// capacity.
-pub(in crate::scheduler) const CHAIN: [Filter; 13] = [
+pub(crate) const CHAIN: [Filter; 13] = [
     runs_instances,
     is_in_pool,
     meets_constraints,
@@ -114,6 +114,6 @@ fn has_room(ask: &PlacementRequirements<'_>, offer: &Offer<'_>) -> Result<(), No
 }
 
 /// Checks whether the node can take the instance, and returns the first rejection if not.
-pub(in crate::scheduler) fn check(ask: &PlacementRequirements<'_>, offer: &Offer<'_>) -> Result<(), No> {
+pub fn check(ask: &PlacementRequirements<'_>, offer: &Offer<'_>) -> Result<(), No> {
     CHAIN.iter().try_for_each(|filter| filter(ask, offer))
 }

@@ -22,7 +22,7 @@ const IMAGE_WORTH: i64 = 100_000;
 /// Lowest is best: negated preference points, the process's instance count, capacity penalty, node index.
 type Rank = (i64, Count, i64, usize);
 
-pub(in crate::scheduler) struct Placer<'p, 'a> {
+pub(crate) struct Placer<'p, 'a> {
     pool: &'p mut Pool<'a>,
     pub ask: PlacementRequirements<'a>,
     app: &'a AppKey,

@@ -11,9 +11,9 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Free capacity, in millionths of the scarcest resource. An integer, so that ordering is exact.
-pub(in crate::scheduler) type Score = Reverse<u32>;
+pub(crate) type Score = Reverse<u32>;
 
-pub(in crate::scheduler) struct Pool<'a> {
+pub(crate) struct Pool<'a> {
     /// Sorted by id.
     pub nodes: Vec<Entry<'a>>,
     /// Sorted by name.
@@ -22,13 +22,13 @@ pub(in crate::scheduler) struct Pool<'a> {
     pub placed: Vec<Placed<'a>>,
 }
 
-pub(in crate::scheduler) struct Entry<'a> {
+pub(crate) struct Entry<'a> {
     pub node: &'a Node,
     pub free: Resources,
     pub zone: usize,
 }
 
-pub(in crate::scheduler) struct ZoneEntry<'a> {
+pub(crate) struct ZoneEntry<'a> {
     pub name: &'a Zone,
     pub free: Resources,
     pub capacity: Resources,
@@ -36,7 +36,7 @@ pub(in crate::scheduler) struct ZoneEntry<'a> {
     pub by_score: BTreeSet<(Score, usize)>,
 }
 
-pub(in crate::scheduler) fn score(free: Resources, capacity: Resources) -> Score {
+pub(crate) fn score(free: Resources, capacity: Resources) -> Score {
     let part = |free: u64, capacity: u64| {
         if capacity == 0 { 0 } else { (u128::from(free) * 1_000_000 / u128::from(capacity)) as u32 }
     };

@@ -147,7 +147,7 @@ impl Refusal {
 const NAMES_KEPT: usize = 3;
 
 /// Summarizes the rejections of all nodes. Call only when [`check`] rejected every node.
-pub(in crate::scheduler) fn refusal<'a>(
+pub(crate) fn refusal<'a>(
     ask: &PlacementRequirements<'_>,
     offers: impl Iterator<Item = Offer<'a>> + Clone,
 ) -> Refusal {
@@ -385,7 +385,7 @@ impl fmt::Display for Remedy {
 }
 
 /// Displays the non-zero amounts.
-pub(in crate::scheduler) struct Amounts(pub Resources);
+pub(crate) struct Amounts(pub Resources);
 
 impl fmt::Display for Amounts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

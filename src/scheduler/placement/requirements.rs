@@ -11,7 +11,7 @@ use crate::scheduler::context::Context;
 use crate::scheduler::extent;
 use std::collections::{BTreeMap, BTreeSet};
 
-pub(in crate::scheduler) struct PlacementRequirements<'a> {
+pub(crate) struct PlacementRequirements<'a> {
     pub need: Resources,
     pub needs_user_namespace: bool,
     pub placement: &'a Placement,
@@ -24,14 +24,14 @@ pub(in crate::scheduler) struct PlacementRequirements<'a> {
 }
 
 /// At most `most` instances per value of a node attribute.
-pub(in crate::scheduler) struct Limit<'a> {
+pub struct Limit<'a> {
     pub attribute: Attribute,
     pub most: u32,
     pub counts: BTreeMap<&'a str, u32>,
 }
 
 /// The locations of another app's instances, for an affinity rule.
-pub(in crate::scheduler) struct Relation<'a> {
+pub(crate) struct Relation<'a> {
     pub affinity: &'a Affinity,
     pub values: BTreeSet<&'a str>,
 }
@@ -43,7 +43,7 @@ impl Relation<'_> {
 }
 
 /// An instance that this plan placed and that is not yet in the state.
-pub(in crate::scheduler) struct Placed<'a> {
+pub(crate) struct Placed<'a> {
     pub app: &'a AppKey,
     pub process: &'a ProcessName,
     pub node: &'a Node,

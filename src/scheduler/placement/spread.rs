@@ -11,13 +11,13 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Instance counts for one node or group: all that stay for now, and the current ones among them. The second
 /// count breaks ties, so that a rollout ends as balanced as it began.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(in crate::scheduler) struct Count {
+pub(crate) struct Count {
     pub total: u32,
     pub current: u32,
 }
 
 #[derive(Clone, Debug, Default)]
-pub(in crate::scheduler) struct Spread<'a> {
+pub(crate) struct Spread<'a> {
     /// The attribute to balance over. `None` means zones.
     by: Option<&'a Attribute>,
     pub groups: BTreeMap<&'a str, Count>,
@@ -69,7 +69,7 @@ type LoadRank = (u32, i64);
 
 /// The kind of instances being stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::scheduler) enum Among {
+pub(crate) enum Among {
     /// Old instances. Ties go to the location with the fewest current instances, since the next one belongs
     /// there.
     Old,
@@ -79,7 +79,7 @@ pub(in crate::scheduler) enum Among {
 
 /// An instance that may be stopped.
 #[derive(Clone, Copy)]
-pub(in crate::scheduler) struct Candidate<'a> {
+pub(crate) struct Candidate<'a> {
     pub instance: &'a Instance,
     pub node: &'a Node,
     /// Lower tiers stop first, regardless of balance.
@@ -93,7 +93,7 @@ pub(in crate::scheduler) struct Candidate<'a> {
 
 /// Yields candidates in stop order: by tier, then fullest zone, fullest node and highest rank. Each step
 /// takes logarithmic time.
-pub(in crate::scheduler) struct Removal<'a> {
+pub(crate) struct Removal<'a> {
     among: Among,
     tiers: BTreeMap<u8, Tier<'a>>,
 }

@@ -430,7 +430,7 @@ mod tests {
     use crate::model::ids::ProcessName;
     use crate::model::instance::Exit;
     use crate::model::resources::Resources;
-    use crate::scheduler::tests::world::World;
+    use crate::scheduler::testing::World;
     use std::collections::BTreeMap;
 
     fn world(count: u32, apps: &[&str]) -> World {

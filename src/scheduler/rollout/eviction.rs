@@ -23,7 +23,7 @@ const BAD_NODES_MAX: usize = 3;
 const STABLE_AFTER: Duration = Duration::from_secs(30);
 
 /// The instances to evict now, each with the reason.
-pub(in crate::scheduler) fn plan_evictions<'a>(
+pub(crate) fn plan_evictions<'a>(
     ctx: &Context<'a>,
     (goal, processes): &Sorted<'a>,
     pool: &mut Option<Pool<'a>>,
@@ -83,7 +83,7 @@ fn evict_from<'a>(
 
 /// Until when a failing instance does not fail its deployment, because the same release is still on
 /// its first start on another node. A failure there ends the wait, so a bad release gains no time.
-pub(in crate::scheduler) fn undecided_until(ctx: &Context<'_>, failing: &Instance) -> Option<Timestamp> {
+pub(crate) fn undecided_until(ctx: &Context<'_>, failing: &Instance) -> Option<Timestamp> {
     let spec = movable_spec(ctx, failing)?;
     let elsewhere = ctx.state.instances_of(&failing.app).filter(|other| {
         (&other.process, other.release) == (&failing.process, failing.release)
@@ -103,7 +103,7 @@ pub(in crate::scheduler) fn undecided_until(ctx: &Context<'_>, failing: &Instanc
 }
 
 /// When the first wait of [`undecided_until`] in this deployment ends.
-pub(in crate::scheduler) fn next_decision(ctx: &Context<'_>, deployment: &Deployment) -> Option<Timestamp> {
+pub(crate) fn next_decision(ctx: &Context<'_>, deployment: &Deployment) -> Option<Timestamp> {
     let instances = ctx.state.instances_of(&deployment.app);
     let failing = instances.filter(|i| i.release == deployment.release && is_failing(i));
     failing.filter_map(|instance| undecided_until(ctx, instance)).min()

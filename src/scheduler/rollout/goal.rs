@@ -15,7 +15,7 @@ use std::collections::BTreeSet;
 
 /// An app's desired state. When several releases run side by side, each has its own goal.
 #[derive(Clone)]
-pub(in crate::scheduler) struct Goal<'a> {
+pub(crate) struct Goal<'a> {
     pub app: &'a App,
     /// The release for new instances. `None` if nothing should run.
     pub place: Option<&'a Release>,
@@ -33,7 +33,7 @@ pub(in crate::scheduler) struct Goal<'a> {
 
 /// The portion of the release's instance count that a goal wants.
 #[derive(Clone, Copy)]
-pub(in crate::scheduler) enum Part<'a> {
+pub(crate) enum Part<'a> {
     Whole,
     /// Enough instances for the release's share of the traffic.
     Share(&'a Split),
@@ -174,7 +174,7 @@ impl<'a> Goal<'a> {
 
 /// An instance's status relative to its app's goal.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::scheduler) enum Standing<'a> {
+pub(crate) enum Standing<'a> {
     /// Matches the goal and may stay on its node.
     Current,
     /// Matches the goal, but its node is down and may return soon. It keeps its slot and gets no traffic.
@@ -195,7 +195,7 @@ pub(in crate::scheduler) enum Standing<'a> {
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(in crate::scheduler) enum Why<'a> {
+pub(crate) enum Why<'a> {
     Release,
     Restart,
     Leaving(&'a Node),
@@ -204,7 +204,7 @@ pub(in crate::scheduler) enum Why<'a> {
 }
 
 /// Classifies an instance. `spec` is its process in the desired release.
-pub(in crate::scheduler) fn standing<'a>(
+pub(crate) fn standing<'a>(
     ctx: &Context<'a>,
     goal: &Goal<'_>,
     spec: Option<&ProcessSpec>,

@@ -14,7 +14,7 @@ use crate::scheduler::placement::requirements::{Placed, PlacementRequirements};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A process and its instances, grouped by [`Standing`].
-pub(in crate::scheduler) struct Process<'a> {
+pub struct Process<'a> {
     pub app: &'a AppKey,
     pub name: &'a ProcessName,
     /// `None` if the desired release does not have the process.

@@ -16,13 +16,13 @@ use crate::scheduler::placement::pool::Pool;
 use std::time::Duration;
 
 /// A goal and its classified processes.
-pub(in crate::scheduler) type Sorted<'a> = (Goal<'a>, Vec<Process<'a>>);
+pub(crate) type Sorted<'a> = (Goal<'a>, Vec<Process<'a>>);
 
 /// The interval between canary analyses. An operator would hardly react faster.
 const JUDGED_EVERY: Duration = Duration::from_secs(1);
 
 /// A running deployment with its goal, processes and release.
-pub(in crate::scheduler) struct Deploying<'s, 'a> {
+pub struct Deploying<'s, 'a> {
     pub goal: &'s Goal<'a>,
     pub processes: &'s [Process<'a>],
     pub deployment: &'a Deployment,
@@ -240,7 +240,7 @@ impl<'s, 'a> Deploying<'s, 'a> {
 }
 
 /// The stage or traffic change that is due. It is proposed alone, because all other planning depends on it.
-pub(in crate::scheduler) fn due<'a>(
+pub(crate) fn due<'a>(
     ctx: &Context<'a>,
     app: &App,
     goals: &[Sorted<'a>],

@@ -11,13 +11,13 @@ use crate::scheduler::placement::spread::{Among, Removal, Spread};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A slot to fill, and the reason.
-pub(in crate::scheduler) struct Opening {
+pub(crate) struct Opening {
     pub slot: u32,
     pub reason: String,
 }
 
 /// The number of instances to start. Assigns each a slot once its node is known.
-pub(in crate::scheduler) struct Starts<'s, 'a> {
+pub(crate) struct Starts<'s, 'a> {
     process: &'s Process<'a>,
     pub count: u32,
     /// Unused slots.

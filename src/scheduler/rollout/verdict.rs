@@ -17,20 +17,20 @@ use std::collections::BTreeSet;
 /// Consecutive crashes that fail a deployment, with the agent's backoff between them. Two may be bad luck;
 /// three indicate the app. An instance that stays unhealthy for its whole grace period fails the deployment
 /// on the first attempt.
-pub(in crate::scheduler) const CRASHES_TO_FAIL: u32 = 3;
+pub(crate) const CRASHES_TO_FAIL: u32 = 3;
 
 /// Limits on the log lines quoted in a message, and on their length, because messages are stored in the state
 /// and the Raft log. `nodectl logs` has the full output.
 const LINES_TOLD: usize = 10;
 const LINE_CHARACTERS: usize = 200;
 
-pub(in crate::scheduler) struct End {
+pub(crate) struct End {
     pub status: DeploymentStatus,
     pub message: String,
 }
 
 /// Returns how the rollout ends, or `None` while it continues.
-pub(in crate::scheduler) fn verdict(
+pub(crate) fn verdict(
     ctx: &Context<'_>,
     goal: &Goal<'_>,
     deployment: &Deployment,
@@ -57,7 +57,7 @@ fn tell_trial(deployment: &Deployment) -> String {
 }
 
 /// The status of a failed rollout: reverted, unless `auto_revert` is off or there is nothing to revert to.
-pub(in crate::scheduler) fn failed(goal: &Goal<'_>, deployment: &Deployment) -> DeploymentStatus {
+pub(crate) fn failed(goal: &Goal<'_>, deployment: &Deployment) -> DeploymentStatus {
     let reverts = goal.place.is_some_and(|release| release.spec.deploy.auto_revert)
         && goal.previous.is_some_and(|previous| previous.number != deployment.release);
     if reverts { DeploymentStatus::Reverted } else { DeploymentStatus::Failed }
@@ -96,17 +96,13 @@ fn is_done(ctx: &Context<'_>, goal: &Goal<'_>, deployment: &Deployment, processe
 }
 
 /// It ended three times in a row, or was killed because it failed its health checks or uptests.
-pub(in crate::scheduler) fn is_failing(instance: &Instance) -> bool {
+pub(crate) fn is_failing(instance: &Instance) -> bool {
     let seen = &instance.observed;
     !seen.ready && (seen.failures >= CRASHES_TO_FAIL || matches!(seen.last_exit, Some(Exit::Unhealthy(_))))
 }
 
 /// Describes a new instance that fails the deployment. Those on a bad node were evicted before this.
-pub(in crate::scheduler) fn failing(
-    ctx: &Context<'_>,
-    goal: &Goal<'_>,
-    deployment: &Deployment,
-) -> Option<String> {
+pub(crate) fn failing(ctx: &Context<'_>, goal: &Goal<'_>, deployment: &Deployment) -> Option<String> {
     let failing = ctx.state.instances_of(&goal.app.key).find(|instance| {
         is_new(goal, deployment, instance)
             && is_failing(instance)
@@ -118,7 +114,7 @@ pub(in crate::scheduler) fn failing(
 }
 
 /// `web.1 on node-1 exited with status 1 three times; its last lines: …`
-pub(in crate::scheduler) fn tell_crashes(state: &ClusterState, instance: &Instance) -> String {
+pub(crate) fn tell_crashes(state: &ClusterState, instance: &Instance) -> String {
     let place = on_node(state, instance);
     let told = match &instance.observed.last_exit {
         Some(Exit::Unhealthy(why)) if why.starts_with(uptest::FAILURE_PREFIX) => {
@@ -183,7 +179,7 @@ fn to_check(state: &ClusterState, instance: &Instance) -> String {
 }
 
 /// `web.1 on node-1`.
-pub(in crate::scheduler) fn on_node(state: &ClusterState, instance: &Instance) -> String {
+pub(crate) fn on_node(state: &ClusterState, instance: &Instance) -> String {
     let node =
         state.nodes.get(&instance.node).map_or_else(|| instance.node.to_string(), |n| n.name.to_string());
     format!("{}.{} on {node}", instance.process, instance.slot)
@@ -200,7 +196,7 @@ fn times(count: u32) -> String {
     }
 }
 
-pub(in crate::scheduler) fn last_lines(instance: &Instance) -> String {
+pub(crate) fn last_lines(instance: &Instance) -> String {
     let tail = &instance.observed.log_tail;
     if tail.is_empty() {
         let ended = instance.observed.phase == Phase::Backoff;
@@ -213,7 +209,7 @@ pub(in crate::scheduler) fn last_lines(instance: &Instance) -> String {
 
 /// Describes the first thing blocking a rollout, with the refusal if that is a placement. With `is_over`,
 /// adds a troubleshooting hint.
-pub(in crate::scheduler) fn waits_for<'a>(
+pub(crate) fn waits_for<'a>(
     ctx: &Context<'a>,
     goal: &Goal<'_>,
     deployment: &Deployment,

@@ -1,4 +1,4 @@
-//! Property tests and scripted scenarios, and the in-memory cluster that they run on.
+//! Property tests and scripted scenarios.
 
 pub(super) mod properties;
 pub(super) mod properties_placement;
@@ -6,4 +6,4 @@ pub(super) mod properties_shared;
 pub(super) mod scenarios;
 pub(super) mod script;
 pub(super) mod script_stages;
-pub(crate) mod world;
+mod state;

@@ -1,7 +1,6 @@
 //! Scheduler invariants under arbitrary operations and failures: random histories of a small cluster, with
 //! the real `apply` and `plan` and agents that report at random.
 
-use super::world::{World, key};
 use crate::model::app::canary::Judgement;
 use crate::model::app::{AppSpec, DeployPolicy, ProcessSpec, Share, Stage, Strategy as Rollout};
 use crate::model::cluster::node::NodeStatus;
@@ -10,15 +9,16 @@ use crate::model::ids::{AppKey, NodeId, ProcessName, ReleaseNumber, Zone};
 use crate::model::instance::{Desired, Exit, Instance, Phase};
 use crate::model::resources::Resources;
 use crate::scheduler::plan::{Plan, plan};
+use crate::scheduler::testing::{World, key};
 use proptest::prelude::*;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-pub(in crate::scheduler) const APPS: [&str; 2] = ["blog", "shop"];
+pub(crate) const APPS: [&str; 2] = ["blog", "shop"];
 const NODES: usize = 6;
 
 #[derive(Clone, Debug)]
-pub(in crate::scheduler) enum Op {
+pub(crate) enum Op {
     Deploy { app: usize, spec: Spec, force: bool },
     Scale { app: usize, count: u32 },
     Restart { app: usize, slot: Option<u32> },
@@ -60,14 +60,14 @@ fn draining_ops() -> impl Strategy<Value = Op> {
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(in crate::scheduler) enum Mode {
+pub(crate) enum Mode {
     Cordon(bool),
     Drain(bool),
     Down(bool),
 }
 
 #[derive(Clone, Debug)]
-pub(in crate::scheduler) struct Spec {
+pub(crate) struct Spec {
     web: u32,
     worker: Option<u32>,
     memory: u64,
@@ -78,11 +78,11 @@ pub(in crate::scheduler) struct Spec {
     /// The release has a release command.
     prepares: bool,
     auto_revert: bool,
-    pub(in crate::scheduler) version: u32,
+    pub(crate) version: u32,
 }
 
 impl Spec {
-    pub(in crate::scheduler) fn app_spec(&self) -> AppSpec {
+    pub(crate) fn app_spec(&self) -> AppSpec {
         let process = |count| ProcessSpec { count, memory_bytes: self.memory, ..ProcessSpec::default() };
         let mut processes = BTreeMap::from([(name("web"), process(self.web))]);
         processes.extend(self.worker.map(|count| (name("worker"), process(count))));
@@ -114,7 +114,7 @@ impl Spec {
     }
 }
 
-pub(in crate::scheduler) fn name(process: &str) -> ProcessName {
+pub(crate) fn name(process: &str) -> ProcessName {
     ProcessName::new(process).expect("a process's name")
 }
 
@@ -164,7 +164,7 @@ fn quiet_ops() -> impl Strategy<Value = Op> {
     ]
 }
 
-pub(in crate::scheduler) fn ops() -> impl Strategy<Value = Op> {
+pub(crate) fn ops() -> impl Strategy<Value = Op> {
     let app = 0..APPS.len();
     let weights = prop::collection::btree_map(1..5u64, 0..4u32, 1..4);
     let modes = prop_oneof![
@@ -199,7 +199,7 @@ pub(in crate::scheduler) fn ops() -> impl Strategy<Value = Op> {
 }
 
 /// Six nodes in three zones.
-pub(in crate::scheduler) fn world(memory_bytes: u64) -> World {
+pub(crate) fn world(memory_bytes: u64) -> World {
     let mut world = World::new();
     for at in 0..NODES {
         let zone = ["a", "b", "c"][at % 3];
@@ -218,7 +218,7 @@ fn pick(
     (!chosen.is_empty()).then(|| chosen[pick % chosen.len()])
 }
 
-pub(in crate::scheduler) fn act(world: &mut World, op: &Op) {
+pub(crate) fn act(world: &mut World, op: &Op) {
     let runs = |i: &Instance| i.desired == Desired::Run && i.observed.phase != Phase::Stopped;
     match op {
         Op::Deploy { app, spec, force } => {
@@ -321,7 +321,7 @@ fn judge(world: &mut World, app: &AppKey, passed: bool) {
 }
 
 /// Plans the work queue, compares the result with a full plan, and applies it twice.
-pub(in crate::scheduler) fn step(world: &mut World) -> Plan {
+pub(crate) fn step(world: &mut World) -> Plan {
     world.agenda.wake(world.now);
     let planned = plan(&world.state, world.agenda.dirty(), world.now);
     let full = plan(&world.state, None, world.now);

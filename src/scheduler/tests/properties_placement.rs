@@ -3,7 +3,6 @@
 //! of the scheduler's helpers.
 
 use super::properties::{name, step};
-use super::world::{World, key};
 use crate::model::app::placement::{
     Attribute, Constraint, Extent, Packing, Pattern, Placement, Pools, Preference, Test,
 };
@@ -15,17 +14,18 @@ use crate::model::ids::{InstanceId, NodeId};
 use crate::model::instance::{Desired, Exit, Instance, Phase};
 use crate::model::resources::Resources;
 use crate::scheduler::plan::Plan;
+use crate::scheduler::testing::{World, key};
 use proptest::prelude::*;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-pub(in crate::scheduler) const APPS: [&str; 3] = ["blog", "db", "shop"];
+pub(crate) const APPS: [&str; 3] = ["blog", "db", "shop"];
 const NODES: usize = 6;
 /// A shim is guaranteed to kill an exclusive instance after this long without its node.
 const SHIM: Duration = Duration::from_secs(15);
 
 #[derive(Clone, Debug)]
-pub(in crate::scheduler) enum Op {
+pub(crate) enum Op {
     Deploy { app: usize, spec: Box<ProcessSpec>, recreate: bool },
     Scale { app: usize, count: u32 },
     Restart { app: usize },
@@ -111,7 +111,7 @@ fn specs() -> impl Strategy<Value = Box<ProcessSpec>> {
         })
 }
 
-pub(in crate::scheduler) fn ops() -> impl Strategy<Value = Op> {
+pub(crate) fn ops() -> impl Strategy<Value = Op> {
     let app = 0..APPS.len();
     let node = 0..NODES;
     prop_oneof![
@@ -135,7 +135,7 @@ pub(in crate::scheduler) fn ops() -> impl Strategy<Value = Op> {
     ]
 }
 
-pub(in crate::scheduler) fn world() -> World {
+pub(crate) fn world() -> World {
     let mut world = World::new();
     for at in 0..NODES {
         let capacity = Resources { cpu_milli: 100_000, memory_bytes: 1_500_000_000, disk_bytes: 0 };
@@ -153,7 +153,7 @@ pub(in crate::scheduler) fn world() -> World {
 
 /// The actual state on the nodes, which the cluster may not know.
 #[derive(Default)]
-pub(in crate::scheduler) struct Truth {
+pub(crate) struct Truth {
     /// Exclusive instances that their shims have killed.
     dead: BTreeSet<InstanceId>,
 }
@@ -187,7 +187,7 @@ fn pick(world: &World, pick: usize, wanted: impl Fn(&Instance) -> bool) -> Optio
     (!chosen.is_empty()).then(|| chosen[pick % chosen.len()])
 }
 
-pub(in crate::scheduler) fn act(world: &mut World, truth: &mut Truth, op: &Op) {
+pub(crate) fn act(world: &mut World, truth: &mut Truth, op: &Op) {
     let id = |node: usize| NodeId(node as u128 + 1);
     let runs = |i: &Instance| i.desired == Desired::Run && i.observed.phase != Phase::Stopped;
     match op {

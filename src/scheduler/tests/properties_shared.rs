@@ -4,7 +4,6 @@
 
 use super::properties::{self, name, step};
 use super::properties_placement as placement;
-use super::world::World;
 use crate::model::app::{AppSpec, RouteSpec, TcpSpec};
 use crate::model::cluster::node::NodeStatus;
 use crate::model::command::{Action, NodeFacts};
@@ -14,6 +13,7 @@ use crate::model::project::shared::Shared;
 use crate::model::project::{self, Assignments};
 use crate::model::resources::Resources;
 use crate::model::routes::RoutingTable;
+use crate::scheduler::testing::World;
 use proptest::prelude::*;
 
 /// The test clusters' nodes, plus two that join and leave.

@@ -1,5 +1,5 @@
 //! Runs the scripts in `testdata/` and compares their output with the golden output stored there.
-//! `UPDATE_GOLDEN=1 cargo test --lib scheduler::tests::scenarios` regenerates it. Read the diff before
+//! `UPDATE_GOLDEN=1 cargo test -p nodectl-scheduler scenarios` regenerates it. Read the diff before
 //! committing.
 
 use super::script;
@@ -23,7 +23,7 @@ fn rerun(text: &str) -> String {
 }
 
 fn scripts() -> Vec<PathBuf> {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/scheduler/testdata");
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata");
     let entries = std::fs::read_dir(folder).expect("testdata is there");
     let mut files: Vec<PathBuf> = entries.map(|entry| entry.expect("an entry").path()).collect();
     files.retain(|path| path.extension().is_some_and(|e| e == "txt"));

@@ -2,7 +2,6 @@
 //! See `testdata/README.md`.
 
 use super::script_stages;
-use super::world::{World, key};
 use crate::model::app::volume::{Mount, Source};
 use crate::model::app::{AppSpec, Check, DeployPolicy, ProcessSpec, Share, Strategy};
 use crate::model::cluster::node::NodeStatus;
@@ -14,11 +13,12 @@ use crate::scheduler::explain;
 use crate::scheduler::placement::refusal::Amounts;
 use crate::scheduler::plan::{MAX_CHANGES, Plan};
 use crate::scheduler::simulate::{self, What};
+use crate::scheduler::testing::{World, key};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 pub struct Script {
-    pub(in crate::scheduler) world: World,
+    pub(crate) world: World,
     /// Kept by `keep`, to be applied late.
     kept: Option<Plan>,
     out: Vec<String>,
@@ -44,7 +44,7 @@ pub fn run(commands: &[&str]) -> Vec<String> {
 }
 
 impl Script {
-    pub(in crate::scheduler) fn show(&mut self, line: impl Into<String>) {
+    pub(crate) fn show(&mut self, line: impl Into<String>) {
         self.out.push(line.into());
     }
 
@@ -230,7 +230,7 @@ impl Script {
         self.show(format!("within {} s", told.within.as_secs()));
     }
 
-    pub(in crate::scheduler) fn act(&mut self, action: Action) {
+    pub(crate) fn act(&mut self, action: Action) {
         let outcome = self.world.act(action);
         if let Some(rejection) = outcome.result {
             self.show(format!("rejected: {rejection}"));
@@ -454,7 +454,7 @@ impl Script {
     }
 
     /// The newest instance with that name, or the one given as `#id`.
-    pub(in crate::scheduler) fn instance(&self, name: &str, desired: Desired) -> InstanceId {
+    pub(crate) fn instance(&self, name: &str, desired: Desired) -> InstanceId {
         if let Some(id) = name.strip_prefix('#') {
             return InstanceId(number(id));
         }
@@ -471,7 +471,7 @@ fn pair(word: &str) -> (&str, &str) {
     word.split_once('=').unwrap_or_else(|| panic!("{word} is not name=value"))
 }
 
-pub(in crate::scheduler) fn number(text: &str) -> u64 {
+pub(crate) fn number(text: &str) -> u64 {
     text.parse().unwrap_or_else(|_| panic!("{text} is not a number"))
 }
 

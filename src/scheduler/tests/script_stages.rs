@@ -2,17 +2,17 @@
 //! release command exits), and the related deploy settings.
 
 use super::script::{Script, number};
-use super::world::key;
 use crate::model::app::canary::Judgement;
 use crate::model::app::{DeployPolicy, ProcessSpec, Stage, Strategy};
 use crate::model::command::{Action, Change, ChangeKind};
 use crate::model::ids::{AppKey, ReleaseNumber};
 use crate::model::instance::{Desired, Exit, Phase};
 use crate::model::project;
+use crate::scheduler::testing::key;
 use std::time::Duration;
 
 /// Applies a stage setting. Returns whether it was recognized.
-pub(in crate::scheduler) fn set(policy: &mut DeployPolicy, name: &str, value: &str) -> bool {
+pub(crate) fn set(policy: &mut DeployPolicy, name: &str, value: &str) -> bool {
     let canary = &mut policy.canary;
     match name {
         "strategy" => {
@@ -35,13 +35,13 @@ pub(in crate::scheduler) fn set(policy: &mut DeployPolicy, name: &str, value: &s
 }
 
 /// The process that a release command becomes.
-pub(in crate::scheduler) fn release_command(like: &ProcessSpec) -> ProcessSpec {
+pub(crate) fn release_command(like: &ProcessSpec) -> ProcessSpec {
     ProcessSpec { once: true, port: None, ..like.clone() }
 }
 
 impl Script {
     /// Runs a stage command. Returns whether it was recognized.
-    pub(in crate::scheduler) fn stage_command(&mut self, words: &[&str]) -> bool {
+    pub(crate) fn stage_command(&mut self, words: &[&str]) -> bool {
         match words {
             ["promote", app] => self.act(Action::Promote { app: key(app) }),
             ["pause" | "resume", app] => {
@@ -84,7 +84,7 @@ impl Script {
     }
 
     /// Prints the app's deployment stage and traffic split.
-    pub(in crate::scheduler) fn show_stage(&mut self, app: &AppKey) {
+    pub(crate) fn show_stage(&mut self, app: &AppKey) {
         let state = &self.world.state;
         let Some(record) = state.app(app) else { return };
         let mut lines = Vec::new();

@@ -22,7 +22,7 @@ use tonic::service::Routes;
 use tower::{Layer, ServiceExt};
 
 /// `routes`, plus the JSON API and the dashboard.
-pub(in crate::api) fn with_web(routes: Routes, api: Api) -> Routes {
+pub(crate) fn with_web(routes: Routes, api: Api) -> Routes {
     let sessions = Arc::new(sessions::TokenSessions::new(api.clone()));
     let ui = Dashboard::new(sessions, None, api.stopping.clone());
     let routes = mount(routes, dashboard::PREFIX, move |request, body| ui.handle(request, body));

@@ -147,7 +147,7 @@ fn status(records: &Records, alert: &Alert, now: Timestamp) -> &'static str {
 }
 
 /// Lines for `nodectl why`: the firing alerts of the subject, and who was notified.
-pub(in crate::api) fn explain(state: &ClusterState, subject: &Subject, now: Timestamp) -> Vec<String> {
+pub(crate) fn explain(state: &ClusterState, subject: &Subject, now: Timestamp) -> Vec<String> {
     let records = Records::of(state);
     let concerns = |alert: &&Alert| match subject {
         Subject::App(app) => alert.app.as_ref() == Some(app),

@@ -24,10 +24,7 @@ pub(super) async fn offer<F: Future>(entry: AuditEntry, handler: F) -> (F::Outpu
 }
 
 /// Calls `propose` with `command`, which carries the current call's entry if that is not stored yet.
-pub(in crate::api) async fn with_entry<T, E, F>(
-    command: Command,
-    propose: impl FnOnce(Command) -> F,
-) -> Result<T, E>
+pub(crate) async fn with_entry<T, E, F>(command: Command, propose: impl FnOnce(Command) -> F) -> Result<T, E>
 where
     F: Future<Output = Result<T, E>>,
 {

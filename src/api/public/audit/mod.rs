@@ -16,8 +16,8 @@ mod subject;
 mod tests;
 mod writer;
 
-pub(in crate::api) use attach::with_entry;
-pub(in crate::api) use recorder::Recorder;
+pub(crate) use attach::with_entry;
+pub(crate) use recorder::Recorder;
 
 use crate::api::auth::{self, Requirement, Rule, Rules};
 use crate::api::{Api, Fault};
@@ -29,7 +29,7 @@ use crate::proto::raw::TENANT_KEY;
 use crate::proto::v1;
 use tonic::{Request, Response, Status};
 
-pub(in crate::api) const RULES: Rules = &[("List", Rule::read(Requirement::Tenant(Role::Owner)))];
+pub(crate) const RULES: Rules = &[("List", Rule::read(Requirement::Tenant(Role::Owner)))];
 
 const PAGE_DEFAULT: usize = 100;
 /// An entry has at most 1 KiB, so a page fits in a message.

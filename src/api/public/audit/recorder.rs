@@ -49,7 +49,7 @@ type Pending = BoxFuture<'static, Response<Body>>;
 type Handler = Box<dyn FnOnce(Request<Body>) -> Pending + Send>;
 
 #[derive(Clone)]
-pub(in crate::api) struct Recorder {
+pub(crate) struct Recorder {
     store: Arc<dyn Store>,
     writer: Writer,
     /// Starts at random to differ between servers, and counts up to order entries of one millisecond.

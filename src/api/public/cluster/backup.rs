@@ -58,7 +58,7 @@ fn sealed_keys(keys: &Gatekeeper) -> v1::BackupKeys {
 }
 
 impl Api {
-    pub(in crate::api) async fn make_backup(
+    pub(crate) async fn make_backup(
         &self,
         request: v1::BackupRequest,
     ) -> Result<Pieces<v1::BackupPiece>, Fault> {
@@ -143,7 +143,7 @@ impl Api {
         Ok(())
     }
 
-    pub(in crate::api) async fn change_recovery_key(
+    pub(crate) async fn change_recovery_key(
         &self,
         request: v1::SetRecoveryKeyRequest,
     ) -> Result<v1::SetRecoveryKeyReply, Fault> {

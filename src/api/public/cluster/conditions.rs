@@ -21,7 +21,7 @@ const FINDING_BYTES_MAX: usize = 1024;
 impl Api {
     /// Returns the condition if the quorum is lost. No leader can mark nodes as down then, so those
     /// that this server cannot reach are marked in the caller's copy of the state.
-    pub(in crate::api) async fn check_quorum(&self, state: &mut ClusterState) -> Option<Condition> {
+    pub(crate) async fn check_quorum(&self, state: &mut ClusterState) -> Option<Condition> {
         let missing = self.store.lost_quorum().await?;
         let dialer = self.dialer.as_ref()?;
         let voters = self.store.voters();
@@ -46,7 +46,7 @@ impl Api {
         Some(Condition::quorum_lost(state, &missing, voters.len()))
     }
 
-    pub(in crate::api) async fn record_findings(
+    pub(crate) async fn record_findings(
         &self,
         node: NodeId,
         observer: Observer,
@@ -67,7 +67,7 @@ impl Api {
 
     /// Probes the ports of a node that has just joined, before it can be given instances. Returns a
     /// warning for its operator.
-    pub(in crate::api) async fn check_joiner(&self, state: &ClusterState, node: &Node) -> Option<String> {
+    pub(crate) async fn check_joiner(&self, state: &ClusterState, node: &Node) -> Option<String> {
         let timeout = probe::timeout_for(state.timing);
         let (mesh, hop) =
             tokio::join!(probe::is_open(&node.addresses, timeout), probe::is_open(&node.hops, timeout));
@@ -89,7 +89,7 @@ impl Api {
 }
 
 /// Whether `why` should mention the condition: it is about the subject or a node that runs it.
-pub(in crate::api) fn concerns(state: &ClusterState, condition: &Condition, subject: &Subject) -> bool {
+pub(crate) fn concerns(state: &ClusterState, condition: &Condition, subject: &Subject) -> bool {
     let of_app = |app: &AppKey| {
         let mut nodes = state.instances_of(app).filter_map(|instance| state.nodes.get(&instance.node));
         condition.app.as_ref() == Some(app) || nodes.any(|node| condition.node.as_ref() == Some(&node.name))
@@ -101,7 +101,7 @@ pub(in crate::api) fn concerns(state: &ClusterState, condition: &Condition, subj
     }
 }
 
-pub(in crate::api) fn to_wire(condition: Condition) -> v1::ClusterCondition {
+pub(crate) fn to_wire(condition: Condition) -> v1::ClusterCondition {
     v1::ClusterCondition {
         kind: condition.kind.as_str().into(),
         severity: condition.kind.severity().into(),

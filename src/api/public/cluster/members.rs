@@ -27,12 +27,12 @@ pub struct Gatekeeper {
 /// Concurrent unauthenticated token checks. A guessed token costs only a read of the state.
 const STRANGERS_MAX: usize = 64;
 
-pub(in crate::api) fn strangers() -> Arc<Semaphore> {
+pub(crate) fn strangers() -> Arc<Semaphore> {
     Arc::new(Semaphore::new(STRANGERS_MAX))
 }
 
 impl Api {
-    pub(in crate::api) fn gatekeeper(&self) -> Result<&Gatekeeper, Fault> {
+    pub(crate) fn gatekeeper(&self) -> Result<&Gatekeeper, Fault> {
         self.gatekeeper.as_ref().ok_or_else(|| {
             Fault::Conflict(
                 "this is a standalone node (`nodectl dev`): create a cluster that others \
@@ -192,7 +192,7 @@ pub fn is_member(state: &ClusterState, who: &Identity) -> bool {
 }
 
 /// Returns the servers' addresses, with servers that are up first.
-pub(in crate::api) fn servers(state: &ClusterState) -> Vec<v1::ServerHint> {
+pub(crate) fn servers(state: &ClusterState) -> Vec<v1::ServerHint> {
     use crate::model::cluster::node::NodeStatus;
     let mut servers: Vec<_> = state.servers().collect();
     servers.sort_by_key(|node| (node.status != NodeStatus::Up, node.id));

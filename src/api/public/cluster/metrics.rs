@@ -9,14 +9,14 @@ use http::{HeaderValue, Method, Response, StatusCode, header};
 use tonic::body::Body;
 use tonic::service::Routes;
 
-pub(in crate::api) const PATH: &str = "/metrics";
+pub(crate) const PATH: &str = "/metrics";
 /// https://prometheus.io/docs/specs/om/open_metrics_spec/
 const TYPE: HeaderValue =
     HeaderValue::from_static("application/openmetrics-text; version=1.0.0; charset=utf-8");
 
 impl Api {
     /// Returns the metrics of `node`; an empty name selects this node.
-    pub(in crate::api) async fn metrics_of(&self, node: &str) -> Result<String, Fault> {
+    pub(crate) async fn metrics_of(&self, node: &str) -> Result<String, Fault> {
         if node.is_empty() {
             return Ok(self.host.metrics(None).await?);
         }
@@ -56,7 +56,7 @@ impl Api {
 }
 
 /// Adds the metrics endpoint to `routes`.
-pub(in crate::api) fn with_page(routes: Routes, api: Api) -> Routes {
+pub(crate) fn with_page(routes: Routes, api: Api) -> Routes {
     mount(routes, PATH, move |request, _| {
         let api = api.clone();
         async move { api.page(&request).await }

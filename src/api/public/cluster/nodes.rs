@@ -214,7 +214,7 @@ impl Api {
 }
 
 /// The node of that name or id.
-pub(in crate::api) fn find<'a>(state: &'a ClusterState, text: &str) -> Result<&'a Arc<Node>, Fault> {
+pub(crate) fn find<'a>(state: &'a ClusterState, text: &str) -> Result<&'a Arc<Node>, Fault> {
     if let Some(node) = state.nodes.values().find(|node| node.name.as_str() == text) {
         return Ok(node);
     }

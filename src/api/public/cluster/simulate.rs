@@ -17,10 +17,7 @@ use std::time::Duration;
 const TRIED_MAX: usize = 200;
 
 impl Api {
-    pub(in crate::api) async fn what_if(
-        &self,
-        request: v1::SimulateRequest,
-    ) -> Result<v1::SimulateReply, Fault> {
+    pub(crate) async fn what_if(&self, request: v1::SimulateRequest) -> Result<v1::SimulateReply, Fault> {
         let state = self.view(false).await?.state;
         let mut what = Vec::new();
         for node in &request.lose_nodes {
@@ -85,7 +82,7 @@ impl Api {
     }
 
     /// Computes which node and zone losses the cluster survives; `None` if there are too many nodes.
-    pub(in crate::api) async fn survives(&self, state: &ClusterState) -> Option<Survives> {
+    pub(crate) async fn survives(&self, state: &ClusterState) -> Option<Survives> {
         if state.nodes.len() > TRIED_MAX {
             return None;
         }
@@ -94,7 +91,7 @@ impl Api {
     }
 
     /// Converts `survival` to its API message, adding the nodes or zones whose loss would break the quorum.
-    pub(in crate::api) fn survival(
+    pub(crate) fn survival(
         &self,
         state: &ClusterState,
         survival: &Survival,

@@ -32,7 +32,7 @@ use tonic::body::Body;
 use tonic::service::Routes;
 use uploads::Uploads;
 
-pub(in crate::api) const PREFIX: &str = "/v2";
+pub(crate) const PREFIX: &str = "/v2";
 const DIGEST_HEADER: &str = "docker-content-digest";
 /// After this long without a leader, a pull is answered from this server's own state.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
@@ -65,7 +65,7 @@ struct Call<'a> {
 }
 
 /// Adds the registry to `routes` if this node is a server of a cluster.
-pub(in crate::api) fn with_registry(routes: Routes, api: Api) -> Routes {
+pub(crate) fn with_registry(routes: Routes, api: Api) -> Routes {
     let Some(replicas) = Replicas::new(&api) else { return routes };
     let stopping = api.stopping.clone();
     let registry = Arc::new(Registry { api, replicas, uploads: Uploads::default() });
@@ -164,7 +164,7 @@ impl Call<'_> {
 
 impl Api {
     /// Removes the registry's expired records, so that a collection can free their content.
-    pub(in crate::api) async fn expire_registry_records(&self) -> Result<(), Fault> {
+    pub(crate) async fn expire_registry_records(&self) -> Result<(), Fault> {
         let state = self.view(false).await?.state;
         for repository in Repository::all(&state) {
             for removals in

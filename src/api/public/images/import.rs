@@ -143,7 +143,7 @@ impl Api {
         secured
     }
 
-    pub(in crate::api) async fn record_holders(&self, secured: &[(Digest, Secured)]) -> Result<(), Fault> {
+    pub(crate) async fn record_holders(&self, secured: &[(Digest, Secured)]) -> Result<(), Fault> {
         let change = |(image, secured): &(Digest, Secured)| HolderChange {
             image: image.clone(),
             add: secured.holders.iter().copied().collect(),
@@ -156,11 +156,7 @@ impl Api {
         Ok(())
     }
 
-    pub(in crate::api) async fn set_names(
-        &self,
-        tenant: &TenantName,
-        loaded: &[Loaded],
-    ) -> Result<(), Fault> {
+    pub(crate) async fn set_names(&self, tenant: &TenantName, loaded: &[Loaded]) -> Result<(), Fault> {
         for image in loaded {
             for name in &image.names {
                 let record = ImageRecord {
@@ -230,7 +226,7 @@ struct Import {
 }
 
 /// A progress bar needs at most ten updates a second.
-pub(in crate::api) const PROGRESS_EVERY: Duration = Duration::from_millis(100);
+pub(crate) const PROGRESS_EVERY: Duration = Duration::from_millis(100);
 
 impl Import {
     async fn step(this: Option<Self>) -> Option<(Result<v1::LoadProgress, Fault>, Option<Self>)> {
@@ -268,7 +264,7 @@ fn done(brought: ImportResult, bytes: u64) -> v1::LoadProgress {
     v1::LoadProgress { stage: "done".into(), bytes, images: brought.images, notes: brought.notes }
 }
 
-pub(in crate::api) fn loaded_image(state: &ClusterState, image: Loaded) -> v1::LoadedImage {
+pub(crate) fn loaded_image(state: &ClusterState, image: Loaded) -> v1::LoadedImage {
     v1::LoadedImage {
         names: image.names,
         holders: holders(state, &image.digest),

@@ -14,22 +14,12 @@ type Found = Result<(String, Arc<ImageRecord>), Fault>;
 
 impl Api {
     /// An image to deploy or to build on.
-    pub(in crate::api) fn find_image(
-        &self,
-        state: &ClusterState,
-        scope: &ImageScope,
-        written: &str,
-    ) -> Found {
+    pub(crate) fn find_image(&self, state: &ClusterState, scope: &ImageScope, written: &str) -> Found {
         self.find_among(scope.usable_images(state).collect(), written)
     }
 
     /// An image to inspect, save or remove.
-    pub(in crate::api) fn find_own_image(
-        &self,
-        state: &ClusterState,
-        scope: &ImageScope,
-        written: &str,
-    ) -> Found {
+    pub(crate) fn find_own_image(&self, state: &ClusterState, scope: &ImageScope, written: &str) -> Found {
         self.find_among(scope.own_images(state).collect(), written)
     }
 

@@ -4,8 +4,8 @@ mod import;
 mod lookup;
 mod scope;
 
-pub(in crate::api) use import::{PROGRESS_EVERY, loaded_image};
-pub(in crate::api) use scope::ImageScope;
+pub(crate) use import::{PROGRESS_EVERY, loaded_image};
+pub(crate) use scope::ImageScope;
 
 use crate::api::stream::Reply;
 use crate::api::{Api, Fault};

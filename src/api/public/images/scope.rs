@@ -13,7 +13,7 @@ use crate::model::tenant::rights::{Grant, Rights, Role};
 use std::sync::Arc;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(in crate::api) struct ImageScope {
+pub(crate) struct ImageScope {
     pub tenant: TenantName,
     reach: Reach,
 }

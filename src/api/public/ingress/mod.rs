@@ -1,6 +1,6 @@
 //! The `Ingress` service: certificates and the options for incoming traffic.
 
-pub(in crate::api) mod report;
+pub(crate) mod report;
 
 use super::scope::Scope;
 use crate::api::{Api, Fault};
@@ -105,7 +105,7 @@ impl v1::ingress_server::Ingress for Api {
 }
 
 impl Api {
-    pub(in crate::api) fn ingress_report<'a>(&self, state: &'a ClusterState) -> IngressReport<'a> {
+    pub(crate) fn ingress_report<'a>(&self, state: &'a ClusterState) -> IngressReport<'a> {
         IngressReport::new(state, self.host.http_port(), self.host.ingress(), self.store.now())
     }
 
@@ -227,7 +227,7 @@ mod tests {
     use crate::model::command::Action;
     use crate::model::ingress::certificates::Certificate;
     use crate::model::tenant::rights::Rights;
-    use crate::scheduler::tests::world::World;
+    use crate::scheduler::testing::World;
 
     #[test]
     fn a_tenant_lists_and_removes_only_its_own_certificates() {

@@ -16,7 +16,7 @@ use crate::proto::v1;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, PoisonError};
 
-pub(in crate::api) struct IngressReport<'a> {
+pub(crate) struct IngressReport<'a> {
     state: &'a ClusterState,
     /// Parsed on first use, so that an app's status does not pay for other tenants' certificates.
     uploads: Mutex<BTreeMap<TenantName, CertificateIndex>>,

@@ -31,7 +31,7 @@ type Report = (JobKey, String, Outcome);
 
 impl Api {
     /// Starts the loop that runs due jobs while this server is the leader.
-    pub(in crate::api) fn spawn_jobs(&self) {
+    pub(crate) fn spawn_jobs(&self) {
         let api = self.clone();
         if self.tasks.is_some() {
             tokio::spawn(self.stopping.clone().run_until_cancelled_owned(async move {

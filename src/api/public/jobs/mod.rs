@@ -3,7 +3,7 @@
 mod leader;
 mod show;
 
-pub(in crate::api) use show::explain;
+pub(crate) use show::explain;
 
 use crate::api::public::workloads::target;
 use crate::api::{Api, Fault, StoreError, tenant};

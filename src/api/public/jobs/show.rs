@@ -10,7 +10,7 @@ use crate::model::time::Timestamp;
 use crate::proto::v1;
 use crate::scheduler::explain::Subject;
 
-pub(in crate::api) fn explain(state: &ClusterState, subject: &Subject, now: Timestamp) -> Vec<String> {
+pub(crate) fn explain(state: &ClusterState, subject: &Subject, now: Timestamp) -> Vec<String> {
     let Subject::App(app) = subject else { return Vec::new() };
     let mut lines = Vec::new();
     for (key, spec) in state.jobs_of(app) {

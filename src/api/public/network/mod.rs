@@ -14,7 +14,7 @@ use tonic::{Request, Response, Status};
 
 const OWNER: Rule = Rule::write(Requirement::Tenant(Role::Owner));
 
-pub(in crate::api) const RULES: Rules = &[
+pub(crate) const RULES: Rules = &[
     ("GetPolicy", Rule::read(Requirement::Tenant(Role::Viewer))),
     ("Allow", OWNER),
     ("Revoke", OWNER),

@@ -4,7 +4,7 @@ mod pull;
 mod save;
 mod upstreams;
 
-pub(in crate::api) use pull::{PullLocks, PullPolicy, in_own_registry};
+pub(crate) use pull::{PullLocks, PullPolicy, in_own_registry};
 
 use crate::api::stream::Reply;
 use crate::api::{Api, Fault, HostError, tenant};
@@ -57,13 +57,13 @@ impl v1::registry_server::Registry for Api {
 }
 
 impl Api {
-    pub(in crate::api) fn image_store(&self) -> Result<images::Store, Fault> {
+    pub(crate) fn image_store(&self) -> Result<images::Store, Fault> {
         self.host.image_store().ok_or_else(|| Fault::Conflict("this node has no image store".into()))
     }
 }
 
 /// Runs image store or registry work on a blocking thread.
-pub(in crate::api) async fn blocking<T: Send + 'static, E: Into<Fault> + Send + 'static>(
+pub async fn blocking<T: Send + 'static, E: Into<Fault> + Send + 'static>(
     work: impl FnOnce() -> Result<T, E> + Send + 'static,
 ) -> Result<T, Fault> {
     let done = tokio::task::spawn_blocking(work).await;

@@ -46,7 +46,7 @@ struct Pulled {
 
 impl Api {
     /// The cluster's name and record for `reference`, pulled first if `policy` says so.
-    pub(in crate::api) async fn ensure_image(
+    pub(crate) async fn ensure_image(
         &self,
         tenant: &TenantName,
         reference: &str,
@@ -69,7 +69,7 @@ impl Api {
     }
 
     /// As [`Api::ensure_image`], and the image is in this node's store.
-    pub(in crate::api) async fn local_image(
+    pub(crate) async fn local_image(
         &self,
         scope: &ImageScope,
         reference: &str,
@@ -223,7 +223,7 @@ impl Api {
 }
 
 /// `shop:1` for `10.0.0.1:7400/shop:1`, if that is the address of a node of this cluster.
-pub(in crate::api) fn in_own_registry<'a>(state: &ClusterState, reference: &'a str) -> Option<&'a str> {
+pub(crate) fn in_own_registry<'a>(state: &ClusterState, reference: &'a str) -> Option<&'a str> {
     let (host, name) = reference.split_once('/')?;
     state.nodes.values().flat_map(|node| &node.addresses).any(|address| address == host).then_some(name)
 }

@@ -24,7 +24,7 @@ const SWEEP_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Api {
     /// Describes a command for an executor, with the secrets that it needs.
-    pub(in crate::api) fn delegated_task(
+    pub(crate) fn delegated_task(
         &self,
         state: &ClusterState,
         id: &str,
@@ -61,7 +61,7 @@ impl Api {
     }
 
     /// Starts, joins or cancels a task; see `Executor::execute`.
-    pub(in crate::api) async fn execute_on(
+    pub(crate) async fn execute_on(
         &self,
         node: NodeId,
         task: v1::DelegatedTask,
@@ -92,7 +92,7 @@ impl Api {
         Ok(self.relay(node, response.into_inner()))
     }
 
-    pub(in crate::api) async fn sweep_node(
+    pub(crate) async fn sweep_node(
         &self,
         node: NodeId,
         request: v1::SweepTasksRequest,

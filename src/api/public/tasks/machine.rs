@@ -16,11 +16,11 @@ pub(crate) struct NodeTasks {
 }
 
 impl NodeTasks {
-    pub(in crate::api) fn new(runner: Option<Arc<Runner>>, stopping: &CancellationToken) -> Self {
+    pub(crate) fn new(runner: Option<Arc<Runner>>, stopping: &CancellationToken) -> Self {
         Self { executor: runner.map(|runner| Executor::new(runner, stopping.clone())) }
     }
 
-    pub(in crate::api) async fn accept_task(
+    pub(crate) async fn accept_task(
         &self,
         mut inputs: Streaming<v1::DelegatedInput>,
     ) -> Result<Reply<v1::TaskEvent>, Status> {
@@ -44,7 +44,7 @@ impl NodeTasks {
             .boxed())
     }
 
-    pub(in crate::api) async fn read_task_log(
+    pub(crate) async fn read_task_log(
         &self,
         request: v1::TaskRequest,
     ) -> Result<Reply<v1::TaskEvent>, Fault> {
@@ -55,10 +55,7 @@ impl NodeTasks {
         Ok(read_log(file, may_grow).map_err(Status::from).boxed())
     }
 
-    pub(in crate::api) async fn sweep(
-        &self,
-        request: v1::SweepTasksRequest,
-    ) -> Result<v1::SweepTasksReply, Fault> {
+    pub(crate) async fn sweep(&self, request: v1::SweepTasksRequest) -> Result<v1::SweepTasksReply, Fault> {
         let executor = self.executor()?.clone();
         let reply = tokio::task::spawn_blocking(move || executor.sweep(request)).await;
         reply.map_err(|error| Fault::Internal(error.to_string()))

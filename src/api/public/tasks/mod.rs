@@ -8,7 +8,7 @@
 //! not about an existing task, carries the caller's grant.
 
 mod delegate;
-pub(in crate::api) mod machine;
+pub mod machine;
 mod prepare;
 mod start;
 mod sweep;

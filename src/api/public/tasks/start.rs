@@ -206,7 +206,7 @@ impl Api {
     }
 
     /// Marks tasks as lost that are recorded as running here but are not, as after a restart.
-    pub(in crate::api) fn spawn_task_recovery(&self) {
+    pub(crate) fn spawn_task_recovery(&self) {
         let (api, Ok(runner)) = (self.clone(), self.task_runner()) else { return };
         tokio::spawn(self.stopping.clone().run_until_cancelled_owned(async move {
             while api.store.read().await.is_err() {

@@ -19,7 +19,7 @@ const INTERVAL: Duration = Duration::from_secs(15);
 const INSPECT_AFTER_MS: u64 = 30_000;
 
 impl Api {
-    pub(in crate::api) async fn sweep_tasks_periodically(self) {
+    pub(crate) async fn sweep_tasks_periodically(self) {
         // Nodes that may have logs, even if no record names them any more.
         let mut with_logs = BTreeSet::new();
         loop {

@@ -14,7 +14,7 @@ use crate::model::tenant::rights::{Grant, Rights, Role};
 use crate::proto::v1;
 use tonic::{Request, Response, Status};
 
-pub(in crate::api) const RULES: Rules = &[
+pub(crate) const RULES: Rules = &[
     ("Create", Rule::write(Requirement::Administrator)),
     ("List", Rule::read(Requirement::Authenticated)),
     ("Remove", Rule::write(Requirement::Administrator)),

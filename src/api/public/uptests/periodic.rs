@@ -18,7 +18,7 @@ const AUTHOR: &str = "controller";
 
 impl Api {
     /// Starts the loop that repeats uptests while this server is the leader.
-    pub(in crate::api) fn spawn_uptests(&self) {
+    pub(crate) fn spawn_uptests(&self) {
         tokio::spawn(self.stopping.clone().run_until_cancelled_owned(self.clone().repeat_uptests()));
     }
 

@@ -9,7 +9,7 @@ use crate::usage::History;
 use std::time::Duration;
 
 impl Api {
-    pub(in crate::api) fn explain_autoscaling(&self, state: &ClusterState, subject: &Subject) -> Vec<String> {
+    pub(crate) fn explain_autoscaling(&self, state: &ClusterState, subject: &Subject) -> Vec<String> {
         let processes: Vec<AutoscaledProcess<'_>> = match subject {
             Subject::App(key) => {
                 state.app(key).into_iter().flat_map(|app| state.autoscaled_processes(app)).collect()

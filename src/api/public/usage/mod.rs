@@ -73,7 +73,7 @@ fn select<'a>(state: &'a ClusterState, tenant_name: &str, app: &str) -> Result<V
 
 impl Api {
     /// Answers `nodectl scale PROCESS=auto`.
-    pub(in crate::api) async fn resume_autoscaling(
+    pub(crate) async fn resume_autoscaling(
         &self,
         request: v1::ScaleRequest,
     ) -> Result<Response<v1::ChangeReply>, Status> {
@@ -89,12 +89,12 @@ impl Api {
         self.change(Action::ResumeAutoscaling { app, processes }).await
     }
 
-    pub(in crate::api) fn record_usage(&self, node: NodeId, report: v1::UsageReport) {
+    pub(crate) fn record_usage(&self, node: NodeId, report: v1::UsageReport) {
         self.host.usage().record(&self.store.view().state, node, report);
     }
 
     /// Starts a process if it is asleep, and does nothing otherwise.
-    pub(in crate::api) async fn wake_process(&self, request: v1::WakeRequest) -> Result<(), Fault> {
+    pub(crate) async fn wake_process(&self, request: v1::WakeRequest) -> Result<(), Fault> {
         let app = AppKey::try_from(request.app.unwrap_or_default());
         let app = app.map_err(|error| Fault::Invalid(error.to_string()))?;
         let key = ProcessKey { app, process: target::process_name(&request.process)? };

@@ -250,7 +250,7 @@ impl Api {
         self.change(action(app)).await
     }
 
-    pub(in crate::api) async fn change(&self, action: Action) -> Result<Response<v1::ChangeReply>, Status> {
+    pub(crate) async fn change(&self, action: Action) -> Result<Response<v1::ChangeReply>, Status> {
         let reply = self.store.propose(&self.by(), action).await.map_err(Fault::from)?;
         let index = self.store.view().state.index;
         Ok(Response::new(v1::ChangeReply {

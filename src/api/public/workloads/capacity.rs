@@ -11,7 +11,7 @@ use crate::model::resources::{Bytes, Cpu, Resources};
 use crate::scheduler::simulate::all_back;
 
 /// Checks a release's instance counts. If `app` is given, its `scale` counts override the spec.
-pub(in crate::api) fn check(
+pub(crate) fn check(
     state: &ClusterState,
     key: &AppKey,
     spec: &AppSpec,
@@ -27,7 +27,7 @@ pub(in crate::api) fn check(
         .try_for_each(|(name, process)| check_count(state, key, name, process, count(name, process)))
 }
 
-pub(in crate::api) fn check_count(
+pub(crate) fn check_count(
     state: &ClusterState,
     key: &AppKey,
     name: &ProcessName,
@@ -58,7 +58,7 @@ pub(in crate::api) fn check_count(
 
 /// Checks that the instances that a change adds can be placed under the current load, assuming that down
 /// nodes return. `hint` is appended to the error. Other rejections surface when the change is proposed.
-pub(in crate::api) async fn check_room(
+pub(crate) async fn check_room(
     state: &ClusterState,
     app: &AppKey,
     action: &Action,

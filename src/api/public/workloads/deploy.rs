@@ -17,7 +17,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// Maximum attempts to merge a deploy with concurrently changing configs, which rarely change this often.
-pub(in crate::api) const MERGE_TRIES: u32 = 5;
+pub(crate) const MERGE_TRIES: u32 = 5;
 
 /// Hex BLAKE3 hash of the image digest and the encoded spec. The same on every machine, because the message's
 /// maps are ordered and protobuf writes fields by number.
@@ -30,10 +30,7 @@ pub fn content_hash(image: &Digest, spec: &AppSpec) -> String {
 }
 
 impl Api {
-    pub(in crate::api) async fn deploy_app(
-        &self,
-        request: v1::DeployRequest,
-    ) -> Result<v1::DeployReply, Fault> {
+    pub(crate) async fn deploy_app(&self, request: v1::DeployRequest) -> Result<v1::DeployReply, Fault> {
         // Until a release references an unnamed image, only this lock protects it from garbage collection.
         let _naming = self.naming.read().await;
         let request = v1::DeployRequest { deployed_first: Vec::new(), ..request };
@@ -78,7 +75,7 @@ impl Api {
     }
 
     /// Whether a deploy was rejected because a config or secret that it read has changed.
-    pub(in crate::api) fn has_moved(&self, action: &Action, error: &StoreError) -> bool {
+    pub(crate) fn has_moved(&self, action: &Action, error: &StoreError) -> bool {
         let Action::Deploy { app, spec, reads, .. } = action else { return false };
         let state = self.store.view().state;
         matches!(error, StoreError::Rejected(Rejection::Conflict(_)))
@@ -86,7 +83,7 @@ impl Api {
     }
 
     /// Prepares a deploy without proposing it: finds the image, and parses and resolves the manifest.
-    pub(in crate::api) async fn prepare_deploy(&self, request: v1::DeployRequest) -> Result<Prepared, Fault> {
+    pub(crate) async fn prepare_deploy(&self, request: v1::DeployRequest) -> Result<Prepared, Fault> {
         let tenant = tenant(&request.tenant)?;
         let source = request
             .source
@@ -154,7 +151,7 @@ impl Api {
 }
 
 /// A deploy that is about to be proposed.
-pub(in crate::api) struct Prepared {
+pub(crate) struct Prepared {
     pub app: AppKey,
     pub action: Action,
     pub spec: Arc<AppSpec>,
@@ -327,7 +324,7 @@ fn own_env(spec: &AppSpec) -> Vec<String> {
 }
 
 /// `ghcr.io/acme/my_shop:1.4` → `my-shop`.
-pub(in crate::api) fn app_of_image(image: &str) -> Result<AppName, Fault> {
+pub(crate) fn app_of_image(image: &str) -> Result<AppName, Fault> {
     let name = image.split('@').next().unwrap_or_default();
     let last = name.rsplit('/').next().unwrap_or_default();
     let last = last.split(':').next().unwrap_or_default();

@@ -58,7 +58,7 @@ const START_WITHIN: Duration = Duration::from_secs(10);
 impl Api {
     /// Returns a linearizable view if there is a leader, otherwise the local one, since instances keep
     /// running without a leader.
-    pub(in crate::api) async fn view_of_here(&self) -> Result<View, Fault> {
+    pub(crate) async fn view_of_here(&self) -> Result<View, Fault> {
         match self.view(false).await {
             Err(Fault::Unavailable(_)) if !self.stopping.is_cancelled() => Ok(self.store.view()),
             other => other,

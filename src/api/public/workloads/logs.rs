@@ -23,10 +23,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 impl Api {
-    pub(in crate::api) async fn read_logs(
-        &self,
-        request: v1::LogsRequest,
-    ) -> Result<Reply<v1::LogEntry>, Fault> {
+    pub(crate) async fn read_logs(&self, request: v1::LogsRequest) -> Result<Reply<v1::LogEntry>, Fault> {
         let tenant = tenant(&request.tenant)?;
         let target = target::parse(&request.target)?;
         let app = AppKey { tenant, app: target.app.clone() };

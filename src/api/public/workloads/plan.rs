@@ -19,7 +19,7 @@ fn unusual(spec: &AppSpec) -> Vec<Difference> {
 }
 
 /// Returns `None` if the image is unchanged.
-pub(in crate::api) fn image_difference(before: Option<&Digest>, after: &Digest) -> Option<Difference> {
+pub(crate) fn image_difference(before: Option<&Digest>, after: &Digest) -> Option<Difference> {
     let line = |image: &Digest| Line::from(image.to_string());
     let (before, after) = (before.map(line), Some(line(after)));
     (before != after).then(|| Difference { key: "image".into(), before, after })
@@ -27,7 +27,7 @@ pub(in crate::api) fn image_difference(before: Option<&Digest>, after: &Digest) 
 
 /// Converts differences to API messages. Environment values are hidden unless `values` is set, because plans
 /// end up in logs.
-pub(in crate::api) fn told(changed: Vec<Difference>, values: bool) -> Vec<v1::PlanDifference> {
+pub(crate) fn told(changed: Vec<Difference>, values: bool) -> Vec<v1::PlanDifference> {
     let is_hidden = |line: &Line| line.is_private && !values;
     let shown = |line: &Line| if is_hidden(line) { "…".to_owned() } else { line.value.clone() };
     let origin = |line: &Option<Line>| line.as_ref().and_then(|line| line.origin.clone());
@@ -42,11 +42,7 @@ pub(in crate::api) fn told(changed: Vec<Difference>, values: bool) -> Vec<v1::Pl
 }
 
 /// Simulates a change to an app. Runs on a blocking thread, because it is slow in a large cluster.
-pub(in crate::api) async fn foresee(
-    state: &ClusterState,
-    key: &AppKey,
-    action: Action,
-) -> Result<Foreseen, Fault> {
+pub(crate) async fn foresee(state: &ClusterState, key: &AppKey, action: Action) -> Result<Foreseen, Fault> {
     let (state, key) = (state.clone(), key.clone());
     tokio::task::spawn_blocking(move || simulate::foresee(&state, &key, action))
         .await
@@ -64,10 +60,7 @@ fn quota_note(state: &ClusterState, key: &AppKey, action: &Action) -> Option<Str
 }
 
 impl Api {
-    pub(in crate::api) async fn plan_deploy(
-        &self,
-        request: v1::DeployRequest,
-    ) -> Result<v1::PlanReply, Fault> {
+    pub(crate) async fn plan_deploy(&self, request: v1::DeployRequest) -> Result<v1::PlanReply, Fault> {
         let values = request.values;
         let prepared = self.prepare_deploy(request).await?;
         let Prepared { app: key, action, spec, hash, image, mut notes, state, .. } = prepared;

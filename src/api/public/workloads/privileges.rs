@@ -12,7 +12,7 @@ use crate::model::tenant::rights::Role;
 use crate::model::{ClusterState, Missing};
 
 /// Checks the spec of a deploy.
-pub(in crate::api) fn check(state: &ClusterState, key: &AppKey, spec: &AppSpec) -> Result<(), Fault> {
+pub(crate) fn check(state: &ClusterState, key: &AppKey, spec: &AppSpec) -> Result<(), Fault> {
     check_confinement(state, key, spec)?;
     if auth::has_role(&key.tenant, None, Role::Deployer) {
         return Ok(());
@@ -31,11 +31,7 @@ pub(in crate::api) fn check(state: &ClusterState, key: &AppKey, spec: &AppSpec) 
 }
 
 /// Refuses a member's new or earlier release that has more access to the host than the current one.
-pub(in crate::api) fn check_confinement(
-    state: &ClusterState,
-    key: &AppKey,
-    spec: &AppSpec,
-) -> Result<(), Fault> {
+pub(crate) fn check_confinement(state: &ClusterState, key: &AppKey, spec: &AppSpec) -> Result<(), Fault> {
     if auth::is_administrator() {
         return Ok(());
     }

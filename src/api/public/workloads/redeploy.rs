@@ -13,7 +13,7 @@ use crate::proto::v1::rolled_app::What;
 use std::sync::Arc;
 
 /// Selects which of the apps affected by a change get a new release.
-pub(in crate::api) struct Roll {
+pub(crate) struct Roll {
     deploy: bool,
     only: Vec<String>,
     pub dry_run: bool,
@@ -97,7 +97,7 @@ fn next(state: &ClusterState, key: &AppKey, force: bool) -> Result<Next, What> {
 impl Api {
     /// Rolls out the selected apps and returns the outcome for each. `after` is the state with the change
     /// applied, used to preview apps that are not deployed.
-    pub(in crate::api) async fn roll(
+    pub(crate) async fn roll(
         &self,
         roll: &Roll,
         after: &ClusterState,

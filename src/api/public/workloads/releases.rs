@@ -12,10 +12,7 @@ use crate::proto::v1;
 use std::sync::Arc;
 
 impl Api {
-    pub(in crate::api) async fn list_releases(
-        &self,
-        request: v1::AppRequest,
-    ) -> Result<v1::ReleasesReply, Fault> {
+    pub(crate) async fn list_releases(&self, request: v1::AppRequest) -> Result<v1::ReleasesReply, Fault> {
         let tenant = tenant(&request.tenant)?;
         let state = self.view(false).await?.state;
         let app = target::app(&state, &tenant, &target::app_name(&request.app)?)?;
@@ -25,10 +22,7 @@ impl Api {
         Ok(v1::ReleasesReply { app: app.key.to_string(), releases })
     }
 
-    pub(in crate::api) async fn roll_back(
-        &self,
-        request: v1::RollbackRequest,
-    ) -> Result<v1::DeployReply, Fault> {
+    pub(crate) async fn roll_back(&self, request: v1::RollbackRequest) -> Result<v1::DeployReply, Fault> {
         let tenant = tenant(&request.tenant)?;
         let state = self.view(false).await?.state;
         let app = target::app(&state, &tenant, &target::app_name(&request.app)?)?;
@@ -81,7 +75,7 @@ impl Api {
         }
     }
 
-    pub(in crate::api) async fn compare_releases(
+    pub(crate) async fn compare_releases(
         &self,
         request: v1::CompareRequest,
     ) -> Result<v1::CompareReply, Fault> {

@@ -74,7 +74,7 @@ impl v1::secrets_server::Secrets for Api {
 }
 
 impl Api {
-    pub(in crate::api) fn vault(&self) -> Result<&Vault, Fault> {
+    pub(crate) fn vault(&self) -> Result<&Vault, Fault> {
         self.vault.as_ref().ok_or_else(|| Fault::Internal("this server has no key for secrets".into()))
     }
 
@@ -207,7 +207,7 @@ impl Api {
     }
 
     /// Checks that secrets are valid variable values, which would otherwise fail only at container start.
-    pub(in crate::api) fn check_secret_variables(
+    pub(crate) fn check_secret_variables(
         &self,
         state: &ClusterState,
         tenant: &TenantName,

@@ -16,7 +16,7 @@ use crate::scheduler::{explain, wanted};
 use std::sync::Arc;
 
 /// An app as `status` and `app ls` show it. `wanted` chooses among its instances.
-pub(in crate::api) fn app_status(
+pub(crate) fn app_status(
     state: &ClusterState,
     app: &App,
     ingress: &IngressReport<'_>,
@@ -43,7 +43,7 @@ pub(in crate::api) fn app_status(
 }
 
 /// A note for a process that runs several instances with a volume.
-pub(in crate::api) fn separate_data(name: &ProcessName, process: &ProcessSpec, count: u32) -> Option<String> {
+pub(crate) fn separate_data(name: &ProcessName, process: &ProcessSpec, count: u32) -> Option<String> {
     let volume = process.volumes().next().filter(|_| count > 1)?;
     Some(format!(
         "{name}: each of the {count} instances has separate data; volume {volume} is not shared or replicated"
@@ -52,7 +52,7 @@ pub(in crate::api) fn separate_data(name: &ProcessName, process: &ProcessSpec, c
 
 /// Collects a listing. If it would exceed gRPC's default message size, release specs are left out,
 /// since their environments dominate it; the status of a single app always has its spec.
-pub(in crate::api) fn listing(statuses: impl Iterator<Item = v1::AppStatus>) -> Vec<v1::AppStatus> {
+pub(crate) fn listing(statuses: impl Iterator<Item = v1::AppStatus>) -> Vec<v1::AppStatus> {
     let (mut all, mut bytes, mut trimmed) = (Vec::new(), 0, 0);
     for status in statuses {
         bytes += prost::Message::encoded_len(&status);
@@ -75,7 +75,7 @@ const DEFAULT_REPLY_BYTES: usize = crate::api::MESSAGE_BYTES_MAX - 64 * 1024;
 ///
 /// # Errors
 /// The reply is too large even without them.
-pub(in crate::api) fn fit<M: prost::Message>(
+pub(crate) fn fit<M: prost::Message>(
     mut reply: M,
     instances: impl FnOnce(&mut M) -> Vec<&mut v1::Instance>,
 ) -> Result<M, Fault> {
@@ -98,7 +98,7 @@ fn deployment_of<'a>(state: &'a ClusterState, app: &'a App) -> Option<&'a Arc<De
 }
 
 /// The addresses at which containers reach the app's TCP services.
-pub(in crate::api) fn tcp_names(app: &App, spec: &AppSpec) -> Vec<String> {
+pub(crate) fn tcp_names(app: &App, spec: &AppSpec) -> Vec<String> {
     let name = |port| format!("{}.{}:{port}", app.key.app, internal::DOMAIN);
     tcp_services(app, spec).into_keys().map(name).collect()
 }

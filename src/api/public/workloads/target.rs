@@ -10,38 +10,34 @@ use crate::model::syntax::target::Target;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-pub(in crate::api) fn parse(text: &str) -> Result<Target, Fault> {
+pub(crate) fn parse(text: &str) -> Result<Target, Fault> {
     Target::parse(text).map_err(|error| Fault::Invalid(error.to_string()))
 }
 
-pub(in crate::api) fn app_name(text: &str) -> Result<AppName, Fault> {
+pub(crate) fn app_name(text: &str) -> Result<AppName, Fault> {
     AppName::new(text).map_err(|error| Fault::Invalid(error.to_string()))
 }
 
-pub(in crate::api) fn process_name(text: &str) -> Result<ProcessName, Fault> {
+pub(crate) fn process_name(text: &str) -> Result<ProcessName, Fault> {
     ProcessName::new(text).map_err(|error| Fault::Invalid(error.to_string()))
 }
 
 /// The app of that name, if the caller may use it.
-pub(in crate::api) fn app<'a>(
-    state: &'a ClusterState,
-    tenant: &TenantName,
-    name: &AppName,
-) -> Result<&'a Arc<App>, Fault> {
+pub fn app<'a>(state: &'a ClusterState, tenant: &TenantName, name: &AppName) -> Result<&'a Arc<App>, Fault> {
     let key = AppKey { tenant: tenant.clone(), app: name.clone() };
     auth::check_app(&key)?;
     state.app(&key).ok_or_else(|| no_app(state, tenant, name))
 }
 
 /// The apps of `tenant` that the caller may see.
-pub(in crate::api) fn visible_apps<'a>(
+pub(crate) fn visible_apps<'a>(
     state: &'a ClusterState,
     tenant: &TenantName,
 ) -> impl Iterator<Item = &'a Arc<App>> + use<'a> {
     state.apps_of(tenant).filter(|app| auth::sees_app(&app.key))
 }
 
-pub(in crate::api) fn no_app(state: &ClusterState, tenant: &TenantName, name: &AppName) -> Fault {
+pub(crate) fn no_app(state: &ClusterState, tenant: &TenantName, name: &AppName) -> Fault {
     let names = visible_apps(state, tenant).map(|app| app.key.app.as_str());
     let hint = match nearest(name.as_str(), names) {
         Some(near) => format!("did you mean {near}?"),
@@ -54,19 +50,19 @@ pub(in crate::api) fn no_app(state: &ClusterState, tenant: &TenantName, name: &A
 }
 
 /// The app's target release, else its serving release.
-pub(in crate::api) fn release_of<'a>(state: &'a ClusterState, app: &App) -> Option<&'a Arc<Release>> {
+pub(crate) fn release_of<'a>(state: &'a ClusterState, app: &App) -> Option<&'a Arc<Release>> {
     app.target.or(app.serving).and_then(|number| state.release(&app.key, number))
 }
 
 /// The base release for a config or secret change: the one being deployed, else the serving one. A held,
 /// failed release comes last, because building on it would redeploy changes that were not requested.
-pub(in crate::api) fn base_of<'a>(state: &'a ClusterState, app: &App) -> Option<&'a Arc<Release>> {
+pub(crate) fn base_of<'a>(state: &'a ClusterState, app: &App) -> Option<&'a Arc<Release>> {
     let deploying = app.target.filter(|_| app.deployment.is_some());
     deploying.or(app.serving).or(app.target).and_then(|number| state.release(&app.key, number))
 }
 
 /// Checks that the app has the process: in a release that it runs, or among its instances.
-pub(in crate::api) fn process(state: &ClusterState, app: &App, process: &ProcessName) -> Result<(), Fault> {
+pub(crate) fn process(state: &ClusterState, app: &App, process: &ProcessName) -> Result<(), Fault> {
     let specs = state.current_releases(app).map(|release| &release.spec);
     let mut names: Vec<&str> = specs.flat_map(|spec| spec.processes.keys()).map(|p| p.as_str()).collect();
     names.sort_unstable();
@@ -84,7 +80,7 @@ pub(in crate::api) fn process(state: &ClusterState, app: &App, process: &Process
 
 /// The instances that the target names, one for each slot: the newest. In the order of
 /// process and slot.
-pub(in crate::api) fn instances(
+pub(crate) fn instances(
     state: &ClusterState,
     tenant: &TenantName,
     target: &Target,
@@ -120,7 +116,7 @@ pub(in crate::api) fn instances(
 }
 
 /// Whether the instance is one of those that the target names (its app is not compared).
-pub(in crate::api) fn matches(target: &Target, instance: &Instance) -> bool {
+pub(crate) fn matches(target: &Target, instance: &Instance) -> bool {
     target.process.as_ref().is_none_or(|process| *process == instance.process)
         && target.slot.is_none_or(|slot| slot == instance.slot)
 }

@@ -127,7 +127,7 @@ impl Api {
     }
 
     /// Waits for an instance that uses the volume, if it has been told to stop.
-    pub(in crate::api) async fn wait_for_stop(&self, record: &VolumeRecord) {
+    pub(crate) async fn wait_for_stop(&self, record: &VolumeRecord) {
         let is_stopping = |state: &ClusterState| {
             let is_app_stopped = state.app(&record.key.app).is_some_and(|app| app.stopped);
             check_readable(state, record).is_ok()
@@ -164,7 +164,7 @@ fn declared(state: &ClusterState, location: &v1::VolumeLocation) -> Option<Volum
     Some(VolumeRecord { key, process: process.clone(), node: NodeId(0), created_at: state.now, modified: 0 })
 }
 
-pub(in crate::api) fn check_readable(state: &ClusterState, record: &VolumeRecord) -> Result<(), Fault> {
+pub(crate) fn check_readable(state: &ClusterState, record: &VolumeRecord) -> Result<(), Fault> {
     let place = match state.nodes.get(&record.node) {
         Some(node) if node.status == NodeStatus::Up => return Ok(()),
         Some(node) => format!("{}, which is down", node.name),
@@ -173,10 +173,10 @@ pub(in crate::api) fn check_readable(state: &ClusterState, record: &VolumeRecord
     Err(Fault::Conflict(format!("volume {} is on {place}", record.key)))
 }
 
-pub(in crate::api) fn to_reply(tar: Chunks) -> Reply<v1::ArchiveChunk> {
+pub(crate) fn to_reply(tar: Chunks) -> Reply<v1::ArchiveChunk> {
     tar.map_ok(|data| v1::ArchiveChunk { data }).map_err(|error| Status::internal(error.to_string())).boxed()
 }
 
-pub(in crate::api) fn to_chunks<M: Send + 'static>(messages: Streaming<M>, data: fn(M) -> Bytes) -> Chunks {
+pub(crate) fn to_chunks<M: Send + 'static>(messages: Streaming<M>, data: fn(M) -> Bytes) -> Chunks {
     messages.map_ok(data).map_err(|status| std::io::Error::other(status.message().to_owned())).boxed()
 }

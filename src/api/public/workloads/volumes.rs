@@ -80,7 +80,7 @@ impl v1::volumes_server::Volumes for Api {
 }
 
 /// `shop/data`, `shop/data.2`.
-pub(in crate::api) struct VolumeSelector {
+pub(crate) struct VolumeSelector {
     pub app: crate::model::ids::AppName,
     pub name: String,
     pub slot: Option<u32>,
@@ -105,7 +105,7 @@ impl VolumeSelector {
     }
 }
 
-pub(in crate::api) fn find(
+pub(crate) fn find(
     state: &ClusterState,
     tenant: &TenantName,
     wanted: &VolumeSelector,

@@ -10,12 +10,7 @@ use crate::model::syntax::target::Target;
 use crate::scheduler::explain::{Finding, Subject, why};
 
 impl Api {
-    pub(in crate::api) fn explain(
-        &self,
-        view: &View,
-        tenant: &TenantName,
-        text: &str,
-    ) -> Result<Vec<String>, Fault> {
+    pub(crate) fn explain(&self, view: &View, tenant: &TenantName, text: &str) -> Result<Vec<String>, Fault> {
         let subject = subject(&view.state, tenant, text)?;
         let explanation = why(&view.state, &subject, self.store.now().max(view.state.now));
         let mut lines: Vec<String> = explanation.findings.iter().map(ToString::to_string).collect();
@@ -71,7 +66,7 @@ fn subject(state: &ClusterState, tenant: &TenantName, text: &str) -> Result<Subj
 }
 
 /// Describes in one sentence what a running deployment is waiting for.
-pub(in crate::api) fn waiting_for(state: &ClusterState, deployment: &Deployment) -> String {
+pub(crate) fn waiting_for(state: &ClusterState, deployment: &Deployment) -> String {
     let explanation = why(state, &Subject::App(deployment.app.clone()), state.now);
     let waits = explanation.findings.into_iter().find_map(|finding| match finding {
         Finding::Deploying { release, waits_for, refusal, .. } if release == deployment.release => {

@@ -53,7 +53,7 @@ pub struct ExecArguments {
 }
 
 /// Input chunks in flight: enough to keep a pipe busy, few enough that a slow reader applies backpressure.
-pub(in crate::cli) const AHEAD: usize = 8;
+pub(crate) const AHEAD: usize = 8;
 
 pub async fn run(args: ExecArguments, client: Client) -> anyhow::Result<ExitCode> {
     let (target, command) = target_and_command(&args)?;
@@ -105,14 +105,14 @@ pub async fn run(args: ExecArguments, client: Client) -> anyhow::Result<ExitCode
     Ok(ExitCode::from((status? & 0xff) as u8))
 }
 
-pub(in crate::cli) async fn send(sender: &mpsc::Sender<ExecInput>, input: Input) {
+pub(crate) async fn send(sender: &mpsc::Sender<ExecInput>, input: Input) {
     // A closed channel means that the call has ended; the call's result reports why.
     _ = sender.send(ExecInput { input: Some(input) }).await;
 }
 
 /// Reads standard input in a thread of its own: a read of a terminal cannot be cancelled, and
 /// the process must end without it.
-pub(in crate::cli) fn spawn_stdin(sender: mpsc::Sender<ExecInput>) {
+pub(crate) fn spawn_stdin(sender: mpsc::Sender<ExecInput>) {
     std::thread::spawn(move || {
         let mut stdin = io::stdin().lock();
         let mut buffer = vec![0; 32 * 1024];
@@ -145,13 +145,13 @@ async fn copy_output(mut stream: Streaming<ExecOutput>) -> anyhow::Result<i32> {
     Err(Failure::new("the node ended the session without the command's exit status").into())
 }
 
-pub(in crate::cli) fn write(to: &mut dyn Write, data: &[u8]) -> io::Result<()> {
+pub(crate) fn write(to: &mut dyn Write, data: &[u8]) -> io::Result<()> {
     to.write_all(data)?;
     to.flush()
 }
 
 /// Parses `K=V` pairs. A bare `K` takes its value from the local environment.
-pub(in crate::cli) fn environment(pairs: &[String]) -> Result<BTreeMap<String, String>, Failure> {
+pub(crate) fn environment(pairs: &[String]) -> Result<BTreeMap<String, String>, Failure> {
     let mut env = BTreeMap::new();
     for pair in pairs {
         let (name, value) = match pair.split_once('=') {

@@ -1,18 +1,18 @@
 //! Commands that inspect and operate apps.
 
 mod access_log;
-pub(in crate::cli) mod app;
-pub(in crate::cli) mod config;
-pub(in crate::cli) mod events;
-pub(in crate::cli) mod exec;
-pub(in crate::cli) mod job;
-pub(in crate::cli) mod lifecycle;
-pub(in crate::cli) mod logs;
-pub(in crate::cli) mod scale;
-pub(in crate::cli) mod secret;
-pub(in crate::cli) mod status;
-pub(in crate::cli) mod task;
-pub(in crate::cli) mod uptest;
-pub(in crate::cli) mod volume;
-pub(in crate::cli) mod volume_data;
-pub(in crate::cli) mod why;
+pub(crate) mod app;
+pub(crate) mod config;
+pub(crate) mod events;
+pub(crate) mod exec;
+pub(crate) mod job;
+pub(crate) mod lifecycle;
+pub(crate) mod logs;
+pub(crate) mod scale;
+pub(crate) mod secret;
+pub(crate) mod status;
+pub(crate) mod task;
+pub(crate) mod uptest;
+pub(crate) mod volume;
+pub(crate) mod volume_data;
+pub(crate) mod why;

@@ -156,12 +156,12 @@ fn exit_status(task: &v1::Task) -> anyhow::Result<u8> {
     }
 }
 
-pub(in crate::cli) async fn connect(client: &Client) -> anyhow::Result<TasksClient<Channel>> {
+pub(crate) async fn connect(client: &Client) -> anyhow::Result<TasksClient<Channel>> {
     Ok(TasksClient::new(client.channel().await?))
 }
 
 /// Starts a task. Returns its record and its remaining events.
-pub(in crate::cli) async fn start(
+pub(crate) async fn start(
     client: &Client,
     work: Work,
     limits: LimitArguments,
@@ -184,7 +184,7 @@ pub(in crate::cli) async fn start(
 }
 
 /// Prints a task's output and returns its final record.
-pub(in crate::cli) async fn finish(
+pub(crate) async fn finish(
     events: Streaming<v1::TaskEvent>,
     stdout: &mut impl io::Write,
 ) -> anyhow::Result<v1::Task> {
@@ -281,11 +281,11 @@ pub(crate) fn short_revision(revision: &str) -> String {
 }
 
 /// The running time of a finished task; empty otherwise.
-pub(in crate::cli) fn duration(task: &v1::Task) -> String {
+pub(crate) fn duration(task: &v1::Task) -> String {
     task.finished_at_ms.map(|end| units::duration(end.saturating_sub(task.created_at_ms))).unwrap_or_default()
 }
 
-pub(in crate::cli) fn to_json(task: &v1::Task) -> serde_json::Value {
+pub(crate) fn to_json(task: &v1::Task) -> serde_json::Value {
     json!({
         "id": task.id,
         "kind": task.kind,

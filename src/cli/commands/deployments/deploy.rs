@@ -128,7 +128,7 @@ pub async fn run(
 }
 
 /// Reports that a rollout has started and, unless `detach` is set, follows it to the end.
-pub(in crate::cli) async fn follow_started(
+pub(crate) async fn follow_started(
     out: &Out,
     client: &Client,
     reply: v1::DeployReply,
@@ -152,7 +152,7 @@ pub(in crate::cli) async fn follow_started(
 }
 
 /// Converts the arguments to a request, building directories first.
-pub(in crate::cli) async fn request_of(
+pub(crate) async fn request_of(
     args: &SourceArguments,
     client: &Client,
     out: &Out,
@@ -161,7 +161,7 @@ pub(in crate::cli) async fn request_of(
     let args = &mut args.clone();
     let checkout = Checkout::apply(&mut args.build, &mut args.dir)?;
     if let Some((checkout, file)) = checkout.as_ref().zip(args.file.as_mut()) {
-        *file = crate::build::source::confine(&checkout.root, &file)?;
+        *file = nodectl_project::source::confine(&checkout.root, &file)?;
     }
     let source = find(args, notes)?;
     if args.port.is_some() && !matches!(source, Source::Image { .. } | Source::Code { .. }) {

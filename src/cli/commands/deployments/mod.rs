@@ -1,15 +1,15 @@
 //! Commands that create releases and follow their rollouts.
 
-pub(in crate::cli) mod apply;
-pub(in crate::cli) mod compose;
-pub(in crate::cli) mod deploy;
-pub(in crate::cli) mod deploy_end;
-pub(in crate::cli) mod deploy_plan;
-pub(in crate::cli) mod deploy_screen;
-pub(in crate::cli) mod deploy_watch;
-pub(in crate::cli) mod plan;
-pub(in crate::cli) mod redeploy;
-pub(in crate::cli) mod releases;
-pub(in crate::cli) mod site;
-pub(in crate::cli) mod traffic;
-pub(in crate::cli) mod validate;
+pub(crate) mod apply;
+pub(crate) mod compose;
+pub(crate) mod deploy;
+pub(crate) mod deploy_end;
+pub(crate) mod deploy_plan;
+pub(crate) mod deploy_screen;
+pub(crate) mod deploy_watch;
+pub(crate) mod plan;
+pub(crate) mod redeploy;
+pub(crate) mod releases;
+pub(crate) mod site;
+pub(crate) mod traffic;
+pub(crate) mod validate;

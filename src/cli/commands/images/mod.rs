@@ -1,7 +1,7 @@
 //! Commands that build and transfer images.
 
-pub(in crate::cli) mod build;
-pub(in crate::cli) mod git;
-pub(in crate::cli) mod image;
-pub(in crate::cli) mod image_transfer;
-pub(in crate::cli) mod registry;
+pub(crate) mod build;
+pub(crate) mod git;
+pub(crate) mod image;
+pub(crate) mod image_transfer;
+pub(crate) mod registry;

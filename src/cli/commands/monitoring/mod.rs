@@ -1,5 +1,5 @@
 //! Commands that show usage and alerts.
 
-pub(in crate::cli) mod alert;
-pub(in crate::cli) mod dashboard;
-pub(in crate::cli) mod top;
+pub(crate) mod alert;
+pub(crate) mod dashboard;
+pub(crate) mod top;

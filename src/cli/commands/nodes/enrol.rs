@@ -224,7 +224,7 @@ pub fn run(args: RunArguments) -> anyhow::Result<MemberOptions> {
     Ok(MemberOptions { leave_running: args.leave_running, ..options })
 }
 
-pub(in crate::cli) fn member(args: MemberArguments, how: How) -> anyhow::Result<MemberOptions> {
+pub(crate) fn member(args: MemberArguments, how: How) -> anyhow::Result<MemberOptions> {
     let data_dir = match args.data_dir {
         Some(data_dir) => data_dir,
         None => crate::cli::client::address::default_data_dir()?,
@@ -278,7 +278,7 @@ pub fn address(text: &str) -> anyhow::Result<SocketAddr> {
     }
 }
 
-pub(in crate::cli) fn address_with(text: &str, port: u16) -> anyhow::Result<SocketAddr> {
+pub(crate) fn address_with(text: &str, port: u16) -> anyhow::Result<SocketAddr> {
     let bare = text.trim_start_matches("https://").trim_end_matches('/');
     if let Ok(address) = bare.parse::<SocketAddr>() {
         return Ok(address);
@@ -338,7 +338,7 @@ pub async fn is_up(up: MemberUp) -> anyhow::Result<()> {
 }
 
 /// Creates tokens, and prints the commands that use them.
-pub(in crate::cli) async fn print_join_commands(
+pub(crate) async fn print_join_commands(
     client: &Client,
     address: &str,
     is_restored: bool,

@@ -1,8 +1,8 @@
 //! Commands that address several clusters.
 
-pub(in crate::cli) mod context;
-pub(in crate::cli) mod overview;
-pub(in crate::cli) mod pipeline;
+pub(crate) mod context;
+pub(crate) mod overview;
+pub(crate) mod pipeline;
 
 use crate::cli::failure::Failure;
 use std::time::Duration;

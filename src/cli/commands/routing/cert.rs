@@ -152,7 +152,7 @@ fn confirm(out: Out, certificate: &v1::CertificateName, outcome: &str) -> anyhow
     out.line(format!("certificate {} {outcome}", certificate.name))
 }
 
-pub(in crate::cli) fn read_pem(path: &Path) -> anyhow::Result<Vec<u8>> {
+pub(crate) fn read_pem(path: &Path) -> anyhow::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     std::fs::File::open(path)
         .and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes))

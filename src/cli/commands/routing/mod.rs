@@ -1,6 +1,6 @@
 //! Commands for routes, certificates and incoming traffic.
 
-pub(in crate::cli) mod cert;
-pub(in crate::cli) mod ingress;
-pub(in crate::cli) mod network;
-pub(in crate::cli) mod route;
+pub(crate) mod cert;
+pub(crate) mod ingress;
+pub(crate) mod network;
+pub(crate) mod route;

@@ -1,5 +1,5 @@
 //! Commands for tenants, users and the audit log.
 
-pub(in crate::cli) mod audit;
-pub(in crate::cli) mod tenant;
-pub(in crate::cli) mod user;
+pub(crate) mod audit;
+pub(crate) mod tenant;
+pub(crate) mod user;

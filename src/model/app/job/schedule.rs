@@ -25,7 +25,7 @@ const FIELDS: [&str; 6] = [
     "day of the week (0-7 or SUN-SAT)",
 ];
 
-pub(crate) struct Schedule {
+pub struct Schedule {
     rule: Rule,
     zone: TimeZone,
 }
@@ -124,7 +124,7 @@ pub(crate) fn find_zone(name: &str) -> Result<TimeZone, String> {
 }
 
 /// RFC 3339 with the zone's offset, or in UTC if the zone is unknown.
-pub(crate) fn format_time(ms: u64, zone: &str) -> String {
+pub fn format_time(ms: u64, zone: &str) -> String {
     let second = i64::try_from(ms / 1000).unwrap_or(i64::MAX);
     let time = Timestamp::from_second(second).unwrap_or(Timestamp::MAX);
     match TimeZone::get(zone).map(|zone| zone.to_offset(time)) {

@@ -102,11 +102,7 @@ impl ClusterState {
         self.nodes.values().filter(|node| node.raft_id.is_some())
     }
 
-    pub(in crate::model) fn create_token(
-        &mut self,
-        fx: &mut Effects<'_>,
-        token: &Token,
-    ) -> Result<Reply, Rejection> {
+    pub(crate) fn create_token(&mut self, fx: &mut Effects<'_>, token: &Token) -> Result<Reply, Rejection> {
         if self.tokens.contains_key(&token.id) {
             return Err(Rejection::Conflict(format!("there is a token {} already", token.id)));
         }
@@ -133,11 +129,7 @@ impl ClusterState {
     }
 
     /// Also removes the logins and memberships that the token gave.
-    pub(in crate::model) fn revoke_token(
-        &mut self,
-        fx: &mut Effects<'_>,
-        id: &str,
-    ) -> Result<Reply, Rejection> {
+    pub(crate) fn revoke_token(&mut self, fx: &mut Effects<'_>, id: &str) -> Result<Reply, Rejection> {
         let with_it: Vec<_> = self.operators.values().filter(|o| o.depends_on_token(id)).cloned().collect();
         let was = self.tokens.remove(id);
         if was.is_none() && with_it.is_empty() {
@@ -157,7 +149,7 @@ impl ClusterState {
     }
 
     /// The token, if it is valid for one of `kinds` now.
-    pub(in crate::model) fn usable_token(
+    pub(crate) fn usable_token(
         &self,
         id: &str,
         secret_hash: &[u8; 32],
@@ -185,7 +177,7 @@ impl ClusterState {
     }
 
     /// Takes one use of a valid token.
-    pub(in crate::model) fn use_token(
+    pub(crate) fn use_token(
         &mut self,
         id: &str,
         secret_hash: &[u8; 32],
@@ -199,7 +191,7 @@ impl ClusterState {
         Ok(kind)
     }
 
-    pub(in crate::model) fn join(
+    pub(crate) fn join(
         &mut self,
         fx: &mut Effects<'_>,
         token: &str,
@@ -289,7 +281,8 @@ impl ClusterState {
         self.last_raft_id.max(of_nodes.unwrap_or(0))
     }
 
-    pub(crate) fn free_name(&self, taken: &NodeName) -> Result<NodeName, Rejection> {
+    #[doc(hidden)]
+    pub fn free_name(&self, taken: &NodeName) -> Result<NodeName, Rejection> {
         let base: String = taken.as_str().chars().take(34).collect();
         (2..10_000)
             .filter_map(|n| NodeName::new(&format!("{}-{n}", base.trim_end_matches('-'))).ok())
@@ -298,11 +291,7 @@ impl ClusterState {
     }
 
     /// Gives a server with an empty store a new Raft id: it must not vote under its old one.
-    pub(in crate::model) fn new_incarnation(
-        &mut self,
-        fx: &mut Effects<'_>,
-        id: NodeId,
-    ) -> Result<Reply, Rejection> {
+    pub(crate) fn new_incarnation(&mut self, fx: &mut Effects<'_>, id: NodeId) -> Result<Reply, Rejection> {
         let old = self.nodes.get(&id).filter(|node| node.raft_id.is_some()).cloned();
         let old = old.ok_or_else(|| Rejection::NotFound(format!("there is no server {id}")))?;
         let raft_id = self.fresh_raft_id();
@@ -317,7 +306,7 @@ impl ClusterState {
         Ok(Reply::Joined { node: id, raft_id: Some(raft_id) })
     }
 
-    pub(in crate::model) fn login(
+    pub(crate) fn login(
         &mut self,
         fx: &mut Effects<'_>,
         token: &str,
@@ -352,7 +341,7 @@ impl ClusterState {
     }
 
     /// `leaving` means that the node requests its own removal and has stopped its instances.
-    pub(in crate::model) fn remove_node(
+    pub(crate) fn remove_node(
         &mut self,
         fx: &mut Effects<'_>,
         id: NodeId,
@@ -384,7 +373,7 @@ impl ClusterState {
         Ok(Reply::Done)
     }
 
-    pub(in crate::model) fn set_recovery_key(
+    pub(crate) fn set_recovery_key(
         &mut self,
         fx: &mut Effects<'_>,
         key: [u8; 32],
@@ -399,7 +388,7 @@ impl ClusterState {
         Ok(Reply::Done)
     }
 
-    pub(in crate::model) fn reincarnate(
+    pub(crate) fn reincarnate(
         &mut self,
         fx: &mut Effects<'_>,
         survivor: Option<NodeId>,

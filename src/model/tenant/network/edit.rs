@@ -20,7 +20,8 @@ const RANGES_MAX: usize = 256;
 const TENANT_RANGES_MAX: usize = 1024;
 
 impl ClusterState {
-    pub(crate) fn plan_allow(&self, callee: &AppKey, source: &Source) -> Result<SettingChange, Rejection> {
+    #[doc(hidden)]
+    pub fn plan_allow(&self, callee: &AppKey, source: &Source) -> Result<SettingChange, Rejection> {
         if source.tenant == callee.tenant {
             return Err(Rejection::Invalid(format!(
                 "apps of tenant {} need no allowance for {callee}; if it accepts only declared callers, \
@@ -35,7 +36,8 @@ impl ClusterState {
         Ok(SettingChange::set(key, ""))
     }
 
-    pub(crate) fn plan_revoke(&self, callee: &AppKey, source: &Source) -> Result<SettingChange, Rejection> {
+    #[doc(hidden)]
+    pub fn plan_revoke(&self, callee: &AppKey, source: &Source) -> Result<SettingChange, Rejection> {
         let key = allowance_key(callee, source);
         if self.setting(&key).is_none() {
             return Err(Rejection::NotFound(format!(
@@ -45,7 +47,8 @@ impl ClusterState {
         Ok(SettingChange::remove(key))
     }
 
-    pub(crate) fn plan_network_options(
+    #[doc(hidden)]
+    pub fn plan_network_options(
         &self,
         tenant: &TenantName,
         options: &TenantOptions,
@@ -62,7 +65,8 @@ impl ClusterState {
         Ok(change.if_version(version))
     }
 
-    pub(crate) fn plan_set_group(
+    #[doc(hidden)]
+    pub fn plan_set_group(
         &self,
         tenant: &TenantName,
         name: &str,
@@ -88,11 +92,8 @@ impl ClusterState {
         Ok(SettingChange::set(group_key(tenant, name), ranges.join(" ")))
     }
 
-    pub(crate) fn plan_remove_group(
-        &self,
-        tenant: &TenantName,
-        name: &str,
-    ) -> Result<SettingChange, Rejection> {
+    #[doc(hidden)]
+    pub fn plan_remove_group(&self, tenant: &TenantName, name: &str) -> Result<SettingChange, Rejection> {
         self.cidr_group(tenant, name).ok_or_else(|| no_group(name))?;
         if self.network_options(tenant).egress.is_some_and(|limit| limit.contains(name)) {
             return Err(Rejection::Conflict(format!(
@@ -109,12 +110,14 @@ impl ClusterState {
         Ok(SettingChange::remove(group_key(tenant, name)))
     }
 
-    pub(crate) fn cidr_group_names(&self, tenant: &TenantName) -> Vec<String> {
+    #[doc(hidden)]
+    pub fn cidr_group_names(&self, tenant: &TenantName) -> Vec<String> {
         self.settings_under(&format!("{PREFIX}{tenant}/group/")).map(|(name, _)| name.to_owned()).collect()
     }
 
     /// The apps with a release that names the group and may be running.
-    pub(crate) fn cidr_group_users(&self, tenant: &TenantName, name: &str) -> Vec<String> {
+    #[doc(hidden)]
+    pub fn cidr_group_users(&self, tenant: &TenantName, name: &str) -> Vec<String> {
         let uses = |app: &App| {
             let mut lists =
                 self.live_releases(app).filter_map(|release| release.spec.network.egress.as_ref());

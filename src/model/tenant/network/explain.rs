@@ -10,7 +10,8 @@ use crate::model::routes::internal::{DOMAIN, qualified_host};
 
 impl ClusterState {
     /// Returns whether the newest release of `app` may connect to `callee`, and the reasons.
-    pub(crate) fn explain_connection(&self, app: &App, callee: &AppKey) -> (bool, Vec<String>) {
+    #[doc(hidden)]
+    pub fn explain_connection(&self, app: &App, callee: &AppKey) -> (bool, Vec<String>) {
         let (caller, empty) = (&app.key, NetworkSpec::default());
         let name = relative_name(callee, &caller.tenant);
         let spec = self.current_releases(app).next().map_or(&empty, |release| &release.spec.network);
@@ -38,7 +39,8 @@ impl ClusterState {
     }
 
     /// Describes the app's denied or missing dependencies and its egress limit. Empty for most apps.
-    pub(crate) fn explain_network(&self, app: &App) -> Vec<String> {
+    #[doc(hidden)]
+    pub fn explain_network(&self, app: &App) -> Vec<String> {
         let mut lines = Vec::new();
         if let Some(release) = self.current_releases(app).next() {
             let spec = &release.spec.network;

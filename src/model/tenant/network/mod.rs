@@ -11,8 +11,6 @@
 
 mod edit;
 mod explain;
-#[cfg(test)]
-mod tests;
 
 use crate::model::ClusterState;
 use crate::model::app::network::NetworkSpec;
@@ -35,7 +33,7 @@ const PREFIX: &str = "network/";
 /// Options for every app of a tenant.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct TenantOptions {
+pub struct TenantOptions {
     pub declared_callers_only: bool,
     /// The only CIDR groups that the tenant's apps may reach; `None` is no limit.
     pub egress: Option<BTreeSet<String>>,
@@ -44,7 +42,7 @@ pub(crate) struct TenantOptions {
 /// A denied connection. The text gives the reason and the remedy, and does not reveal whether an
 /// app of another tenant exists.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Denial {
+pub struct Denial {
     pub caller: AppKey,
     pub callee: AppKey,
     pub refusal: Refusal,
@@ -77,7 +75,7 @@ pub(crate) fn relative_name(key: &AppKey, viewer: &TenantName) -> String {
 }
 
 /// The identity of the containers of a release that has `spec`.
-pub(crate) fn caller_of(app: &AppKey, spec: &NetworkSpec) -> Caller {
+pub fn caller_of(app: &AppKey, spec: &NetworkSpec) -> Caller {
     let depends_on = spec.depends_on.iter().map(|dependency| dependency.key(&app.tenant)).collect();
     Caller { tenant: app.tenant.clone(), app: Some(app.app.clone()), depends_on }
 }
@@ -95,7 +93,8 @@ impl ClusterState {
     }
 
     /// Checks that the egress groups of `spec` exist and are within the tenant's limit.
-    pub(crate) fn check_egress(&self, tenant: &TenantName, spec: &NetworkSpec) -> Result<(), String> {
+    #[doc(hidden)]
+    pub fn check_egress(&self, tenant: &TenantName, spec: &NetworkSpec) -> Result<(), String> {
         self.check_groups_exist(tenant, spec)?;
         let limit = self.network_options(tenant).egress;
         let is_outside = |name: &&String| limit.as_ref().is_some_and(|limit| !limit.contains(*name));
@@ -125,24 +124,28 @@ impl ClusterState {
         }
     }
 
-    pub(crate) fn network_options(&self, tenant: &TenantName) -> TenantOptions {
+    #[doc(hidden)]
+    pub fn network_options(&self, tenant: &TenantName) -> TenantOptions {
         self.setting(&options_key(tenant)).and_then(|setting| setting.json()).unwrap_or_default()
     }
 
     /// The allowances for the apps of `tenant`, in name order.
-    pub(crate) fn allowances(&self, tenant: &TenantName) -> Vec<(AppName, Source)> {
+    #[doc(hidden)]
+    pub fn allowances(&self, tenant: &TenantName) -> Vec<(AppName, Source)> {
         let records = self.settings_under(&format!("{PREFIX}{tenant}/allow/"));
         records.filter_map(|(key, _)| parse_allowance(key)).collect()
     }
 
-    pub(crate) fn cidr_group(&self, tenant: &TenantName, name: &str) -> Option<Vec<Ipv4Net>> {
+    #[doc(hidden)]
+    pub fn cidr_group(&self, tenant: &TenantName, name: &str) -> Option<Vec<Ipv4Net>> {
         let setting = self.setting(&group_key(tenant, name))?;
         Some(setting.value.split(' ').filter_map(|range| range.parse().ok()).collect())
     }
 
     /// The groups that limit the egress of an app: those of every release that may be running,
     /// within the tenant's limit. `None` is no limit.
-    pub(crate) fn egress_groups(&self, app: &App) -> Option<BTreeSet<String>> {
+    #[doc(hidden)]
+    pub fn egress_groups(&self, app: &App) -> Option<BTreeSet<String>> {
         let lists = self.live_releases(app).map(|release| release.spec.network.egress.as_ref());
         let own = lists.collect::<Option<Vec<_>>>().filter(|lists| !lists.is_empty());
         let own: Option<BTreeSet<String>> = own.map(|lists| lists.into_iter().flatten().cloned().collect());
@@ -153,7 +156,8 @@ impl ClusterState {
     }
 
     /// The ranges of [`Self::egress_groups`], sorted and without overlaps.
-    pub(crate) fn egress_ranges(&self, app: &App) -> Option<Vec<Ipv4Net>> {
+    #[doc(hidden)]
+    pub fn egress_ranges(&self, app: &App) -> Option<Vec<Ipv4Net>> {
         let groups = self.egress_groups(app)?;
         let ranges = groups.iter().filter_map(|name| self.cidr_group(&app.key.tenant, name));
         Some(Ipv4Net::aggregate(&ranges.flatten().collect()))
@@ -171,7 +175,8 @@ impl ClusterState {
     }
 
     /// The settings to delete with `tenant`: its own policy, and other tenants' allowances for it.
-    pub(crate) fn network_settings_of(&self, tenant: &TenantName) -> Vec<String> {
+    #[doc(hidden)]
+    pub fn network_settings_of(&self, tenant: &TenantName) -> Vec<String> {
         let concerns = |key: &&str| {
             let Some((owner, rest)) = key.split_once('/') else { return false };
             let allowance = rest.strip_prefix("allow/").and_then(parse_allowance);
@@ -182,12 +187,12 @@ impl ClusterState {
     }
 
     /// Marks the apps whose callers or egress depend on the settings in `changes`.
-    pub(in crate::model) fn touch_policy_users(&self, fx: &mut Effects<'_>, changes: &[SettingChange]) {
+    pub(crate) fn touch_policy_users(&self, fx: &mut Effects<'_>, changes: &[SettingChange]) {
         fx.touched.apps.extend(self.policy_users(changes.iter().map(|change| change.key.as_str())));
     }
 
     /// The apps whose policy may differ from the one in `old`.
-    pub(in crate::model) fn policy_changes_since(&self, old: &ClusterState) -> Vec<AppKey> {
+    pub(crate) fn policy_changes_since(&self, old: &ClusterState) -> Vec<AppKey> {
         self.policy_users(differing(&old.settings, &self.settings).map(|(key, _)| key.as_str()))
     }
 

@@ -163,7 +163,7 @@ fn verdict(action: Action, errno: Option<u32>) -> Result<Verdict, Error> {
 }
 
 impl Verdict {
-    pub(in crate::runtime) fn lets_pass(self) -> bool {
+    pub(crate) fn lets_pass(self) -> bool {
         matches!(self.0 & 0xffff_0000, libc::SECCOMP_RET_ALLOW | libc::SECCOMP_RET_LOG)
     }
 }

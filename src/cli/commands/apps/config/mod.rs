@@ -1,6 +1,6 @@
 //! `nodectl config`: the variables of an app, and of sets that apps share.
 
-pub(in crate::cli) mod dotenv;
+pub(crate) mod dotenv;
 mod values;
 
 use crate::cli::client::{Client, request};

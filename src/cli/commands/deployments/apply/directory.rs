@@ -9,7 +9,7 @@ const DEPTH_MAX: usize = 3;
 const SKIPPED_DIRECTORIES: [&str; 3] = ["node_modules", "target", "vendor"];
 
 #[derive(Debug, Default)]
-pub(in crate::cli) struct Directory {
+pub(crate) struct Directory {
     /// Sorted by path.
     pub manifests: Vec<PathBuf>,
     /// TOML files that belong to other programs.

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 /// A valid manifest and its file.
 #[derive(Clone, Debug)]
-pub(in crate::cli) struct ManifestFile {
+pub(crate) struct ManifestFile {
     pub path: PathBuf,
     pub manifest: Manifest,
     /// The environment whose overrides were applied.
@@ -63,7 +63,7 @@ impl ManifestFile {
 }
 
 /// Separates the valid files from the errors of the others.
-pub(in crate::cli) fn partition(
+pub(crate) fn partition(
     results: impl Iterator<Item = Result<ManifestFile, Vec<ManifestError>>>,
 ) -> (Vec<ManifestFile>, Vec<ManifestError>) {
     let (mut files, mut errors) = (Vec::new(), Vec::new());
@@ -81,7 +81,7 @@ pub(in crate::cli) fn partition(
 ///
 /// # Errors
 /// Every app that has two manifests, every dependency on a renamed app, or else one cycle.
-pub(in crate::cli) fn by_dependencies(
+pub(crate) fn by_dependencies(
     files: Vec<ManifestFile>,
     tenant: Option<&str>,
 ) -> Result<Vec<ManifestFile>, Vec<ManifestError>> {

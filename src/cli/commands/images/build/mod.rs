@@ -4,10 +4,9 @@ mod project;
 mod repository;
 mod reuse;
 
-pub(in crate::cli) use project::{Project, is_buildable};
-pub(in crate::cli) use repository::Checkout;
+pub(crate) use project::{Project, is_buildable};
+pub(crate) use repository::Checkout;
 
-use crate::build::source;
 use crate::cli::client::Client;
 use crate::cli::client::upload::spawn_upload;
 use crate::cli::commands::apps::task::{self, LimitArguments, TaskVerb};
@@ -16,6 +15,7 @@ use crate::cli::output::{Out, OutputArguments, Tone, say, units};
 use crate::cli::target::{MANIFEST, label_from};
 use crate::proto::v1::{self, exec_input::Input, task_start::Work};
 use clap::{Args, Subcommand, ValueHint};
+use nodectl_project::source;
 use std::path::{Path, PathBuf};
 use tokio_stream::StreamExt;
 
@@ -97,7 +97,7 @@ pub struct BuildOptions {
 
 impl BuildOptions {
     /// Whether the flags choose how to build, whatever the directory contains.
-    pub(in crate::cli) fn selects_method(&self) -> bool {
+    pub(crate) fn selects_method(&self) -> bool {
         self.dockerfile.is_some() || self.target.is_some() || self.selects_buildpack()
     }
 
@@ -142,7 +142,7 @@ pub async fn run(mut args: BuildArguments, client: Client) -> anyhow::Result<()>
 }
 
 /// Builds the image of an app, and returns its digest.
-pub(in crate::cli) async fn for_deploy(
+pub(crate) async fn for_deploy(
     client: &Client,
     project: &Project,
     options: &BuildOptions,

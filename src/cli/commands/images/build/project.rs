@@ -1,12 +1,12 @@
 //! Combines a source directory, its manifest and the command line into a build request.
 
 use super::{BuildOptions, repository};
-use crate::build::source::{self, Context};
 use crate::cli::commands::apps::task::LimitArguments;
 use crate::cli::failure::Failure;
 use crate::model::manifest::{self, Manifest, SourceBuild};
 use crate::proto::v1::{self, build_spec::Method};
 use anyhow::Context as _;
+use nodectl_project::source::{self, Context};
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 
@@ -64,7 +64,7 @@ impl Project {
         }
     }
 
-    pub(in crate::cli) fn request(
+    pub(crate) fn request(
         &self,
         options: &BuildOptions,
         tags: &[String],

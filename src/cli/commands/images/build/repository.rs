@@ -1,10 +1,10 @@
 //! `--repo`: clones with the client's own `git` or `hg`, so that its credentials stay on the client.
 
 use super::BuildOptions;
-use crate::build::source::confine;
 use crate::cli::failure::Failure;
 use crate::cli::target::{MANIFEST, label_from};
 use anyhow::Context;
+use nodectl_project::source::confine;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 

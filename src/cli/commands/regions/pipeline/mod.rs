@@ -131,7 +131,7 @@ impl Pipeline {
         let (mut build, mut dir) = (source.build.clone(), source.dir.clone());
         let checkout = Checkout::apply(&mut build, &mut dir)?;
         let file = match (&source.file, &checkout) {
-            (Some(file), Some(checkout)) => crate::build::source::confine(&checkout.root, file)?,
+            (Some(file), Some(checkout)) => nodectl_project::source::confine(&checkout.root, file)?,
             (Some(file), None) => file.clone(),
             (None, _) => dir.unwrap_or_default().join(MANIFEST),
         };

@@ -1,0 +1,106 @@
+//! Makes this host match its assignments: starts, probes, restarts and stops instances, and
+//! reports what it sees. It reads a watch of assignments and writes to a sink of reports; it
+//! knows neither Raft nor the API, and keeps running without either.
+//!
+//! `answer.rs` interprets health check responses, `track.rs` holds per-instance state, `step.rs` decides,
+//! `engine.rs` combines the two, `run.rs` performs the effects, and `containers.rs` wraps the runtime and the
+//! image store. `engine`, `step`, `track` and the report queue are public for the simulator, which performs
+//! the effects itself.
+
+mod answer;
+mod ask;
+pub mod containers;
+pub mod engine;
+pub mod leases;
+pub mod probe;
+mod redact;
+pub mod reporter;
+mod run;
+pub mod step;
+pub mod task;
+#[cfg(test)]
+mod tests;
+pub mod track;
+pub mod volumes;
+
+pub use answer::Answer;
+pub use run::{Agent, Config, acted, spawn};
+
+use crate::model::app::uptest::UptestResult;
+use crate::model::app::{Health, StopPolicy};
+use crate::model::command::Report;
+use crate::model::ids::InstanceId;
+use crate::model::instance::Exit;
+use crate::model::project::Assignment;
+use std::future::Future;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+/// A container that was found running when the agent came up.
+#[derive(Clone, Debug)]
+pub struct Adopted {
+    pub instance: InstanceId,
+    pub attempt: u32,
+    pub ip: Option<IpAddr>,
+}
+
+/// An attempt that exited on its own and has been cleaned up.
+#[derive(Clone, Debug)]
+pub struct Ended {
+    pub instance: InstanceId,
+    pub attempt: u32,
+    pub exit: Exit,
+    pub log_tail: Vec<String>,
+}
+
+/// The agent's operations on this host's containers. Each is complete when it returns.
+pub trait Containers: Send + Sync + 'static {
+    /// Fetches, unpacks, creates and starts. Leaves nothing behind on an error.
+    fn start(
+        &self,
+        assignment: &Assignment,
+        attempt: u32,
+    ) -> impl Future<Output = Result<Option<SocketAddr>, String>> + Send;
+    /// Signals, waits, kills and removes. An unknown attempt counts as stopped.
+    fn stop(
+        &self,
+        instance: InstanceId,
+        attempt: u32,
+        policy: &StopPolicy,
+    ) -> impl Future<Output = ()> + Send;
+    /// Kills immediately. The exit is reported like any other.
+    fn kill(&self, instance: InstanceId, attempt: u32) -> impl Future<Output = ()> + Send;
+    /// The last lines that the attempt has logged, oldest first.
+    fn last_words(&self, instance: InstanceId, attempt: u32) -> Vec<String>;
+    /// Runs the instance's uptests up to the first failure. `None`: the instance or the node stopped.
+    fn uptest(&self, assignment: &Assignment) -> impl Future<Output = Option<Vec<UptestResult>>> + Send;
+    /// Runs one health check, bounded by its timeout.
+    fn probe(
+        &self,
+        instance: InstanceId,
+        attempt: u32,
+        address: Option<SocketAddr>,
+        health: &Health,
+    ) -> impl Future<Output = Answer> + Send;
+}
+
+/// The proxy's admission gate: an attempt receives requests until its gate is closed.
+pub trait Gate: Send + Sync + 'static {
+    /// Stops admitting requests, and returns when those in flight finish or after `drain`.
+    fn close(&self, instance: InstanceId, attempt: u32, drain: Duration) -> impl Future<Output = ()> + Send;
+}
+
+/// The destination of status reports.
+pub trait StatusSink: Send + Sync + 'static {
+    fn report(&self, reports: Vec<Report>) -> impl Future<Output = Result<(), String>> + Send;
+}
+
+// Crate aliases.
+use crate as agent;
+use nodectl_base::clock;
+use nodectl_base::telemetry;
+use nodectl_build as build;
+use nodectl_images as images;
+use nodectl_model as model;
+use nodectl_proto as proto;
+use nodectl_runtime as runtime;

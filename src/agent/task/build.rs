@@ -1,0 +1,227 @@
+//! Runs a build on a blocking thread, and connects it to this server's containers and images.
+
+use super::sandbox::{self, Sandbox};
+use super::{Input, Runner, Session, blocking, download};
+use crate::build::cache::Cache;
+use crate::build::dockerfile::{self, Options, Workspace};
+use crate::build::executor::{Command, Executor, Failure, Result, fail};
+use crate::build::{buildpack, layer};
+use crate::images::{Imported, Pin};
+use crate::model::ids::{Digest, InstanceId};
+use crate::model::manifest::built::REVISION_LABEL;
+use crate::model::routes::policy::Caller;
+use crate::model::syntax::quantity::parse_bytes;
+use crate::proto::v1::exec_input::Input as Message;
+use crate::runtime::{self, Launch};
+use bytes::{Buf, Bytes};
+use futures_util::future::BoxFuture;
+use futures_util::{StreamExt, stream};
+use std::io::{self, Read};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::runtime::Handle;
+
+const CACHE_SIZE_VARIABLE: &str = "NODECTL_BUILD_CACHE_SIZE";
+const DEFAULT_CACHE_BYTES: u64 = 10_000_000_000;
+/// The weight of a default instance, so that a build takes only the CPU time that apps leave.
+const CPU_WEIGHT_MILLI: u32 = 100;
+/// Frees the build slot of a client that has vanished.
+const UPLOAD_IDLE_TIMEOUT: Duration = Duration::from_secs(300);
+const PIDS_MAX: u32 = 4096;
+
+/// Makes the named image available on this server.
+type FetchImage = Box<dyn Fn(String) -> BoxFuture<'static, Result<(Digest, Pin)>> + Send>;
+
+pub struct Build {
+    pub method: Method,
+    pub options: Options,
+    pub revision: String,
+    pub fetch_image: FetchImage,
+}
+
+pub enum Method {
+    Dockerfile { file_name: String, text: String },
+    Buildpack(buildpack::Plan),
+}
+
+impl Runner {
+    /// Receives the context from `input`, builds the image, and adds it to the local store.
+    #[doc(hidden)]
+    pub async fn build(
+        self: &Arc<Self>,
+        build: Build,
+        session: &Arc<Session>,
+        input: Input,
+    ) -> Result<Imported> {
+        let cache_bytes =
+            std::env::var(CACHE_SIZE_VARIABLE).map_or(Ok(DEFAULT_CACHE_BYTES), |text| parse_bytes(&text));
+        let cache_bytes = cache_bytes.map_err(|problem| Failure(problem).at(CACHE_SIZE_VARIABLE))?;
+        let cache = self.cache().await?;
+        if self.build_slots.available_permits() == 0 {
+            session.log("waiting for other builds on this server").await;
+        }
+        let _slot = session.interruptible(self.build_slots.acquire()).await?;
+        let job = Job {
+            runner: self.clone(),
+            session: session.clone(),
+            cache: cache.clone(),
+            runtime: Handle::current(),
+            build,
+        };
+        let result = blocking(move || job.execute(input)).await;
+        tokio::task::spawn_blocking(move || {
+            cache.evict(cache_bytes);
+            if let Err(error) = cache.save() {
+                tracing::warn!(%error, "could not save the build cache");
+            }
+        });
+        result
+    }
+}
+
+struct Job {
+    runner: Arc<Runner>,
+    session: Arc<Session>,
+    cache: Arc<Cache>,
+    runtime: Handle,
+    build: Build,
+}
+
+impl Job {
+    fn execute(&self, input: Input) -> Result<Imported> {
+        let upload = self.cache.temporary()?;
+        let context = &upload.data();
+        // Exporting stores each layer twice more: as an archive, and unpacked.
+        let disk_bytes = self.session.limits.disk_bytes.min(sandbox::usable_bytes(context)? / 3);
+        self.receive_context(input, context, disk_bytes)
+            .map_err(|error| error.at("could not receive the build context"))?;
+        let options = Options { disk_bytes, ..self.build.options.clone() };
+        let workspace = Workspace { context, store: &self.runner.images, cache: &self.cache, executor: self };
+        let revision = self.build.revision.as_str();
+        let mut image = match &self.build.method {
+            Method::Dockerfile { file_name, text } => {
+                dockerfile::build(workspace, file_name, text, &options)?
+            }
+            Method::Buildpack(plan) => buildpack::build(workspace, plan, revision, &options)?,
+        };
+        // The revision of a base image must not pass for that of this source.
+        if !revision.is_empty() || image.config.fields["Labels"][REVISION_LABEL].is_string() {
+            image.config.insert("Labels", REVISION_LABEL, revision);
+        }
+        self.log("exporting the image");
+        let imported = image.export(workspace.store)?;
+        self.check_cancelled()?;
+        Ok(imported)
+    }
+
+    fn receive_context(&self, input: Input, directory: &Path, disk_bytes: u64) -> Result<()> {
+        let mut upload = Upload { job: self, input, chunk: Bytes::new(), size_bytes: 0, is_complete: false };
+        layer::Writer::new(directory.to_owned(), &[], disk_bytes)?.extract(
+            &mut upload,
+            Path::new("/"),
+            Some((0, 0)),
+        )?;
+        // A client that fails while packing may still close the archive; only `eof` confirms it.
+        io::copy(&mut upload, &mut io::sink())?;
+        Ok(())
+    }
+
+    fn wait<T>(&self, work: impl Future<Output = T>) -> Result<T> {
+        self.runtime.block_on(self.session.interruptible(work))
+    }
+}
+
+impl Executor for Job {
+    fn image(&self, name: &str) -> Result<(Digest, Pin)> {
+        self.wait((self.build.fetch_image)(name.to_owned()))?
+    }
+
+    fn run(&self, command: Command, layer: &Path) -> Result<u32> {
+        let secrets: Vec<_> = self.build.options.secrets.values().cloned().collect();
+        let sandbox = Sandbox {
+            runner: &self.runner,
+            session: &self.session,
+            terminal: None,
+            is_offline: command.is_offline,
+            disk_bytes: command.disk_bytes,
+            secrets: &secrets,
+            keep_layer: Some(layer),
+        };
+        let launch = launch(command, Caller::of_tenant(self.build.options.tenant.clone()));
+        let exit = self.runtime.block_on(sandbox.execute(launch, &mut stream::empty().boxed()))?;
+        match (exit.status, exit.reason) {
+            (0, _) => Ok(exit.id_base),
+            (_, Some(reason)) => Err(Failure(reason)),
+            (status, None) => fail!("the command exited with status {status}"),
+        }
+    }
+
+    fn download(&self, url: &str, file: &Path, max_bytes: u64) -> Result<()> {
+        self.wait(download::download(url, file, max_bytes))?.map_err(|error| error.at("download failed"))
+    }
+
+    fn log(&self, line: &str) {
+        self.runtime.block_on(self.session.log(line));
+    }
+
+    fn check_cancelled(&self) -> Result<()> {
+        self.session.interruption().map_or(Ok(()), |(_, message)| Err(Failure(message)))
+    }
+}
+
+/// The container of a build step. The sandbox fills in its id, its name and the task's limits.
+fn launch(command: Command, caller: Caller) -> Launch {
+    let mut image = oci_spec::image::Config::default();
+    image.set_user(Some(command.user)).set_working_dir(Some(command.working_dir));
+    Launch {
+        instance: InstanceId(0),
+        attempt: 1,
+        name: String::new(),
+        hostname: "build".into(),
+        layers: command.layers,
+        image,
+        command: Some(command.args),
+        env: command.env.into(),
+        resources: runtime::Resources {
+            cpu_milli: Some(CPU_WEIGHT_MILLI),
+            pids_max: Some(PIDS_MAX),
+            ..Default::default()
+        },
+        read_only_root: false,
+        mounts: command.mounts,
+        lease: None,
+        user_namespace: runtime::UserNamespace::Private,
+        stop: runtime::Stop { signal: Some(libc::SIGKILL), grace: Duration::from_secs(1) },
+        hosts: Vec::new(),
+        // Dockerfiles use sudo, and could switch to root with USER anyway.
+        options: runtime::Options { allow_setuid: true, ..Default::default() },
+        caller: Some(caller),
+    }
+}
+
+/// The build context as it arrives from the client.
+struct Upload<'a> {
+    job: &'a Job,
+    input: Input,
+    chunk: Bytes,
+    size_bytes: u64,
+    is_complete: bool,
+}
+
+impl Read for Upload<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        while self.chunk.is_empty() && !self.is_complete {
+            let input = &mut self.input;
+            let next = async { tokio::time::timeout(UPLOAD_IDLE_TIMEOUT, input.next()).await.ok().flatten() };
+            match self.job.wait(next) {
+                Ok(Some(Message::Stdin(data))) => self.chunk = data,
+                Ok(Some(Message::Eof(_))) => self.is_complete = true,
+                _ => return Err(io::Error::other("the upload was interrupted")),
+            }
+            self.size_bytes += self.chunk.len() as u64;
+            nodectl_project::source::check_context_size(self.size_bytes)?;
+        }
+        (&mut self.chunk).reader().read(buffer)
+    }
+}

@@ -1,0 +1,110 @@
+//! Runs tasks on this node: commands (`run.rs`) and builds (`build.rs`).
+//!
+//! Both execute commands through `sandbox.rs`, and write their output to a [`Session`]. Placement
+//! and the task's record are handled in `api/tasks`. `executor.rs` runs the commands that a server
+//! delegates to a node: the tasks of jobs, and one-off commands on workers.
+
+mod build;
+mod download;
+mod executor;
+mod redact;
+mod run;
+mod sandbox;
+mod session;
+
+#[doc(hidden)]
+pub use build::{Build, Method};
+#[doc(hidden)]
+pub use executor::{Executor, outcome_of};
+#[doc(hidden)]
+pub use run::Run;
+#[doc(hidden)]
+pub use session::{Input, Session};
+
+use crate::agent::containers;
+use crate::build::cache::Cache;
+use crate::build::executor::{Failure, Result};
+use crate::images;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
+use tokio::sync::{OnceCell, Semaphore};
+
+/// Further builds wait, since each may use all cores and half of the memory.
+const CONCURRENT_BUILDS: usize = 2;
+
+/// The task executor of one node.
+pub struct Runner {
+    containers: containers::Host,
+    images: images::Store,
+    directory: PathBuf,
+    /// Opened on first use, so that a full disk does not keep the node from starting.
+    cache: OnceCell<Arc<Cache>>,
+    build_slots: Semaphore,
+    sessions: Mutex<BTreeMap<String, Weak<Session>>>,
+}
+
+impl Runner {
+    #[doc(hidden)]
+    pub fn new(containers: containers::Host, images: images::Store, data_dir: &Path) -> Self {
+        Self {
+            containers,
+            images,
+            directory: data_dir.join("tasks"),
+            cache: OnceCell::new(),
+            build_slots: Semaphore::new(CONCURRENT_BUILDS),
+            sessions: Mutex::default(),
+        }
+    }
+
+    /// Marks a task as running here until the session is dropped.
+    #[doc(hidden)]
+    pub fn register(&self, id: &str, session: Session) -> Result<Arc<Session>> {
+        let session = Arc::new(session);
+        self.sessions().retain(|_, session| session.strong_count() > 0);
+        self.sessions().insert(id.to_owned(), Arc::downgrade(&session));
+        std::fs::create_dir_all(self.log_path(""))?;
+        session.log_to(Some(std::fs::File::create_new(self.log_path(id))?));
+        Ok(session)
+    }
+
+    #[doc(hidden)]
+    pub fn session(&self, id: &str) -> Option<Arc<Session>> {
+        self.sessions().get(id)?.upgrade()
+    }
+
+    #[doc(hidden)]
+    pub fn log_path(&self, id: &str) -> PathBuf {
+        self.directory.join("logs").join(id)
+    }
+
+    /// Deletes the logs of tasks that are neither running nor recorded.
+    #[doc(hidden)]
+    pub fn prune_logs(&self, is_recorded: impl Fn(&str) -> bool) {
+        for log in std::fs::read_dir(self.log_path("")).into_iter().flatten().flatten() {
+            if log.file_name().to_str().is_some_and(|id| self.session(id).is_none() && !is_recorded(id)) {
+                let _ = std::fs::remove_file(log.path());
+            }
+        }
+    }
+
+    /// Empties a namespace of the build cache and returns the bytes freed.
+    #[doc(hidden)]
+    pub async fn prune_cache(&self, namespace: String) -> Result<u64> {
+        let cache = self.cache().await?;
+        blocking(move || Ok(cache.evict_from(&namespace, 0))).await
+    }
+
+    async fn cache(&self) -> Result<Arc<Cache>> {
+        let root = self.directory.join("cache");
+        self.cache.get_or_try_init(|| blocking(move || Ok(Arc::new(Cache::open(&root)?)))).await.cloned()
+    }
+
+    fn sessions(&self) -> MutexGuard<'_, BTreeMap<String, Weak<Session>>> {
+        self.sessions.lock().expect("no panic while it is held")
+    }
+}
+
+async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
+    tokio::task::spawn_blocking(work).await.map_err(|error| Failure::of(&error))?
+}

@@ -1,0 +1,150 @@
+//! Commands: a fresh container with the image, config and secrets of a release.
+
+use super::sandbox::Sandbox;
+use super::{Input, Runner, Session};
+use crate::agent::containers::{Given, Secrets};
+use crate::build::executor::{Failure, Result};
+use crate::model::app::network::NetworkSpec;
+use crate::model::app::{AppSpec, ProcessSpec, Release};
+use crate::model::ids::{InstanceId, ProcessName};
+use crate::model::instance::{Cause, Desired, Instance, Observed};
+use crate::model::project::Assignment;
+use crate::model::task::Task;
+use crate::model::time::Timestamp;
+use crate::proto::v1::{ExecEof, ExecStart, exec_input};
+use futures_util::{StreamExt, stream};
+use std::sync::Arc;
+use std::time::Duration;
+
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(60);
+
+pub struct Run {
+    pub release: Arc<Release>,
+    /// Supplies the environment and container settings. It must exist in the release.
+    pub process: ProcessName,
+    pub exec: ExecStart,
+    pub entrypoint: Option<String>,
+    /// Sent by a server; `None` if this node decrypts them itself.
+    pub secrets: Option<Given>,
+}
+
+struct SentSecrets(Given);
+
+impl Secrets for SentSecrets {
+    fn open(&self, _: &Assignment) -> std::result::Result<Given, String> {
+        Ok(self.0.clone())
+    }
+
+    fn of(&self, _: InstanceId) -> Option<Given> {
+        None
+    }
+}
+
+impl Runner {
+    /// Runs the command until it succeeds or has no retries left, and notes the result in `task`.
+    #[doc(hidden)]
+    pub async fn run(&self, run: &Run, session: &Session, mut input: Input, task: &mut Task) -> Result<()> {
+        let assignment = run.assignment(task);
+        let containers = match &run.secrets {
+            Some(secrets) => self.containers.clone().with_secrets(Arc::new(SentSecrets(secrets.clone()))),
+            None => self.containers.clone(),
+        };
+        let mut launch =
+            session.interruptible(containers.prepare_task(&assignment)).await?.map_err(Failure)?;
+        let _pin = self.images.pin(&run.release.image)?;
+        launch.hostname = format!("run-{}", task.id);
+        let size = run.exec.size.map_or((24, 80), |size| (size.rows as u16, size.columns as u16));
+        if run.exec.terminal {
+            session.append_to_log(b"[terminal sessions are not recorded]\n");
+            session.log_to(None);
+        }
+        let sandbox = Sandbox {
+            runner: self,
+            session,
+            terminal: run.exec.terminal.then_some(size),
+            is_offline: false,
+            disk_bytes: session.limits.disk_bytes,
+            secrets: &[],
+            keep_layer: None,
+        };
+        let mut delay = Duration::from_secs(1);
+        loop {
+            let exit = sandbox.execute(launch.clone(), &mut input).await?;
+            let was_interrupted = exit.status == 128 + libc::SIGINT;
+            if exit.status == 0 || was_interrupted || task.attempts > task.retries {
+                task.exit_status = Some(exit.status);
+                task.message = exit.reason.unwrap_or_default();
+                return Ok(());
+            }
+            session
+                .log(&format!(
+                    "attempt {} exited with status {}; retrying in {delay:?}",
+                    task.attempts, exit.status
+                ))
+                .await;
+            session.interruptible(tokio::time::sleep(delay)).await?;
+            delay = RETRY_DELAY_MAX.min(delay * 2);
+            task.attempts += 1;
+            // Standard input cannot be replayed.
+            input = stream::iter([exec_input::Input::Eof(ExecEof {})]).chain(input).boxed();
+        }
+    }
+}
+
+impl Run {
+    /// Reduces `release` to one process, so that a worker learns nothing of the others.
+    pub fn new(release: &Release, name: &ProcessName, process: &ProcessSpec, exec: ExecStart) -> Self {
+        let spec = AppSpec {
+            processes: [(name.clone(), process.clone())].into(),
+            env: release.spec.env.clone(),
+            secrets: release.spec.secrets.clone(),
+            network: NetworkSpec {
+                depends_on: release.spec.network.depends_on.clone(),
+                egress: release.spec.network.egress.clone(),
+                ..NetworkSpec::default()
+            },
+            ..AppSpec::default()
+        };
+        let release = Arc::new(Release { spec: Arc::new(spec), ..release.clone() });
+        Self { release, process: name.clone(), exec, entrypoint: None, secrets: None }
+    }
+
+    /// Describes the task as an instance, so that the agent prepares it exactly like one.
+    fn assignment(&self, task: &Task) -> Assignment {
+        let mut release = Release::clone(&self.release);
+        let process =
+            Arc::make_mut(&mut release.spec).processes.get_mut(&self.process).expect("checked by the caller");
+        // A volume belongs to one instance, which may be writing to it.
+        process.mounts.retain(|mount| mount.volume().is_none());
+        process.placement.exclusive = false;
+        process.secrets.retain(|name, _| !self.exec.env.contains_key(name));
+        process.env.extend(self.exec.env.clone());
+        process.env.insert("NODECTL_TASK".into(), task.id.clone());
+        if !self.exec.command.is_empty() || self.entrypoint.is_some() {
+            process.command = Some(self.exec.command.clone());
+        }
+        let given = |text: &String| (!text.is_empty()).then(|| text.clone());
+        let options = &mut process.container;
+        options.user = given(&self.exec.user).or(options.user.take());
+        options.working_dir = given(&self.exec.working_dir).or(options.working_dir.take());
+        if let Some(program) = &self.entrypoint {
+            options.entrypoint = Some(given(program).into_iter().collect());
+        }
+        let instance = Instance {
+            id: InstanceId(0),
+            app: release.app.clone(),
+            process: self.process.clone(),
+            slot: 0,
+            release: release.number,
+            generation: 0,
+            node: task.node(),
+            desired: Desired::Run,
+            created_at: Timestamp::from_unix_ms(task.created_at_ms),
+            cause: Cause { index: 0, reason: String::new() },
+            superseded: false,
+            observed: Observed::default(),
+            modified: 0,
+        };
+        Assignment::new(Arc::new(instance), Arc::new(release), &[], 0)
+    }
+}

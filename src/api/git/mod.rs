@@ -1,0 +1,85 @@
+//! Deploys by `git push`, using the host's `git`.
+//!
+//! ```text
+//! ssh.rs, api/public/git.rs ─► receive.rs ─► git receive-pack ─► hook.rs ─► nodectl deploy
+//!   authenticate        one per app                       its exit status accepts or rejects the push
+//! ```
+//!
+//! The deploy calls the API through a socket of its own, which has only the pusher's rights.
+
+mod gate;
+pub mod hook;
+pub(crate) mod keys;
+mod receive;
+#[doc(hidden)]
+pub mod ssh;
+
+pub(crate) use gate::{Gate, Push};
+pub(crate) use receive::Mode;
+pub use receive::Receiver;
+
+use crate::model::ClusterState;
+use crate::model::ids::{AppKey, AppName, TenantName};
+
+/// Open on every node while at least one SSH key is registered.
+#[doc(hidden)]
+pub const SSH_PORT: u16 = 7422;
+
+/// The reason that a push was refused, in words for the person who pushed.
+#[derive(Debug, thiserror::Error)]
+#[doc(hidden)]
+pub enum Error {
+    #[error("git is not installed on this server: install it there, or use `nodectl deploy`")]
+    GitMissing,
+    #[error("another push to {0} is running: try again when it has finished")]
+    Busy(AppName),
+    #[error("{0}")]
+    Denied(String),
+    #[error("{0}")]
+    Refused(String),
+    #[error("could not receive the push: {0}")]
+    Io(#[from] std::io::Error),
+}
+
+/// The app that a repository path names: `/billing/shop.git`, or `/shop.git` in `default_tenant`.
+pub(crate) fn app_of(path: &str, default_tenant: &TenantName) -> Result<AppKey, Error> {
+    let path = path.trim_start_matches('~').trim_matches('/');
+    let path = path.strip_suffix(".git").unwrap_or(path);
+    let (tenant, app) = path.split_once('/').unwrap_or((default_tenant.as_str(), path));
+    let invalid = |kind: &str, name: &str| {
+        Error::Refused(format!("invalid {kind} name {name:?} in the remote's URL: use a-z, 0-9 and hyphens"))
+    };
+    Ok(AppKey {
+        tenant: TenantName::new(tenant).map_err(|_| invalid("tenant", tenant))?,
+        app: AppName::new(app).map_err(|_| invalid("app", app))?,
+    })
+}
+
+/// The directory of an app's repository. With the time in it, a later tenant of the same name
+/// inherits none.
+pub(crate) fn directory_name(state: &ClusterState, key: &AppKey) -> String {
+    if key.tenant.is_default() {
+        return key.app.to_string();
+    }
+    let created_at_ms = state.tenant_created_at(&key.tenant).map_or(0, |time| time.unix_ms);
+    format!("{}.{}.{created_at_ms}", key.app, key.tenant)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_path_names_an_app_and_optionally_its_tenant() {
+        for (path, app) in [
+            ("/shop.git", Some("shop")),
+            ("~/shop", Some("shop")),
+            ("/billing/shop.git/", Some("billing/shop")),
+            ("/../shop.git", None),
+            ("/billing/shop/x.git", None),
+        ] {
+            let key = app_of(path, &TenantName::default_tenant()).ok();
+            assert_eq!(key.map(|key| key.qualified()).as_deref(), app, "{path}");
+        }
+    }
+}

@@ -1,0 +1,446 @@
+//! The gRPC server. It translates between messages and the model, which makes the decisions.
+//!
+//! ```text
+//!   CLI ──unix socket──▶ serve_unix ─▶ Apps Instances Images Nodes Cluster Events
+//!                                        │            │  (reflection, health)
+//!                            Store ◀─────┴─────▶ Host
+//!                     (raft::Handle)      (the node module: images, runtime)
+//! ```
+//!
+//! A change is parsed and resolved here, then proposed; `ClusterState::apply` decides whether it
+//! is allowed. Watches read views of the state at their clients' pace:
+//! a slow client skips views, it never queues them. Start with `public/workloads/apps.rs`.
+
+mod auth;
+pub mod git;
+mod host;
+mod http;
+mod listen;
+mod middleware;
+mod peer;
+mod public;
+mod raft_store;
+mod settings;
+#[cfg(test)]
+#[path = "../../tests/support/skipped.rs"]
+mod skipped;
+mod status;
+mod store;
+mod stream;
+#[cfg(test)]
+mod tests;
+
+#[doc(hidden)]
+pub use auth::authorizer::{Authorizer, catch_up};
+pub use auth::table::{CallerKind, allowed};
+pub use host::{
+    ExecInput, ExecOutput, ExecRequest, ExecSession, Freed, Host, HostError, Image, Layer, Loaded, LogItem,
+    LogLine, LogQuery, LogSource, LogStream, Progress, Secured, Step, TerminalSize, VolumeUsage,
+};
+pub use middleware::access::is_to_a_stranger;
+pub use peer::agents::{Heartbeat, Heartbeats};
+pub use peer::blobs::{Blobs, ImageKeeper, Keeping};
+pub use peer::blobs_remote::RemoteBlobs;
+#[doc(hidden)]
+pub use peer::identity::SESSION_KEY;
+pub use peer::machine::{Machine, Remote};
+pub use public::cluster::backup::write_backup;
+pub use public::cluster::members::{Gatekeeper, is_member};
+pub use public::ingress::IngressStatus;
+pub use public::workloads::deploy::content_hash;
+pub use settings::write_settings;
+pub use status::Fault;
+pub use store::{Leader, Store, StoreError, Watch};
+
+use crate::mesh::{Accepted, Caller, Dialer};
+use crate::model::ids::NodeId;
+use crate::proto::{DESCRIPTORS, v1};
+use crate::raft::View;
+use crate::vault::Vault;
+use auth::tenant;
+use futures_util::TryStreamExt;
+use middleware::access::AccessLayer;
+use public::tasks::machine::NodeTasks;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::net::UnixListener;
+use tokio::sync::{RwLock, Semaphore};
+use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::sync::CancellationToken;
+use tonic::service::Routes;
+use tonic::transport::Server;
+
+/// The server's dependencies.
+#[derive(Clone)]
+pub struct Deps {
+    pub store: Arc<dyn Store>,
+    pub host: Arc<dyn Host>,
+    /// A host limited to this node's instances, which serves requests from other servers.
+    pub machine: Arc<dyn Host>,
+    /// Holds uploads until they are imported. The server creates and empties it at startup.
+    pub upload_dir: PathBuf,
+    /// Encrypts and decrypts secrets.
+    pub vault: Option<Vault>,
+    /// Present on a server that others may join.
+    pub gatekeeper: Option<Gatekeeper>,
+    pub heartbeats: Heartbeats,
+    /// This node's id; `dialer` connects to the other nodes.
+    pub node: Option<NodeId>,
+    pub dialer: Option<Dialer>,
+}
+
+/// The name that events record for a Unix socket caller: only the operator can open the socket (0600).
+const OPERATOR: &str = "operator";
+
+tokio::task_local! {
+    /// The caller of the request being handled.
+    static CALLER: Caller;
+}
+
+/// A message in either direction. Status replies and projections have larger limits.
+const MESSAGE_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// Limit for a worker's initial projection: a table of 100,000 instances is about ten megabytes.
+const PROJECTION_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// Concurrent calls per connection: enough for a user with many terminals, but not for a flood.
+const STREAMS_MAX: u32 = 256;
+/// Flow-control window per stream: limits the memory an unauthenticated client can use, yet keeps snapshot
+/// transfers fast.
+const WINDOW_BYTES: u32 = 1 << 20;
+/// Time from the shutdown request until active connections are closed.
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(3);
+
+/// Implements the services; each one holds a clone.
+#[derive(Clone)]
+struct Api {
+    store: Arc<dyn Store>,
+    host: Arc<dyn Host>,
+    uploads: Arc<public::upload::Uploads>,
+    tasks: Option<Arc<crate::task::Runner>>,
+    node_tasks: NodeTasks,
+    /// Read-locked until a new image has a name or a release, and write-locked by garbage collection, so that
+    /// an image about to be used is not freed.
+    naming: Arc<RwLock<()>>,
+    pull_locks: public::registry::PullLocks,
+    vault: Option<Vault>,
+    gatekeeper: Option<Gatekeeper>,
+    heartbeats: Heartbeats,
+    projections: peer::projection::Projections,
+    node: Option<NodeId>,
+    dialer: Option<Dialer>,
+    audit: public::audit::Recorder,
+    /// Limits concurrent join and login requests from unauthenticated clients.
+    strangers: Arc<Semaphore>,
+    /// Cancelled when the server stops: watches end then, so that they don't hold it up.
+    stopping: CancellationToken,
+}
+
+impl Api {
+    /// The caller's name in events.
+    fn by(&self) -> String {
+        auth::current().map_or_else(|| OPERATOR.to_owned(), |call| call.name.clone())
+    }
+
+    /// Returns this node's local state if stale reads are allowed, otherwise a linearizable view.
+    async fn view(&self, stale: bool) -> Result<View, Fault> {
+        let stale = stale || middleware::access::allows_stale();
+        if stale { Ok(self.store.view()) } else { Ok(self.store.read().await?) }
+    }
+
+    /// Looks up the target of a change in the local state, and falls back to a linearizable read if that
+    /// fails. Only for changes that `apply` validates again, against the latest state.
+    async fn find<T>(&self, look: impl Fn(&View) -> Result<T, Fault>) -> Result<T, Fault> {
+        match look(&self.store.view()) {
+            Ok(found) => Ok(found),
+            Err(_) => look(&self.view(false).await?),
+        }
+    }
+}
+
+/// Builds all services, including reflection and health, for any transport. Watches end when `stopping` is
+/// cancelled.
+///
+/// # Errors
+/// The upload directory cannot be created or emptied.
+pub fn routes(deps: Deps, stopping: CancellationToken) -> Result<Routes, ServeError> {
+    Ok(routes_and_authorizer(deps, stopping)?.0)
+}
+
+/// As [`routes`], with the authorizer for [`serve_with`].
+#[doc(hidden)]
+pub fn routes_and_authorizer(
+    deps: Deps,
+    stopping: CancellationToken,
+) -> Result<(Routes, Authorizer), ServeError> {
+    let uploads = public::upload::Uploads::open(deps.upload_dir.clone())
+        .map_err(|source| ServeError::UploadDir { path: deps.upload_dir, source })?;
+    let deps_host = deps.machine;
+    let tasks = deps_host.create_task_runner().map(Arc::new);
+    let api = Api {
+        audit: public::audit::Recorder::spawn(deps.store.clone(), &stopping),
+        store: deps.store,
+        host: deps.host,
+        uploads: Arc::new(uploads),
+        naming: Arc::default(),
+        node_tasks: NodeTasks::new(tasks.clone(), &stopping),
+        tasks,
+        pull_locks: public::registry::PullLocks::default(),
+        vault: deps.vault,
+        gatekeeper: deps.gatekeeper,
+        heartbeats: deps.heartbeats,
+        projections: peer::projection::Projections::default(),
+        node: deps.node,
+        dialer: deps.dialer,
+        strangers: public::cluster::members::strangers(),
+        stopping,
+    };
+    api.spawn_task_recovery();
+    api.spawn_jobs();
+    api.spawn_uptests();
+    macro_rules! bounded {
+        ($server:ty) => {
+            <$server>::new(api.clone())
+                .max_decoding_message_size(MESSAGE_BYTES_MAX)
+                .max_encoding_message_size(MESSAGE_BYTES_MAX)
+        };
+    }
+    let bounded_machine =
+        v1::machine_server::MachineServer::new(Machine { host: deps_host, tasks: api.node_tasks.clone() })
+            .max_decoding_message_size(MESSAGE_BYTES_MAX)
+            .max_encoding_message_size(MESSAGE_BYTES_MAX);
+    let (_, health) = tonic_health::server::health_reporter();
+    let mut routes = Routes::builder();
+    routes
+        .add_service(
+            bounded!(v1::apps_server::AppsServer<Api>)
+                .max_encoding_message_size(crate::proto::STATUS_BYTES_MAX),
+        )
+        .add_service(bounded!(v1::instances_server::InstancesServer<Api>))
+        .add_service(bounded!(v1::images_server::ImagesServer<Api>))
+        .add_service(bounded!(v1::registry_server::RegistryServer<Api>))
+        .add_service(bounded!(v1::nodes_server::NodesServer<Api>))
+        .add_service(bounded!(v1::cluster_server::ClusterServer<Api>))
+        .add_service(bounded!(v1::events_server::EventsServer<Api>))
+        .add_service(bounded!(v1::tokens_server::TokensServer<Api>))
+        .add_service(bounded!(v1::volumes_server::VolumesServer<Api>))
+        .add_service(bounded!(v1::secrets_server::SecretsServer<Api>))
+        .add_service(bounded!(v1::ingress_server::IngressServer<Api>))
+        .add_service(bounded!(v1::ssh_keys_server::SshKeysServer<Api>))
+        .add_service(bounded!(v1::config_server::ConfigServer<Api>))
+        .add_service(bounded!(v1::access_server::AccessServer<Api>))
+        .add_service(
+            bounded!(v1::agents_server::AgentsServer<Api>).max_encoding_message_size(PROJECTION_BYTES_MAX),
+        )
+        .add_service(bounded!(v1::rebalancer_server::RebalancerServer<Api>))
+        .add_service(bounded!(v1::volume_data_server::VolumeDataServer<Api>))
+        .add_service(bounded!(v1::routing_server::RoutingServer<Api>))
+        .add_service(bounded!(v1::tasks_server::TasksServer<Api>))
+        .add_service(bounded!(v1::jobs_server::JobsServer<Api>))
+        .add_service(bounded!(v1::uptests_server::UptestsServer<Api>))
+        .add_service(bounded!(v1::usage_server::UsageServer<Api>))
+        .add_service(bounded!(v1::alerts_server::AlertsServer<Api>))
+        .add_service(bounded!(v1::tenants_server::TenantsServer<Api>))
+        .add_service(bounded!(v1::audit_server::AuditServer<Api>))
+        .add_service(bounded!(v1::network_server::NetworkServer<Api>))
+        .add_service(bounded_machine)
+        .add_service(health)
+        .add_service(reflection().build_v1().expect("the descriptors are our own, checked by the build"))
+        .add_service(
+            reflection().build_v1alpha().expect("the descriptors are our own, checked by the build"),
+        );
+    let routes = public::distribution::with_registry(routes.routes(), api.clone());
+    let routes = public::git::with_git(routes, api.clone());
+    let routes = http::with_web(routes, api.clone());
+    let authorizer = api.authorizer();
+    Ok((public::cluster::metrics::with_page(routes, api), authorizer))
+}
+
+/// The Machine service alone.
+pub fn machine_routes(host: Arc<dyn Host>) -> Routes {
+    worker_routes(host, &CancellationToken::new())
+}
+
+/// The Machine service of a worker. Its tasks end when `stopping` is cancelled.
+#[doc(hidden)]
+pub fn worker_routes(host: Arc<dyn Host>, stopping: &CancellationToken) -> Routes {
+    let tasks = NodeTasks::new(host.create_task_runner().map(Arc::new), stopping);
+    let machine = v1::machine_server::MachineServer::new(Machine { host, tasks })
+        .max_decoding_message_size(MESSAGE_BYTES_MAX)
+        .max_encoding_message_size(MESSAGE_BYTES_MAX);
+    let mut routes = Routes::builder();
+    routes.add_service(machine);
+    routes.routes()
+}
+
+/// Builds reflection for the public services, omitting the node-to-node ones.
+fn reflection() -> tonic_reflection::server::Builder<'static> {
+    let mut builder = tonic_reflection::server::Builder::configure()
+        .register_encoded_file_descriptor_set(DESCRIPTORS)
+        .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET);
+    for service in PUBLIC_SERVICES {
+        builder = builder.with_service_name(*service);
+    }
+    builder
+}
+
+const PUBLIC_SERVICES: &[&str] = &[
+    "nodectl.v1.Apps",
+    "nodectl.v1.Instances",
+    "nodectl.v1.Images",
+    "nodectl.v1.Registry",
+    "nodectl.v1.Nodes",
+    "nodectl.v1.Cluster",
+    "nodectl.v1.Events",
+    "nodectl.v1.Tokens",
+    "nodectl.v1.Volumes",
+    "nodectl.v1.VolumeData",
+    "nodectl.v1.Rebalancer",
+    "nodectl.v1.Config",
+    "nodectl.v1.Secrets",
+    "nodectl.v1.Ingress",
+    "nodectl.v1.Routing",
+    "nodectl.v1.SshKeys",
+    "nodectl.v1.Tasks",
+    "nodectl.v1.Jobs",
+    "nodectl.v1.Uptests",
+    "nodectl.v1.Usage",
+    "nodectl.v1.Alerts",
+    "nodectl.v1.Tenants",
+    "nodectl.v1.Audit",
+    "nodectl.v1.Network",
+    "nodectl.v1.Upgrades",
+    "grpc.health.v1.Health",
+    "grpc.reflection.v1.ServerReflection",
+];
+
+/// A listener on which the API is served.
+pub enum ApiListener {
+    /// Any client that can open the socket is the operator.
+    Unix(UnixListener),
+    /// Each connection carries its caller's identity.
+    Mesh(ReceiverStream<std::io::Result<Accepted>>),
+}
+
+/// Serves `routes` on every listener until `shutdown` completes. Then `stopping` ends the watches, other
+/// calls get a few seconds, and remaining connections are closed. Members of tenants are denied.
+///
+/// # Errors
+/// A transport failed. Socket errors are retried, not returned.
+pub async fn serve(
+    routes: Routes,
+    places: Vec<ApiListener>,
+    stopping: CancellationToken,
+    shutdown: impl Future<Output = ()> + Send,
+) -> Result<(), ServeError> {
+    serve_with(routes, None, places, stopping, shutdown).await
+}
+
+/// As [`serve`]. With an authorizer, members of tenants are admitted and calls are audited.
+#[doc(hidden)]
+pub async fn serve_with(
+    routes: Routes,
+    authorizer: Option<Authorizer>,
+    places: Vec<ApiListener>,
+    stopping: CancellationToken,
+    shutdown: impl Future<Output = ()> + Send,
+) -> Result<(), ServeError> {
+    let serving =
+        places.into_iter().map(|place| serve_at(routes.clone(), authorizer.clone(), place, stopping.clone()));
+    let stop = async {
+        shutdown.await;
+        stopping.cancel();
+        tokio::time::sleep(SHUTDOWN_GRACE).await;
+    };
+    tokio::select! {
+        result = futures_util::future::try_join_all(serving) => result.map(drop).map_err(ServeError::Transport),
+        () = stop => Ok(()),
+    }
+}
+
+async fn serve_at(
+    routes: Routes,
+    authorizer: Option<Authorizer>,
+    place: ApiListener,
+    stopping: CancellationToken,
+) -> Result<(), tonic::transport::Error> {
+    let server = || {
+        // No keepalive: the kernel reports a closed Unix socket at once, and pings would disconnect `logs -f
+        // | less` while its reader pauses. Cluster members send their own pings.
+        Server::builder()
+            // Registry clients, git and curl speak HTTP/1.1.
+            .accept_http1(true)
+            .max_concurrent_streams(STREAMS_MAX)
+            .http2_max_pending_accept_reset_streams(Some(64))
+            .initial_stream_window_size(WINDOW_BYTES)
+            .initial_connection_window_size(2 * WINDOW_BYTES)
+    };
+    match place {
+        ApiListener::Unix(listener) => {
+            server()
+                .layer(middleware::panics::CatchLayer)
+                .layer(AccessLayer::new(authorizer, Some(listen::Origin::LOCAL)))
+                .add_routes(routes)
+                .serve_with_incoming_shutdown(listen::connections(listener), stopping.cancelled_owned())
+                .await
+        }
+        ApiListener::Mesh(connections) => {
+            server()
+                .layer(middleware::panics::CatchLayer)
+                .layer(AccessLayer::new(authorizer, None))
+                .add_routes(routes)
+                .serve_with_incoming_shutdown(
+                    connections.map_ok(listen::Connection),
+                    stopping.cancelled_owned(),
+                )
+                .await
+        }
+    }
+}
+
+/// Serves the API on a Unix socket alone; see [`serve`].
+///
+/// # Errors
+/// The upload directory cannot be used. Socket errors are retried, not returned.
+pub async fn serve_unix(
+    deps: Deps,
+    listener: UnixListener,
+    shutdown: impl Future<Output = ()> + Send,
+) -> Result<(), ServeError> {
+    let stopping = CancellationToken::new();
+    let (routes, authorizer) = routes_and_authorizer(deps, stopping.clone())?;
+    serve_with(routes, Some(authorizer), vec![ApiListener::Unix(listener)], stopping, shutdown).await
+}
+
+/// Why the API cannot be served.
+#[derive(Debug, thiserror::Error)]
+pub enum ServeError {
+    #[error("could not create the upload directory {path}")]
+    UploadDir { path: PathBuf, source: std::io::Error },
+    #[error("the API server failed")]
+    Transport(#[source] tonic::transport::Error),
+}
+
+#[doc(hidden)]
+pub use self::ApiListener as Place;
+
+#[doc(hidden)]
+pub use self::CallerKind as Who;
+
+// Crate aliases.
+use crate as api;
+use nodectl_agent::task;
+use nodectl_base::clock;
+use nodectl_build as build;
+use nodectl_controller::alert;
+use nodectl_controller::usage;
+use nodectl_controller::vault;
+use nodectl_dashboard as dashboard;
+use nodectl_images as images;
+use nodectl_images::registry;
+use nodectl_model as model;
+use nodectl_pki as pki;
+use nodectl_pki::mesh;
+use nodectl_proto as proto;
+use nodectl_proto::backup;
+use nodectl_raft as raft;
+use nodectl_scheduler as scheduler;

@@ -1,0 +1,70 @@
+//! Logs warnings and transitions to standard error, and more with
+//! `NODECTL_LOG=debug` (the syntax of tracing's `EnvFilter`).
+
+pub mod figures;
+
+use std::io::IsTerminal;
+use tracing_subscriber::EnvFilter;
+
+/// Warnings, and the transitions of the node. It reports the errors of openraft and sled itself.
+const DEFAULT_FILTER: &str = "warn,nodectl_node=info,nodectl_node::upgrade=warn,nodectl_node::devcluster=warn,\
+    nodectl_node::acme=warn,nodectl_base::background=info,nodectl_raft=info,openraft=off,sled=off";
+
+/// The modules that a filter may name as `nodectl::MODULE`, and the crates that contain them.
+const NESTED_TARGETS: [(&str, &str); 17] = [
+    ("acme", "node"),
+    ("alert", "controller"),
+    ("background", "base"),
+    ("backup", "proto"),
+    ("clock", "base"),
+    ("cluster", "node"),
+    ("devcluster", "node"),
+    ("discovery", "proxy"),
+    ("git", "api"),
+    ("host", "node"),
+    ("mesh", "pki"),
+    ("registry", "images"),
+    ("task", "agent"),
+    ("telemetry", "base"),
+    ("upgrade", "node"),
+    ("usage", "controller"),
+    ("vault", "controller"),
+];
+
+/// Starts logging for this process. A second call changes nothing.
+pub fn start() {
+    let filter = filter_from_env().unwrap_or_else(|| EnvFilter::new(DEFAULT_FILTER));
+    let colours = std::io::stderr().is_terminal();
+    let _ = tracing_subscriber::fmt()
+        .with_env_filter(filter)
+        .with_ansi(colours)
+        .with_writer(std::io::stderr)
+        .try_init();
+}
+
+/// The filter in `NODECTL_LOG`; `None` if it is unset or invalid.
+#[doc(hidden)]
+pub fn filter_from_env() -> Option<EnvFilter> {
+    EnvFilter::try_new(with_crate_targets(&std::env::var("NODECTL_LOG").ok()?)).ok()
+}
+
+/// Translates the library's paths in a filter to log targets, which start with a crate's name.
+fn with_crate_targets(filter: &str) -> String {
+    let nested = NESTED_TARGETS.iter().fold(filter.to_owned(), |filter, (module, parent)| {
+        filter.replace(&format!("nodectl::{module}"), &format!("nodectl_{parent}::{module}"))
+    });
+    nested.replace("nodectl::", "nodectl_")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn filters_may_name_modules_by_their_library_paths() {
+        assert_eq!(
+            with_crate_targets("warn,nodectl=info,nodectl::raft::wal=debug,nodectl::mesh=trace,h2=off"),
+            "warn,nodectl=info,nodectl_raft::wal=debug,nodectl_pki::mesh=trace,h2=off"
+        );
+    }
+}

@@ -1,0 +1,330 @@
+//! The command-line client: one file per command, using only gRPC. Commands that run a node, such
+//! as `dev`, are parsed here and returned to `main` for dispatch.
+//!
+//! Start reading at `args.rs` (the arguments), then `run` below. `output/mod.rs` formats text output,
+//! `views/mod.rs` defines JSON output, and `failure.rs` reports errors.
+
+mod args;
+mod client;
+mod commands;
+mod failure;
+mod help;
+mod output;
+mod signals;
+mod target;
+mod terminal;
+mod views;
+
+use crate::model::edge::HttpsListen;
+use args::{Arguments, Verb};
+use clap::FromArgMatches;
+use commands::apps::app::AppVerb;
+use commands::apps::volume::VolumeVerb;
+use commands::images::image::ImageVerb;
+pub use commands::nodes::addresses::{AddressOptions, AddressesHeld, held as addresses_held};
+pub use commands::nodes::backup::{RecoverOptions, RecoveryReport, held};
+use commands::nodes::cluster::ClusterVerb;
+pub use commands::nodes::dev::{announce_https as dev_announce_https, is_up as dev_is_up};
+pub use commands::nodes::devcluster::{StageOptions, StageUp, is_up as stage_is_up};
+pub use commands::nodes::doctor::{DoctorCheck, DoctorOptions};
+pub use commands::nodes::enrol::{How, MemberOptions, MemberUp, Role, is_up as member_is_up};
+use commands::nodes::node::NodeVerb;
+use commands::nodes::service::ServiceVerb;
+pub use commands::nodes::service::enable::start as start_service;
+use commands::nodes::token::TokenVerb;
+
+use std::ffi::OsString;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+/// The options of `nodectl dev`, with defaults filled in.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DevOptions {
+    /// A directory with an index.html or a nodectl.toml, to be deployed once the node is up.
+    pub site: Option<PathBuf>,
+    pub data_dir: PathBuf,
+    pub http: SocketAddr,
+    pub https: HttpsListen,
+    /// SIGTERM stops the node but leaves its instances running.
+    pub leave_running: bool,
+}
+
+/// The parsed command line, grouped by the component that executes it.
+pub enum Parsed {
+    /// Start a standalone node.
+    Dev(DevOptions),
+    /// Start a local cluster of several nodes.
+    Stage(StageOptions),
+    /// Start a cluster member.
+    Member(Box<MemberOptions>),
+    /// Inspect a stopped server's data directory, and optionally recover the cluster from it.
+    Recover(PathBuf, RecoverOptions),
+    /// Show or change the addresses of this machine's node.
+    Addresses(AddressOptions),
+    /// Check this machine.
+    Doctor(DoctorOptions),
+    /// The OCI command line, handled by the runtime.
+    Oci(Vec<OsString>),
+    /// Send a request to a node: call [`Request::run`].
+    Client(Box<Request>),
+    /// Help or a usage error has been printed.
+    Over(ExitCode),
+}
+
+/// A client command, ready to run.
+pub struct Request {
+    client: client::Client,
+    verb: Verb,
+}
+
+/// Reads the process's arguments and environment.
+pub fn parse() -> Parsed {
+    let matches = help::command().try_get_matches();
+    let (arguments, client) = match matches.and_then(|matches| read_arguments(&matches)) {
+        Ok(read) => read,
+        Err(error) => {
+            // Help goes to standard output and exits with 0; a usage error goes to standard error and exits
+            // with 2. A closed pipe changes neither status.
+            _ = error.print();
+            return Parsed::Over(ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(2)));
+        }
+    };
+    match arguments.verb {
+        None => {
+            _ = help::command().print_help();
+            Parsed::Over(ExitCode::SUCCESS)
+        }
+        Some(Verb::Dev(args)) => {
+            let parsed = match args.nodes {
+                None => dev_options(args).map(Parsed::Dev),
+                Some(nodes) => stage_options(args, nodes).map(Parsed::Stage),
+            };
+            parsed.unwrap_or_else(|error| Parsed::Over(failure::report(&error)))
+        }
+        Some(Verb::Init(args)) => member(commands::nodes::enrol::init(args)),
+        Some(Verb::Join(args)) => member(commands::nodes::enrol::join(args)),
+        Some(Verb::Restore(args)) => member(commands::nodes::backup::restore(args)),
+        Some(Verb::Recover(args)) => match commands::nodes::backup::recover(args) {
+            Ok((data_dir, options)) => Parsed::Recover(data_dir, options),
+            Err(error) => Parsed::Over(failure::report(&error)),
+        },
+        Some(Verb::Node(NodeVerb::Run(args))) => member(commands::nodes::enrol::run(args)),
+        Some(Verb::Node(NodeVerb::Address(args))) => match commands::nodes::addresses::options(args) {
+            Ok(options) => Parsed::Addresses(options),
+            Err(error) => Parsed::Over(failure::report(&error)),
+        },
+        Some(Verb::Doctor(args)) => match commands::nodes::doctor::options(args) {
+            Ok(options) => Parsed::Doctor(options),
+            Err(error) => Parsed::Over(failure::report(&error)),
+        },
+        Some(Verb::Oci(args)) => Parsed::Oci(args.args),
+        Some(verb) => Parsed::Client(Box::new(Request { client, verb })),
+    }
+}
+
+/// Returns the arguments and the client that the global options select.
+fn read_arguments(matches: &clap::ArgMatches) -> Result<(Arguments, client::Client), clap::Error> {
+    let arguments = Arguments::from_arg_matches(matches)?;
+    let option = |id: &str, value: &Option<String>| {
+        let value = value.clone().filter(|value| !value.is_empty())?;
+        let is_flag = matches.value_source(id) == Some(clap::parser::ValueSource::CommandLine);
+        Some(client::address::Given { value, is_flag })
+    };
+    let context = option(args::CONTEXT_ID, &arguments.context);
+    if matches.subcommand_name() == Some("pipeline") && context.as_ref().is_some_and(|given| given.is_flag) {
+        let message = "--context does not apply to a pipeline, whose steps name their own contexts; \
+                       to deploy to one, use `nodectl deploy --context`\n";
+        return Err(clap::Error::raw(clap::error::ErrorKind::ArgumentConflict, message));
+    }
+    let (address, context) = client::address::choose(option("addr", &arguments.addr), context);
+    let tenant = arguments.tenant.clone().filter(|tenant| !tenant.is_empty());
+    Ok((arguments, client::Client::selecting(address, context, tenant)))
+}
+
+/// Converts the result of a command that `main` ran to an exit status, and reports any error.
+pub fn ended(result: anyhow::Result<()>) -> ExitCode {
+    match result {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => failure::report(&error),
+    }
+}
+
+fn member(options: anyhow::Result<MemberOptions>) -> Parsed {
+    match options {
+        Ok(options) => Parsed::Member(Box::new(options)),
+        Err(error) => Parsed::Over(failure::report(&error)),
+    }
+}
+
+/// Fills in defaults, and rejects an undeployable directory before a node is started for it. Paths become
+/// absolute, because a node may change its working directory.
+fn dev_options(args: crate::cli::commands::nodes::devcluster::DevArguments) -> anyhow::Result<DevOptions> {
+    check_site(&args)?;
+    let data_dir = match args.data_dir {
+        Some(data_dir) => data_dir,
+        None => client::address::default_data_dir()?,
+    };
+    Ok(DevOptions {
+        site: args.dir.map(std::path::absolute).transpose()?,
+        data_dir: std::path::absolute(data_dir)?,
+        http: args.http,
+        https: args.https.unwrap_or_default(),
+        leave_running: args.leave_running,
+    })
+}
+
+fn stage_options(
+    args: crate::cli::commands::nodes::devcluster::DevArguments,
+    nodes: u8,
+) -> anyhow::Result<StageOptions> {
+    check_site(&args)?;
+    commands::nodes::devcluster::options(args, nodes)
+}
+
+fn check_site(args: &crate::cli::commands::nodes::devcluster::DevArguments) -> anyhow::Result<()> {
+    let Some(site) = &args.dir else { return Ok(()) };
+    commands::deployments::deploy::check_folder(
+        site,
+        "specify another directory, or run `nodectl dev` without one to start an empty node",
+    )
+    .map(drop)
+}
+
+impl Request {
+    /// Runs the command and returns the exit status: 0 for success, 1 for failure, 2 for a usage error, and
+    /// for `exec` the remote command's status.
+    pub fn run(self) -> ExitCode {
+        let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+            Ok(runtime) => runtime,
+            Err(error) => return failure::report(&anyhow::Error::new(error)),
+        };
+        let result = runtime.block_on(run(self.verb, self.client));
+        // A thread may be blocked forever reading standard input, so do not wait for it.
+        runtime.shutdown_background();
+        match result {
+            Ok(code) => code,
+            Err(error) => failure::report(&error),
+        }
+    }
+}
+
+async fn run(verb: Verb, client: client::Client) -> anyhow::Result<ExitCode> {
+    match verb {
+        Verb::Dev(_)
+        | Verb::Init(_)
+        | Verb::Join(_)
+        | Verb::Restore(_)
+        | Verb::Recover(_)
+        | Verb::Doctor(_)
+        | Verb::Oci(_)
+        | Verb::Node(NodeVerb::Run(_) | NodeVerb::Address(_)) => {
+            unreachable!("parse hands nodes and the runtime to main")
+        }
+        Verb::Backup(args) => commands::nodes::backup::run(args, client).await?,
+        Verb::Upgrade(args) => commands::nodes::upgrade::run(args, client).await?,
+        Verb::Chaos(verb) => commands::nodes::chaos::run(verb, client).await?,
+        Verb::Leave(args) => return commands::nodes::node::leave(args, client).await,
+        Verb::Login(args) => commands::nodes::login::login(args, client).await?,
+        Verb::Token(TokenVerb::Create(args)) => commands::nodes::token::create(args, client).await?,
+        Verb::Token(TokenVerb::Ls(args)) => commands::nodes::token::list(args, client).await?,
+        Verb::Token(TokenVerb::Revoke(args)) => commands::nodes::token::revoke(args, client).await?,
+        Verb::Token(TokenVerb::Rotate(args)) => commands::nodes::token::rotate(args, client).await?,
+        Verb::Node(NodeVerb::Label(args)) => commands::nodes::node::label(args, client).await?,
+        Verb::Node(NodeVerb::Rm(args)) => commands::nodes::node::remove(args, client).await?,
+        Verb::Deploy(args) => return commands::deployments::deploy::run(args, client, true).await,
+        Verb::Tenant(args) => return commands::teams::tenant::run(args, client).await,
+        Verb::User(args) => return commands::teams::user::run(args, client).await,
+        Verb::Audit(args) => return commands::teams::audit::run(args, client).await,
+        Verb::Network(args) => return commands::routing::network::run(args, client).await,
+        Verb::Apply(args) => return commands::deployments::apply::run(args, client).await,
+        Verb::Validate(args) => return commands::deployments::validate::run(args, client).await,
+        Verb::Context(args) => return commands::regions::context::run(args, client).await,
+        Verb::Pipeline(args) => return commands::regions::pipeline::run(args, client).await,
+        Verb::Plan(args) => commands::deployments::plan::run(args, client).await?,
+        Verb::Releases(args) => commands::deployments::releases::list(args, client).await?,
+        Verb::Rollback(args) => return commands::deployments::releases::rollback(args, client).await,
+        Verb::Config(verb) => return commands::apps::config::run(verb, client).await,
+        Verb::Secret(verb) => return commands::apps::secret::run(verb, client).await,
+        Verb::Key(verb) => commands::images::git::key(verb, client).await?,
+        Verb::Git(verb) => commands::images::git::run(verb, client).await?,
+        Verb::Cert(verb) => commands::routing::cert::run(verb, client).await?,
+        Verb::Ingress(verb) => commands::routing::ingress::run(verb, client).await?,
+        Verb::Exec(args) => return commands::apps::exec::run(args, client).await,
+        Verb::Run(args) => return commands::apps::task::run(args, client).await,
+        Verb::Task(verb) => commands::apps::task::manage(verb, "", client).await?,
+        Verb::Job(args) => return commands::apps::job::run(args, client).await,
+        Verb::Uptest(args) => return commands::apps::uptest::run(args, client).await,
+        Verb::Top(args) => return commands::monitoring::top::run(args, client).await,
+        Verb::Alert(args) => return commands::monitoring::alert::run(args, client).await,
+        Verb::Dashboard(args) => return commands::monitoring::dashboard::run(args, client).await,
+        Verb::Build(args) => commands::images::build::run(args, client).await?,
+        Verb::Abort(args) => commands::apps::lifecycle::abort(args, client).await?,
+        Verb::Promote(args) => commands::apps::lifecycle::promote(args, client).await?,
+        Verb::Pause(args) => commands::apps::lifecycle::pause(args, client).await?,
+        Verb::Resume(args) => commands::apps::lifecycle::resume(args, client).await?,
+        Verb::Traffic(args) => commands::deployments::traffic::run(args, client).await?,
+        Verb::Restart(args) => commands::apps::lifecycle::restart(args, client).await?,
+        Verb::Stop(args) => commands::apps::lifecycle::stop(args, client).await?,
+        Verb::Start(args) => commands::apps::lifecycle::start(args, client).await?,
+        Verb::Status(args) => commands::apps::status::run(args, client).await?,
+        Verb::Logs(args) => commands::apps::logs::run(args, client).await?,
+        Verb::Scale(args) => commands::apps::scale::run(args, client).await?,
+        Verb::App(AppVerb::Ls(args)) => commands::apps::app::list(args, client).await?,
+        Verb::App(AppVerb::Rm(args)) => return commands::apps::app::remove(args, client).await,
+        Verb::Volume(VolumeVerb::Ls(args)) => commands::apps::volume::list(args, client).await?,
+        Verb::Volume(VolumeVerb::Inspect(args)) => commands::apps::volume::inspect(args, client).await?,
+        Verb::Volume(VolumeVerb::Data(verb)) => commands::apps::volume_data::run(verb, client).await?,
+        Verb::Volume(VolumeVerb::Rm(args)) => commands::apps::volume::remove(args, client).await?,
+        Verb::Route(verb) => commands::routing::route::run(verb, client).await?,
+        Verb::Events(args) => commands::apps::events::run(args, client).await?,
+        Verb::Node(NodeVerb::Ls(args)) => commands::nodes::node::list(args, client).await?,
+        Verb::Node(NodeVerb::Cordon(args)) => {
+            commands::nodes::node::set(args, commands::nodes::node::Mode::Cordon, client).await?
+        }
+        Verb::Node(NodeVerb::Uncordon(args)) => {
+            commands::nodes::node::set(args, commands::nodes::node::Mode::Uncordon, client).await?
+        }
+        Verb::Node(NodeVerb::Drain(args)) => commands::nodes::node::drain(args, client).await?,
+        Verb::Metrics(args) => commands::nodes::cluster::metrics(args, client).await?,
+        Verb::Rebalance(args) => commands::nodes::rebalance::run(args, client).await?,
+        Verb::Simulate(args) => commands::nodes::cluster::simulate(args, client).await?,
+        Verb::Cluster(ClusterVerb::Status(args)) => commands::nodes::cluster::status(args, client).await?,
+        Verb::Image(ImageVerb::Load(args)) => commands::images::image::load(args, client).await?,
+        Verb::Image(ImageVerb::Pull(args)) => commands::images::image_transfer::pull(args, client).await?,
+        Verb::Image(ImageVerb::Save(args)) => commands::images::image_transfer::save(args, client).await?,
+        Verb::Image(ImageVerb::Ls(args)) => commands::images::image::list(args, client).await?,
+        Verb::Image(ImageVerb::Rm(args)) => commands::images::image::remove(args, client).await?,
+        Verb::Image(ImageVerb::Gc(args)) => commands::images::image::gc(args, client).await?,
+        Verb::Image(ImageVerb::Inspect(args)) => commands::images::image::inspect(args, client).await?,
+        Verb::Registry(verb) => commands::images::registry::run(verb, client).await?,
+        Verb::Import(verb) => commands::deployments::compose::run(verb)?,
+        Verb::Why(args) => commands::apps::why::run(args, client).await?,
+        Verb::Service(ServiceVerb::Install(args)) => commands::nodes::service::install(args)?,
+        Verb::Completions(args) => commands::completions::run(args)?,
+        Verb::Version(args) => commands::version::run(args, client).await?,
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+#[doc(hidden)]
+pub use self::RecoveryReport as Held;
+
+// Crate aliases.
+use crate as cli;
+use nodectl_dashboard as dashboard;
+use nodectl_model as model;
+use nodectl_pki as pki;
+use nodectl_pki::mesh;
+use nodectl_proto as proto;
+use nodectl_proto::backup;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_tree_of_arguments_is_consistent() {
+        help::command().debug_assert();
+    }
+}

@@ -1,0 +1,140 @@
+//! Evaluates and delivers alerts on the leader.
+//!
+//! ```text
+//! state ─► rules ─► lifecycle ─► records (in the state) ─► outbox ─► send (one task per receiver)
+//!                       ▲                                    │ ▲            │
+//!                       └──────── accepted deliveries ───────┘ └── result ──┘
+//! ```
+//! An alert is committed before it is sent, and a delivery is committed after the receiver accepts
+//! it. A new leader therefore sends everything that is unconfirmed, at worst a second time. Only
+//! timers and retry counters are in memory. `rules`, `lifecycle`, `outbox` and `message` are pure.
+
+mod lifecycle;
+mod message;
+mod outbox;
+mod quorum;
+pub mod receiver;
+pub mod records;
+mod rules;
+mod send;
+#[cfg(test)]
+mod tests;
+
+pub use rules::{RECEIVER_FAILING, fix, rule_names};
+pub use send::send_test;
+
+use crate::model::ClusterState;
+use crate::model::cluster::features::LEVEL_2;
+use crate::model::time::Timestamp;
+use crate::raft::Handle;
+use crate::usage::History;
+use crate::vault::Vault;
+use lifecycle::Tracker;
+use outbox::Outbox;
+use records::Records;
+use rules::{Certificates, ERROR_WINDOW, Inputs, Observation};
+use send::Sender;
+use std::time::Duration;
+
+const TICK: Duration = Duration::from_secs(1);
+/// With an unchanged state, only time and request counts can change the result of the rules.
+const IDLE_INTERVAL: Duration = Duration::from_secs(5);
+/// Each evaluation visits every app, so a large cluster is evaluated less often.
+const INTERVAL_PER_APP: Duration = Duration::from_millis(1);
+/// Enough for the alerts of about 10,000 apps.
+const COMMANDS_PER_TICK_MAX: usize = 20;
+const AUTHOR: &str = "alerts";
+
+/// Never returns; dropping it cancels the deliveries in progress.
+pub async fn run(raft: Handle, vault: Vault, usage: History) {
+    tokio::join!(lead(&raft, &vault, &usage), quorum::watch(&raft, &vault));
+}
+
+async fn lead(raft: &Handle, vault: &Vault, usage: &History) {
+    let mut leader: Option<Leader> = None;
+    loop {
+        tokio::time::sleep(TICK).await;
+        let term = active_term(raft);
+        if leader.as_ref().map(|leader| leader.term) != term {
+            leader = term.map(|term| Leader { term, since: raft.now(), ..Leader::default() });
+        }
+        if let Some(leader) = &mut leader {
+            leader.sender.collect(&mut leader.outbox, raft.now()).await;
+            leader.record_transitions(raft, usage).await;
+            leader.start_deliveries(raft, vault).await;
+        }
+    }
+}
+
+/// The current term, if this server leads and the cluster supports alerts.
+fn active_term(raft: &Handle) -> Option<u64> {
+    let leadership = *raft.leadership().borrow();
+    (leadership.is_leader && raft.view().state.feature_level >= LEVEL_2).then_some(leadership.term)
+}
+
+/// The in-memory state of one term.
+#[derive(Default)]
+struct Leader {
+    term: u64,
+    since: Timestamp,
+    records: Records,
+    certificates: Certificates,
+    tracker: Tracker,
+    outbox: Outbox,
+    sender: Sender,
+    observed: Vec<Observation>,
+    /// The log index and the time of the last evaluation.
+    evaluated: (u64, Timestamp),
+}
+
+impl Leader {
+    async fn record_transitions(&mut self, raft: &Handle, usage: &History) {
+        let (state, now) = self.refresh(raft);
+        let busy_interval = INTERVAL_PER_APP.saturating_mul(state.apps.len() as u32).min(IDLE_INTERVAL);
+        let interval = if state.index == self.evaluated.0 { IDLE_INTERVAL } else { busy_interval };
+        if now.since(self.evaluated.1) >= interval {
+            self.certificates.refresh(&state);
+            self.observed = rules::evaluate(&Inputs {
+                state: &state,
+                records: &self.records,
+                certificates: &self.certificates,
+                requests: &|app| usage.requests(app, ERROR_WINDOW),
+                led_for: now.since(self.since),
+                now,
+            });
+            self.observed.extend(self.outbox.failing_receivers(&self.records, now));
+            self.evaluated = (state.index, now);
+        }
+        for _ in 0..COMMANDS_PER_TICK_MAX {
+            let accepted = self.outbox.unrecorded(&self.records);
+            let Some(action) = self.tracker.plan(&self.records, &self.observed, accepted, now) else { break };
+            if let Err(error) = raft.propose_as_leader(AUTHOR, action).await {
+                return tracing::debug!(%error, "could not record alerts");
+            }
+            if !self.tracker.has_backlog {
+                break;
+            }
+            self.refresh(raft);
+        }
+    }
+
+    async fn start_deliveries(&mut self, raft: &Handle, vault: &Vault) {
+        let (state, now) = self.refresh(raft);
+        let notifications = self.outbox.plan(&self.records, now);
+        // A deposed leader must send neither outdated alerts nor heartbeats.
+        if notifications.is_empty() || raft.read().await.is_err() || active_term(raft) != Some(self.term) {
+            return;
+        }
+        for notification in notifications {
+            self.outbox.begin(&notification);
+            self.sender.start(&state, vault, notification);
+        }
+    }
+
+    fn refresh(&mut self, raft: &Handle) -> (ClusterState, Timestamp) {
+        let state = raft.view().state;
+        self.records.refresh(&state);
+        let now = raft.now().max(state.now);
+        (state, now)
+    }
+}

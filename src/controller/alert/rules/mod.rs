@@ -1,0 +1,115 @@
+//! The built-in rules. [`evaluate`] lists the problems of one state in a single pass. Pure.
+
+mod apps;
+mod certificates;
+mod checks;
+mod cluster;
+
+pub(super) use certificates::Certificates;
+
+use super::records::{Alert, Records};
+use crate::model::ClusterState;
+use crate::model::app::alert::{
+    APP_RULES, AlertSpec, CRASH_LOOP, DEPLOY_FAILED, ERROR_RATIO, JOB_FAILED, JOB_LATE, OOM,
+    TOO_FEW_REPLICAS, UPTEST_FAILED,
+};
+use crate::model::cluster::condition::Kind;
+use crate::model::ids::AppKey;
+use crate::model::time::Timestamp;
+use crate::usage::RequestTotals;
+use cluster::Outages;
+use std::time::Duration;
+
+pub const RECEIVER_FAILING: &str = "receiver-failing";
+const ZONE_DOWN: &str = "zone-down";
+const CERTIFICATE_EXPIRY: &str = "certificate-expiry";
+
+pub(super) const ERROR_WINDOW: Duration = Duration::from_secs(120);
+
+pub(super) struct Inputs<'a> {
+    pub state: &'a ClusterState,
+    /// Some rules take more to fire than to keep firing.
+    pub records: &'a Records,
+    pub certificates: &'a Certificates,
+    /// An app's requests in the last [`ERROR_WINDOW`].
+    pub requests: &'a dyn Fn(&AppKey) -> Option<RequestTotals>,
+    /// A new leader may have few request samples.
+    pub led_for: Duration,
+    pub now: Timestamp,
+}
+
+/// A current problem.
+#[derive(Clone, Debug)]
+pub(super) struct Observation {
+    pub alert: Alert,
+    /// How long it must last before it fires.
+    pub delay: Duration,
+}
+
+impl From<Alert> for Observation {
+    fn from(alert: Alert) -> Self {
+        Self { alert, delay: Duration::ZERO }
+    }
+}
+
+/// Lists the cluster's problems before those of apps, so that they are recorded first.
+pub(super) fn evaluate(inputs: &Inputs<'_>) -> Vec<Observation> {
+    let mut found = Vec::new();
+    let outages = Outages::find(inputs, &mut found);
+    cluster::conditions(inputs, &outages, &mut found);
+    found.extend(inputs.certificates.expiring(inputs.state, inputs.now).into_iter().map(Observation::from));
+    apps::evaluate(inputs, &outages, &mut found);
+    checks::jobs(inputs, &outages, &mut found);
+    checks::uptests(inputs, &mut found);
+    found.retain_mut(|Observation { alert, .. }| {
+        let Some(spec) = alert.app.as_ref().and_then(|app| spec_of(inputs.state, app)) else { return true };
+        alert.team.clone_from(&spec.team);
+        alert.runbook.clone_from(&spec.runbook);
+        !spec.disabled.contains(&alert.rule)
+    });
+    found
+}
+
+/// The `[alerts]` of the app's target release. After a failed deployment, that release may have none
+/// or not exist, and the manifest that failed applies.
+fn spec_of<'a>(state: &'a ClusterState, key: &AppKey) -> Option<&'a AlertSpec> {
+    let app = state.app(key)?;
+    let target = state.current_releases(app).next();
+    target.and_then(|release| release.spec.alerts.as_ref()).or_else(|| {
+        let latest = state.deployments_of(&app.key).last()?;
+        state.release(key, latest.release)?.spec.alerts.as_ref()
+    })
+}
+
+/// The name of every rule.
+pub fn rule_names() -> impl Iterator<Item = &'static str> {
+    let others = [ZONE_DOWN, CERTIFICATE_EXPIRY, RECEIVER_FAILING];
+    APP_RULES.into_iter().chain(others).chain(Kind::ALL.map(Kind::as_str))
+}
+
+/// The next step for the person who gets the alert.
+pub fn fix(alert: &Alert) -> String {
+    let (subject, app) = (&alert.subject, alert.app.as_ref().map_or("", |key| key.app.as_str()));
+    let fix = match alert.rule.as_str() {
+        TOO_FEW_REPLICAS => format!("run `nodectl why {subject}`"),
+        CRASH_LOOP | ERROR_RATIO => {
+            format!("read `nodectl logs {subject}`; `nodectl rollback -a {app}` undoes a deploy")
+        }
+        OOM => "raise the process's memory in the manifest, or reduce its use".into(),
+        DEPLOY_FAILED => "correct the cause and deploy again".into(),
+        JOB_FAILED | JOB_LATE => format!("see `nodectl job history {subject}`"),
+        UPTEST_FAILED => format!("correct the cause, then run `nodectl uptest {app}`"),
+        ZONE_DOWN => {
+            "restore the zone's power or network, or remove lost nodes with `nodectl node rm`".into()
+        }
+        CERTIFICATE_EXPIRY => "see `nodectl cert ls`, then renew, replace or remove it".into(),
+        RECEIVER_FAILING => {
+            format!("run `nodectl alert test {subject}`, and add it again if its settings are wrong")
+        }
+        rule => Kind::from_name(rule).map_or("no action is needed", Kind::fix).into(),
+    };
+    match alert.named_tenant() {
+        Some(tenant) => fix.replace("`nodectl ", &format!("`nodectl --tenant {tenant} ")),
+        None => fix,
+    }
+}

@@ -1,0 +1,253 @@
+//! When each rule fires and resolves.
+
+use super::{Cluster, HOUR, MINUTE, NOTHING};
+use crate::model::app::autoscale::Autoscaled;
+use crate::model::cluster::node::NodeStatus;
+use crate::model::cluster::settings::SettingChange;
+use crate::model::ids::{Digest, InstanceId, NodeId, ProcessName};
+use crate::model::ingress::certificates::{Certificate, manual_key};
+use crate::model::instance::Exit;
+use crate::model::resources::Resources;
+use crate::scheduler::testing::key;
+use crate::usage::RequestTotals;
+use std::time::{Duration, Instant};
+
+fn first_instance(cluster: &Cluster, app: &str) -> InstanceId {
+    cluster.world.state.instances_of(&key(app)).next().unwrap().id
+}
+
+#[test]
+fn a_shortage_fires_after_its_delay_and_a_brief_one_writes_nothing() {
+    let mut cluster = Cluster::new();
+    cluster.deploy("shop", "count = 2");
+    let instance = first_instance(&cluster, "shop");
+    cluster.world.make_unready(instance, "GET / answered 500");
+    assert_eq!(cluster.run(55), NOTHING);
+    cluster.world.make_ready(instance);
+    assert_eq!((cluster.run(10 * MINUTE).len(), cluster.writes), (0, 0));
+    cluster.world.make_unready(instance, "GET / answered 500");
+    assert_eq!(cluster.run(10 * MINUTE), ["ops firing too-few-replicas shop/web"]);
+    assert_eq!(cluster.writes, 2, "the transition and the delivery");
+    cluster.world.make_ready(instance);
+    assert_eq!(cluster.run(15), ["ops resolved too-few-replicas shop/web"]);
+    let expected = [
+        "too-few-replicas is firing (warning): shop/web has 1 of 2 instances ready",
+        "too-few-replicas is resolved for shop/web",
+    ];
+    assert_eq!(cluster.events, expected);
+    cluster.run(2 * HOUR);
+    assert!(cluster.records.alerts.is_empty());
+}
+
+#[test]
+fn an_app_at_zero_or_in_its_first_deployment_is_not_short() {
+    let mut cluster = Cluster::new();
+    cluster.deploy("idle", "count = 0");
+    cluster.start_deploy("new", "");
+    cluster.schedule();
+    assert_eq!(cluster.run(4 * MINUTE), NOTHING);
+}
+
+#[test]
+fn an_autoscaled_app_that_sleeps_is_not_short() {
+    let mut cluster = Cluster::new();
+    cluster.deploy("shop", "autoscale = { min = 0, max = 3 }");
+    let app = std::sync::Arc::make_mut(cluster.world.state.apps.get_mut(&key("shop")).unwrap());
+    app.autoscaled.insert(
+        ProcessName::new("web").unwrap(),
+        Autoscaled { count: 0, at: Default::default(), reason: "idle".into() },
+    );
+    cluster.settle();
+    assert_eq!(cluster.world.state.instances().count(), 0);
+    assert_eq!(cluster.run(5 * MINUTE), NOTHING);
+}
+
+#[test]
+fn crashes_and_oom_kills_fire_once_for_a_process_and_end_with_uptime() {
+    let mut cluster = Cluster::new();
+    cluster.deploy("shop", "count = 2\n[alerts]\nteam = \"pay\"\ndisable = [\"too-few-replicas\"]");
+    let instances: Vec<InstanceId> = cluster.world.state.instances().map(|instance| instance.id).collect();
+    let crash = |cluster: &mut Cluster| {
+        for id in &instances {
+            cluster.world.crash(*id, Exit::OutOfMemory { limit_bytes: 1000 }, &["allocating".into()]);
+        }
+        cluster.run(2 * MINUTE)
+    };
+    assert_eq!(crash(&mut cluster), ["ops firing oom shop/web"]);
+    assert_eq!(crash(&mut cluster), NOTHING);
+    assert_eq!(crash(&mut cluster), ["ops firing crash-loop shop/web"]);
+    assert!(
+        cluster
+            .records
+            .alerts
+            .values()
+            .all(|alert| alert.team == "pay" && alert.details.ends_with("\nallocating"))
+    );
+    for id in instances.iter().copied() {
+        cluster.world.make_ready(id);
+        // An agent keeps the count until the next exit.
+        cluster.world.report(id, |observed| observed.failures = 3);
+    }
+    assert_eq!(cluster.run(55), NOTHING);
+    assert_eq!(cluster.run(MINUTE), ["ops resolved crash-loop shop/web"]);
+    assert_eq!(cluster.run(10 * MINUTE), ["ops resolved oom shop/web"]);
+}
+
+#[test]
+fn the_error_ratio_needs_traffic_and_survives_a_failover_without_samples() {
+    let mut cluster = Cluster::new();
+    cluster.deploy("shop", "");
+    let mut run = |requests, errors| {
+        cluster.requests = Some(RequestTotals { requests, errors });
+        cluster.run(2 * MINUTE)
+    };
+    assert_eq!(run(5, 5), NOTHING);
+    assert_eq!(run(1000, 49), NOTHING);
+    assert_eq!(run(1000, 50), ["ops firing error-ratio shop"]);
+    assert_eq!(run(1000, 30), NOTHING);
+    cluster.fail_over();
+    cluster.requests = None;
+    assert_eq!(cluster.run(MINUTE), NOTHING);
+    cluster.requests = Some(RequestTotals { requests: 1000, errors: 20 });
+    assert_eq!(cluster.run(15), ["ops resolved error-ratio shop"]);
+}
+
+#[test]
+fn a_failed_deployment_fires_until_one_succeeds() {
+    let mut cluster = Cluster::new();
+    cluster.deploy("shop", "");
+    let fail = |cluster: &mut Cluster, command: &str| {
+        cluster.start_deploy("shop", &format!("command = \"{command}\""));
+        cluster.schedule();
+        let mut sent = cluster.run(6 * MINUTE);
+        cluster.schedule();
+        cluster.settle();
+        sent.extend(cluster.run(6 * MINUTE));
+        sent
+    };
+    assert_eq!(fail(&mut cluster, "two"), ["ops firing deploy-failed shop"]);
+    assert_eq!(fail(&mut cluster, "three"), ["ops firing deploy-failed shop"], "another failure is news");
+    cluster.deploy("shop", "command = \"four\"");
+    assert_eq!(cluster.run(15), ["ops resolved deploy-failed shop"]);
+}
+
+#[test]
+fn a_certificate_warns_escalates_and_resolves_when_another_covers_its_host() {
+    let mut cluster = Cluster::new();
+    let now_ms = cluster.world.now.unix_ms;
+    let certificate = |host: &str, days: u64| Certificate {
+        hosts: vec![host.into()],
+        not_after_ms: now_ms + days * 24 * HOUR * 1000,
+        ..Certificate::default()
+    };
+    cluster.set(SettingChange::json(manual_key("shop"), &certificate("shop.example.com", 15)));
+    assert_eq!(cluster.run(23 * HOUR), NOTHING);
+    assert_eq!(cluster.run(HOUR + 10 * MINUTE), ["ops firing certificate-expiry shop"]);
+    cluster.run(12 * 24 * HOUR);
+    assert!(cluster.events.last().unwrap().starts_with("certificate-expiry is still firing (critical)"));
+    cluster.set(SettingChange::json(manual_key("all"), &certificate("*.example.com", 90)));
+    assert_eq!(cluster.run(15).last().unwrap(), "ops resolved certificate-expiry shop");
+}
+
+/// Each app needs all four nodes.
+fn full_cluster() -> Cluster {
+    let mut cluster = Cluster::new();
+    cluster.deploy("blog", "count = 4\nmemory = \"450MB\"");
+    cluster.deploy("shop", "count = 4\nmemory = \"450MB\"\n[alerts]\nteam = \"pay\"");
+    cluster
+}
+
+#[test]
+fn a_lost_zone_is_one_alert_that_also_reaches_the_teams_it_affects() {
+    let mut cluster = full_cluster();
+    for team in ["pay", "other"] {
+        cluster.add_receiver(team, super::Receiver { teams: vec![team.into()], ..Default::default() });
+    }
+    cluster.set_node(3, NodeStatus::Down);
+    assert_eq!(cluster.run(5), NOTHING);
+    cluster.set_node(4, NodeStatus::Down);
+    cluster.requests = Some(RequestTotals { requests: 100, errors: 50 });
+    let expected =
+        ["ops firing zone-down b", "pay firing zone-down b shop", "ops firing zone-down b blog shop"];
+    assert_eq!(cluster.run(20 * MINUTE), expected);
+    cluster.requests = None;
+    cluster.set_node(3, NodeStatus::Up);
+    cluster.fail_over();
+    assert_eq!(cluster.run(5 * MINUTE), NOTHING);
+    cluster.set_node(4, NodeStatus::Up);
+    assert_eq!(cluster.run(5 * MINUTE), ["ops resolved zone-down b", "pay resolved zone-down b"]);
+}
+
+#[test]
+fn a_shortage_that_outlasts_its_outage_is_notified() {
+    let mut cluster = full_cluster();
+    cluster.set_node(4, NodeStatus::Down);
+    assert_eq!(cluster.run(2 * MINUTE), ["ops firing node-down b2"]);
+    cluster.set_node(4, NodeStatus::Up);
+    cluster.world.make_unready(first_instance(&cluster, "shop"), "stuck");
+    assert_eq!(
+        cluster.run(2 * MINUTE),
+        ["ops resolved node-down b2", "ops firing too-few-replicas shop/web"]
+    );
+}
+
+#[test]
+fn an_old_outage_does_not_hide_a_new_shortage() {
+    let mut cluster = Cluster::new();
+    cluster.deploy("shop", "");
+    cluster.set_node(4, NodeStatus::Down);
+    assert_eq!(cluster.run(10 * MINUTE), ["ops firing node-down b2"]);
+    let app = cluster.world.state.apps.get_mut(&key("shop")).unwrap();
+    std::sync::Arc::make_mut(app).scale.insert(ProcessName::new("web").unwrap(), 50);
+    cluster.settle();
+    assert_eq!(cluster.run(2 * MINUTE), ["ops firing too-few-replicas shop/web"]);
+}
+
+#[test]
+fn a_derived_condition_has_events_without_any_receiver() {
+    let mut cluster = Cluster::new();
+    cluster.set(SettingChange::remove("alert/receiver/ops"));
+    cluster.deploy("shop", "count = 0");
+    let image = Digest::new(&format!("sha256:{}", "a".repeat(64))).unwrap();
+    cluster.world.state.holders.insert(image, imbl::OrdSet::unit(NodeId(4)));
+    cluster.set_node(4, NodeStatus::Down);
+    cluster.run(2);
+    cluster.set_node(4, NodeStatus::Up);
+    cluster.run(15);
+    let expected = [
+        "image-unavailable is firing (critical): image image of app shop is only on nodes that are down",
+        "image-unavailable is resolved for shop",
+    ];
+    assert_eq!(cluster.events, expected);
+}
+
+#[test]
+#[ignore = "long: just test-full"]
+fn five_thousand_apps_write_nothing_while_healthy_and_one_alert_in_an_outage() {
+    let mut cluster = Cluster::new();
+    let large = Resources { cpu_milli: 1 << 30, memory_bytes: 1 << 50, disk_bytes: 0 };
+    for name in ["a1", "a2", "b1", "b2"] {
+        cluster.world.add_node(name, &name[..1], large);
+    }
+    for number in 0..5000 {
+        cluster.start_deploy(&format!("app-{number}"), "count = 2");
+    }
+    cluster.settle();
+    let started = Instant::now();
+    assert_eq!((cluster.run(10).len(), cluster.writes), (0, 0));
+    println!("one step with 5,000 healthy apps: {:?}", started.elapsed() / 10);
+    for node in [3, 4] {
+        cluster.world.act(super::Action::SetNodeStatus { node: NodeId(node), status: NodeStatus::Down });
+    }
+    cluster.run(1);
+    cluster.world.advance(Duration::from_secs(MINUTE));
+    let sent = cluster.run(15);
+    assert_eq!(sent.len(), 1);
+    let affected = sent[0].strip_prefix("ops firing zone-down b ").unwrap();
+    assert_eq!(affected.split(' ').count(), 5000);
+    assert_eq!(cluster.records.alerts.len(), 5003);
+    let (started, writes) = (Instant::now(), cluster.writes);
+    cluster.run(5);
+    println!("one step with 5,000 covered alerts: {:?}; {writes} log entries", started.elapsed() / 5);
+    assert_eq!(cluster.writes, writes);
+}

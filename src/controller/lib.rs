@@ -1,0 +1,180 @@
+//! Leader-only loops that watch the state, run the scheduler and propose its changes. They are
+//! level-triggered, so startup, failover and normal operation share one path. All decisions are
+//! made by `scheduler`, including the cleanup of finished instances and removed apps.
+//!
+//! ```text
+//!  store.changed() --+                                   +--> store.apply(term, changes)
+//!  wake_at ----------+--> `step.rs`: plan what is dirty --+
+//!  leadership -------+                                   +--> next wake_at
+//! ```
+//!
+//! Start with [`run`]. Its decisions are in `step.rs`, which is public so that the simulator can drive the
+//! same steps under virtual time.
+
+#[doc(hidden)]
+pub mod alert;
+#[doc(hidden)]
+pub mod autoscale;
+pub mod canary_analysis;
+pub mod counts;
+pub mod detector;
+pub mod membership;
+#[doc(hidden)]
+pub mod rebalance;
+pub mod replicas;
+pub mod step;
+#[cfg(test)]
+mod tests;
+pub mod usage;
+pub mod vault;
+mod waits;
+
+use crate::model::ClusterState;
+use crate::model::command::{Change, Touched};
+use crate::model::time::Timestamp;
+use crate::telemetry::figures;
+use canary_analysis::Counts;
+use std::future::Future;
+use std::sync::Arc;
+use std::time::Duration;
+use step::{Controller, Next};
+use tokio_util::sync::CancellationToken;
+
+/// Whether this node is the leader, and the current term.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Leadership {
+    pub term: u64,
+    pub is_leader: bool,
+}
+
+/// The event that woke the loop.
+#[derive(Clone, Debug)]
+pub enum Wake {
+    /// Commands were applied. Holds everything they touched since the last call.
+    Changed(Touched),
+    /// Leadership was gained or lost, or the term changed.
+    Leadership,
+}
+
+/// The result of a proposal.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Applied {
+    /// The number of changes rejected because the state they depended on had changed.
+    pub refused: u32,
+}
+
+/// The store is closing: the loop ends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the store is closed")]
+pub struct Closed;
+
+/// The proposal was not confirmed (no leader, no quorum, or a timeout). It may still be applied.
+#[derive(Debug, thiserror::Error)]
+#[error("could not propose changes")]
+pub struct ProposeError(#[source] pub Box<dyn std::error::Error + Send + Sync>);
+
+/// The replicated store, as far as the controller needs it: `raft::Handle` and its
+/// subscription in production, a value in tests.
+pub trait Store: Send {
+    /// The last applied state. Never older than the changes that `changed` has reported.
+    fn state(&self) -> ClusterState;
+    fn leadership(&self) -> Leadership;
+    /// The wall clock, as a value.
+    fn now(&self) -> Timestamp;
+    /// Waits for the next change.
+    ///
+    /// # Errors
+    /// The store is closing.
+    ///
+    /// # Cancel safety
+    /// Must be cancel safe: the next call returns any change that a cancelled call did not.
+    fn changed(&mut self) -> impl Future<Output = Result<Wake, Closed>> + Send;
+    /// Proposes the changes in one command, and waits until it is applied here.
+    ///
+    /// # Errors
+    /// The command was not confirmed as applied.
+    fn apply(
+        &self,
+        term: u64,
+        changes: Vec<Change>,
+    ) -> impl Future<Output = Result<Applied, ProposeError>> + Send;
+}
+
+/// How long a proposal may take: several elections. After that the loop replans.
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Runs until `shutdown` or until the store closes. Idle while another node is the leader. `counts` supplies
+/// the request counters for canary analysis.
+pub async fn run(mut store: impl Store, counts: Arc<dyn Counts>, shutdown: CancellationToken) {
+    let mut controller = Controller::new(counts);
+    let begun = tokio::time::Instant::now();
+    loop {
+        let now = store.now();
+        let began = std::time::Instant::now();
+        let next = controller.step(&store.state(), store.leadership(), now, begun.elapsed());
+        if store.leadership().is_leader {
+            figures::PLANS.took(began.elapsed());
+        }
+        let wait = match next {
+            Next::Propose { term, changes } => {
+                let count = changes.len() as u64;
+                let proposed = tokio::time::timeout(PROPOSE_TIMEOUT, store.apply(term, changes));
+                let outcome = tokio::select! {
+                    () = shutdown.cancelled() => return,
+                    outcome = proposed => outcome,
+                };
+                match outcome {
+                    Ok(Ok(applied)) => {
+                        let refused = u64::from(applied.refused);
+                        figures::CHANGES.add(count.saturating_sub(refused));
+                        figures::CHANGES_REFUSED.add(refused);
+                        controller.applied(&applied, begun.elapsed());
+                    }
+                    Ok(Err(error)) => {
+                        tracing::warn!(error = &error as &dyn std::error::Error, "replanning");
+                        controller.failed();
+                    }
+                    Err(_) => {
+                        tracing::warn!("timed out committing changes; replanning");
+                        controller.failed();
+                    }
+                }
+                controller.pause()
+            }
+            Next::WaitUntil(at) => at.map(|at| at.since(now)),
+        };
+        let woken = tokio::select! {
+            biased;
+            () = shutdown.cancelled() => return,
+            // Polled before the timer, so that the next plan includes all touched apps.
+            woken = store.changed() => woken,
+            () = sleep(wait) => continue,
+        };
+        match woken {
+            Ok(Wake::Changed(touched)) => controller.touch(&store.state(), &touched, begun.elapsed()),
+            Ok(Wake::Leadership) => {}
+            Err(Closed) => return,
+        }
+    }
+}
+
+/// Sleeps forever if `wait` is `None`.
+async fn sleep(wait: Option<Duration>) {
+    match wait {
+        Some(wait) => tokio::time::sleep(wait).await,
+        None => std::future::pending().await,
+    }
+}
+
+// Module paths from version 0.1, kept for compatibility.
+#[doc(hidden)]
+pub use canary_analysis as judge;
+
+// Crate aliases.
+use nodectl_base::clock;
+use nodectl_base::telemetry;
+use nodectl_model as model;
+use nodectl_pki as pki;
+use nodectl_proto as proto;
+use nodectl_raft as raft;
+use nodectl_scheduler as scheduler;

@@ -1,0 +1,206 @@
+//! Recent CPU, memory and request metrics, in memory.
+//!
+//! ```text
+//!  each node, each second ── UsageReport ──► every server's History ─┬─► autoscaler, on the leader
+//!                                                                    └─► top, charts and alerts
+//! ```
+//!
+//! Every server hears every node, so any of them answers and a new leader has the history already.
+//! `instances.rs` keeps the last seconds of each instance, `series.rs` an hour of each app, and
+//! `current.rs` sums both for display. Time enters through [`History::tick`].
+
+mod current;
+mod instances;
+mod series;
+#[cfg(test)]
+mod tests;
+
+use crate::model::ClusterState;
+use crate::model::app::autoscale::Load;
+use crate::model::cluster::node::NodeStatus;
+use crate::model::ids::{AppKey, NodeId, ProcessKey, ProcessName, ReleaseNumber};
+use crate::model::instance::Instance;
+use crate::model::time::Timestamp;
+use crate::proto::v1;
+#[doc(hidden)]
+pub use current::Query;
+use current::Totals;
+use instances::{InstanceUsage, NodeSamples, Selection};
+use series::{Counts, Series};
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+/// How often nodes report, and how often [`History::tick`] is called.
+#[doc(hidden)]
+pub const INTERVAL: Duration = Duration::from_secs(1);
+/// The distance between two points of a series.
+const STEP: Duration = Duration::from_secs(15);
+#[doc(hidden)]
+pub const RETENTION: Duration = Duration::from_secs(3600);
+/// Current figures are averages over this many ticks.
+const CURRENT_TICKS: u32 = 10;
+/// The autoscaler's average: short enough to follow a load step within ten seconds.
+const LOAD_WINDOW: Duration = Duration::from_secs(5);
+
+/// A shared handle to this server's samples.
+#[derive(Clone, Debug, Default)]
+pub struct History(Arc<Mutex<Samples>>);
+
+#[derive(Debug, Default)]
+struct Samples {
+    /// A monotonic clock and the cluster time, both as of the last tick.
+    clock: Duration,
+    now: Timestamp,
+    tick: u64,
+    /// The lengths of the last [`CURRENT_TICKS`] ticks.
+    recent_ticks: VecDeque<Duration>,
+    step_began: Duration,
+    nodes: BTreeMap<NodeId, NodeSamples>,
+    apps: BTreeMap<AppKey, Series>,
+}
+
+/// Requests through all nodes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[doc(hidden)]
+pub struct RequestTotals {
+    pub requests: u64,
+    /// Requests with a 5xx status or no response.
+    pub errors: u64,
+}
+
+impl History {
+    /// Stores a node's report. Entries about unknown apps, or other nodes' instances, are ignored.
+    #[doc(hidden)]
+    pub fn record(&self, state: &ClusterState, node: NodeId, mut report: v1::UsageReport) {
+        let mut samples = self.lock();
+        let (clock, tick) = (samples.clock, samples.tick);
+        for traffic in std::mem::take(&mut report.traffic) {
+            if let Some((key, release, counts)) = read_traffic(state, traffic) {
+                samples.apps.entry(key.app).or_default().add(tick, key.process, release, &counts);
+            }
+        }
+        samples.nodes.entry(node).or_default().push(state, node, report, clock);
+    }
+
+    /// Advances the time to the monotonic `clock` and the cluster time `now`.
+    #[doc(hidden)]
+    pub fn tick(&self, state: &ClusterState, clock: Duration, now: Timestamp) {
+        let samples = &mut *self.lock();
+        samples.recent_ticks.push_back(clock.saturating_sub(samples.clock));
+        if samples.recent_ticks.len() > CURRENT_TICKS as usize {
+            samples.recent_ticks.pop_front();
+        }
+        samples.tick += 1;
+        samples.clock = clock;
+        let ended = series::step_of(std::mem::replace(&mut samples.now, now));
+        if ended != series::step_of(now) {
+            samples.close_step(state, ended);
+        }
+        let oldest = samples.tick.saturating_sub(CURRENT_TICKS.into());
+        samples.apps.values_mut().for_each(|series| series.forget_ticks_before(oldest));
+    }
+
+    /// The requests of an app in the last `window`, rounded up to a step; `None` without samples.
+    #[doc(hidden)]
+    pub fn requests(&self, app: &AppKey, window: Duration) -> Option<RequestTotals> {
+        let samples = self.lock();
+        Some(samples.apps.get(app)?.requests_since(samples.first_step(window)))
+    }
+
+    /// An app's points in the last `window`, each the average of `merged` steps.
+    #[doc(hidden)]
+    pub fn points(&self, app: &AppKey, window: Duration, merged: u32) -> Vec<v1::UsagePoint> {
+        let samples = self.lock();
+        let first = samples.first_step(window);
+        samples.apps.get(app).map(|series| series.points_since(first, merged)).unwrap_or_default()
+    }
+
+    /// The distance between the results of [`History::points`].
+    #[doc(hidden)]
+    pub fn step(merged: u32) -> Duration {
+        STEP * merged
+    }
+
+    /// The load of a process's ready instances. Their start-up is left out.
+    #[doc(hidden)]
+    pub fn load(&self, state: &ClusterState, key: &ProcessKey) -> Load {
+        let samples = self.lock();
+        let mut load = Load::default();
+        for instance in state.instances_of(&key.app).filter(|i| i.process == key.process && i.is_ready()) {
+            load.ready += 1;
+            let usage = samples.usage(instance, LOAD_WINDOW, Selection::WhileReady);
+            if let Some(resources) = usage.resources {
+                load.with_resources += 1;
+                load.cpu_milli = load.cpu_milli.saturating_add(resources.cpu_milli.round() as u64);
+                load.memory_bytes = load.memory_bytes.saturating_add(resources.memory_bytes);
+            }
+            if let Some(requests) = usage.requests {
+                load.with_requests += 1;
+                load.rate_milli = load.rate_milli.saturating_add((requests.per_second * 1000.0) as u64);
+                load.in_flight_milli += (requests.in_flight * 1000.0) as u64;
+                load.is_active |= requests.is_active;
+            }
+        }
+        load
+    }
+
+    /// The nodes that are up but not known to have a working proxy, and so might not wake an app.
+    #[doc(hidden)]
+    pub fn silent_nodes(&self, state: &ClusterState) -> Vec<NodeId> {
+        let samples = self.lock();
+        let reports = |id: &NodeId| samples.nodes.get(id).is_some_and(|node| node.has_proxy(samples.clock));
+        let up = state.nodes.values().filter(|node| node.status == NodeStatus::Up);
+        up.map(|node| node.id).filter(|id| !reports(id)).collect()
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Samples> {
+        self.0.lock().expect("no panic while it is locked")
+    }
+}
+
+impl Samples {
+    fn usage(&self, instance: &Instance, window: Duration, selection: Selection) -> InstanceUsage {
+        let node = self.nodes.get(&instance.node);
+        node.map(|node| node.usage(instance.id, window, selection, self.clock)).unwrap_or_default()
+    }
+
+    fn has_any_proxy(&self) -> bool {
+        self.nodes.values().any(|node| node.has_proxy(self.clock))
+    }
+
+    fn first_step(&self, window: Duration) -> u32 {
+        let window_ms = window.min(RETENTION).as_millis() as u64;
+        series::step_of(Timestamp::from_unix_ms(self.now.unix_ms.saturating_sub(window_ms)))
+    }
+
+    /// Appends a point to every app's series, and forgets removed apps and nodes.
+    fn close_step(&mut self, state: &ClusterState, step: u32) {
+        let length = self.clock.saturating_sub(std::mem::replace(&mut self.step_began, self.clock));
+        self.nodes.retain(|id, _| state.nodes.contains_key(id));
+        self.apps.retain(|key, _| state.apps.contains_key(key));
+        if !self.has_any_proxy() || length.is_zero() {
+            return self.apps.values_mut().for_each(Series::discard_step);
+        }
+        for key in state.apps.keys() {
+            let mut totals = Totals::default();
+            for instance in state.instances_of(key) {
+                totals.add(instance, &self.usage(instance, STEP, Selection::Always));
+            }
+            self.apps.entry(key.clone()).or_default().close_step(step, length, totals.resources());
+        }
+    }
+}
+
+fn read_traffic(
+    state: &ClusterState,
+    traffic: v1::TrafficSample,
+) -> Option<(ProcessKey, Option<ReleaseNumber>, Counts)> {
+    let app = AppKey::try_from(traffic.app?).ok()?;
+    let process = ProcessName::new(&traffic.process).ok()?;
+    let release = traffic.release.map(ReleaseNumber);
+    let is_known = state.current_releases(state.app(&app)?).any(|r| r.spec.processes.contains_key(&process))
+        && release.is_none_or(|number| state.release(&app, number).is_some());
+    let counts = Counts::from(&traffic.counted?);
+    is_known.then_some((ProcessKey { app, process }, release, counts))
+}

@@ -1,0 +1,170 @@
+//! Feeds a history with the reports of two nodes, each with one instance of an app.
+
+use super::*;
+use crate::model::app::{App, AppSpec, ProcessSpec};
+use crate::model::command::Action;
+use crate::model::resources::Resources;
+use crate::scheduler::testing::{World, key};
+
+const NODES: [NodeId; 2] = [NodeId(1), NodeId(2)];
+const MEMORY_BYTES: u64 = 1 << 25;
+
+struct Fixture {
+    world: World,
+    history: History,
+    second: u64,
+}
+
+fn web() -> ProcessKey {
+    ProcessKey { app: key("shop"), process: ProcessName::new("web").unwrap() }
+}
+
+impl Fixture {
+    fn new() -> Self {
+        let mut world = World::new();
+        let capacity = Resources { cpu_milli: 4000, memory_bytes: 8 << 30, disk_bytes: 0 };
+        world.add_node("one", "a", capacity);
+        world.add_node("two", "b", capacity);
+        let process = ProcessSpec { count: 2, port: Some(80), ..ProcessSpec::default() };
+        world.deploy(
+            "shop",
+            AppSpec { processes: [(web().process, process)].into(), ..AppSpec::default() },
+            false,
+        );
+        for _ in 0..4 {
+            let plan = world.plan();
+            world.apply(&plan);
+            world.all_ready();
+        }
+        let history = History::default();
+        history.tick(&world.state, Duration::ZERO, world.now);
+        Self { world, history, second: 0 }
+    }
+
+    /// Each second, a node sees 10 requests of 5 to 10 ms and 1 error, and uses a quarter of a core.
+    fn report(&self, node: NodeId) -> v1::UsageReport {
+        let instances = self.world.state.instances_on(node).map(|instance| v1::InstanceSample {
+            instance: instance.id.0,
+            attempt: 1,
+            cpu_us: self.second * 250_000,
+            memory_bytes: MEMORY_BYTES,
+            requests: Some(self.second * 10),
+            in_flight: 3,
+        });
+        let traffic = [None, Some(1)].map(|release| v1::TrafficSample {
+            app: Some((&key("shop")).into()),
+            process: "web".into(),
+            release,
+            counted: Some(v1::Counted { requests: 10, errors: 1, latency: vec![0, 0, 0, 0, 10], waiting: 0 }),
+        });
+        let clock_ms = self.second * 1000;
+        v1::UsageReport { clock_ms, has_proxy: true, instances: instances.collect(), traffic: traffic.into() }
+    }
+
+    fn run(&mut self, seconds: u64, reporting: &[NodeId]) {
+        for _ in 0..seconds {
+            self.second += 1;
+            self.world.advance(INTERVAL);
+            reporting
+                .iter()
+                .for_each(|node| self.history.record(&self.world.state, *node, self.report(*node)));
+            self.history.tick(&self.world.state, Duration::from_secs(self.second), self.world.now);
+        }
+    }
+
+    fn current(&self) -> v1::CurrentUsageReply {
+        let apps = self.world.state.apps.values().map(|app| &**app).collect();
+        let query = Query { apps, with_releases: true, wanted: &|_: &App, _: &ProcessName| 2 };
+        self.history.current(&self.world.state, &query)
+    }
+
+    fn load(&self) -> Load {
+        self.history.load(&self.world.state, &web())
+    }
+}
+
+fn rounded(figures: Option<v1::UsageFigures>) -> [f64; 6] {
+    let figures = figures.unwrap();
+    let values = [
+        figures.cpu_milli(),
+        figures.memory_bytes() as f64 / MEMORY_BYTES as f64,
+        figures.requests_per_second(),
+        figures.errors_per_second(),
+        figures.latency_p50_ms(),
+        figures.latency_p95_ms(),
+    ];
+    values.map(|value| (value * 100.0).round() / 100.0)
+}
+
+#[test]
+fn figures_are_summed_by_app_release_and_node_and_kept_as_a_series() {
+    let mut fixture = Fixture::new();
+    fixture.run(150, &NODES);
+    let (current, expected) = (fixture.current(), [500.0, 2.0, 20.0, 2.0, 7.5, 9.75]);
+    let app = &current.apps[0];
+    for figures in [app.figures, app.processes[0].figures, app.releases[0].figures] {
+        assert_eq!(rounded(figures), expected);
+    }
+    assert_eq!(rounded(current.nodes[1].figures)[..3], [250.0, 1.0, 10.0]);
+    for (merged, count) in [(1, 8), (4, 2)] {
+        let points = fixture.history.points(&key("shop"), Duration::from_secs(120), merged);
+        assert_eq!(points.len(), count);
+        assert_eq!(u128::from(points[1].at_ms - points[0].at_ms), History::step(merged).as_millis());
+        assert!(points.iter().all(|point| rounded(point.figures) == expected), "{points:?}");
+    }
+    let totals = fixture.history.requests(&key("shop"), Duration::from_secs(60)).unwrap();
+    assert!((1200..=1500).contains(&totals.requests) && totals.errors * 10 == totals.requests, "{totals:?}");
+    assert_eq!(fixture.history.requests(&key("other"), RETENTION), None);
+}
+
+#[test]
+fn a_lost_report_does_not_change_the_load() {
+    let mut fixture = Fixture::new();
+    fixture.run(10, &NODES);
+    fixture.run(1, &NODES[..1]);
+    fixture.run(1, &NODES);
+    let load = fixture.load();
+    assert_eq!((load.with_requests, load.cpu_milli, load.is_active), (2, 500, true));
+    assert!(load.rate_milli.abs_diff(20_000) < 5 && load.in_flight_milli.abs_diff(6000) < 5, "{load:?}");
+}
+
+#[test]
+fn a_silent_node_is_missing_and_not_zero() {
+    let mut fixture = Fixture::new();
+    fixture.run(10, &NODES);
+    assert_eq!(fixture.history.silent_nodes(&fixture.world.state), []);
+    fixture.run(5, &NODES[..1]);
+    let load = fixture.load();
+    assert_eq!((load.ready, load.with_resources, load.with_requests), (2, 1, 1));
+    assert_eq!(fixture.history.silent_nodes(&fixture.world.state), [NODES[1]]);
+    assert_eq!(fixture.current().nodes[1].figures, Some(v1::UsageFigures::default()));
+}
+
+#[test]
+fn a_node_cannot_report_on_the_instances_of_another() {
+    let mut fixture = Fixture::new();
+    for _ in 0..5 {
+        fixture.run(1, &[]);
+        fixture.history.record(&fixture.world.state, NODES[0], fixture.report(NODES[1]));
+    }
+    assert_eq!(fixture.load().with_resources, 0);
+}
+
+#[test]
+fn only_an_hour_of_existing_apps_is_kept() {
+    let mut fixture = Fixture::new();
+    fixture.run(4000, &NODES);
+    {
+        let samples = fixture.history.lock();
+        let series = &samples.apps[&key("shop")];
+        assert_eq!((series.points_since(0, 1).len(), series.recent().count()), (240, 20));
+    }
+    fixture.world.act(Action::RemoveApp { app: key("shop"), volumes: false });
+    for _ in 0..4 {
+        let plan = fixture.world.plan();
+        fixture.world.apply(&plan);
+        fixture.world.all_gone();
+    }
+    fixture.run(15, &NODES);
+    assert!(fixture.history.lock().apps.is_empty());
+}

@@ -1,0 +1,44 @@
+//! Derives a node's edge configuration from the state, decrypting the certificates' keys.
+
+use super::Vault;
+use crate::model::ClusterState;
+use crate::model::edge::{EdgeCertificate, EdgeConfig};
+use crate::model::ids::NodeId;
+use crate::model::ingress::certificates::{CERTIFICATES, CHALLENGES, Certificate};
+use crate::model::ingress::options::IngressOption;
+use crate::model::ingress::{SSH_KEYS, edge_differs, is_draining};
+
+impl Vault {
+    /// The edge configuration of `node` in `state`, or `None` if it is the same as in `previous`.
+    #[doc(hidden)]
+    pub fn edge_update(
+        &self,
+        previous: Option<&ClusterState>,
+        state: &ClusterState,
+        node: NodeId,
+    ) -> Option<EdgeConfig> {
+        if previous.is_some_and(|previous| !edge_differs(previous, state, node)) {
+            return None;
+        }
+        let names = state.settings_under(CERTIFICATES).map(|(name, _)| name);
+        let trusted = IngressOption::TrustedProxies.get(state).into_iter().flat_map(|list| list.split(','));
+        Some(EdgeConfig {
+            certificates: names.filter_map(|name| self.edge_certificate(state, name)).collect(),
+            challenges: state.settings_under(CHALLENGES).filter_map(|(_, setting)| setting.json()).collect(),
+            tcp: state.apps.keys().flat_map(|app| state.public_ports(app)).collect(),
+            trusted_proxies: trusted.map(str::to_owned).collect(),
+            proxy_protocol: IngressOption::ProxyProtocol.get(state) == Some("on"),
+            is_draining: is_draining(state, node),
+            has_ssh_keys: state.settings_under(SSH_KEYS).next().is_some(),
+            https_port: None,
+        })
+    }
+
+    fn edge_certificate(&self, state: &ClusterState, name: &str) -> Option<EdgeCertificate> {
+        let key = format!("{CERTIFICATES}{name}");
+        let Certificate { hosts, not_after_ms, chain_pem, .. } = state.setting(&key)?.json()?;
+        let secret = self.open_setting(state, &key);
+        let secret = secret.inspect_err(|error| tracing::warn!(%error, "skipping a certificate")).ok()?;
+        Some(EdgeCertificate { hosts, not_after_ms, chain_pem, key_pem: secret.as_variable()?.to_owned() })
+    }
+}

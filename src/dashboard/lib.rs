@@ -1,0 +1,187 @@
+//! The web dashboard, a client of the API. Servers host it at `/ui`, and `nodectl dashboard` on loopback.
+//!
+//! ```text
+//!   browser ─► Dashboard::handle ─┬─ GET page ───► pages ◄── feed ◄──┐
+//!              (Host, Origin,     ├─ GET ?live ──► live ──► pages    ├── the API, with the
+//!               session)          └─ /ui/do/… ───► actions ──────────┘   viewer's credentials
+//! ```
+//!
+//! A page is a list of HTML parts. The live stream renders it again after each change and sends the
+//! parts that differ, which `assets/patch.js` merges into the document.
+
+mod actions;
+mod chart;
+mod client;
+mod feed;
+mod http;
+mod identity;
+mod layout;
+mod live;
+mod logs;
+mod loopback;
+mod pages;
+mod scope;
+mod states;
+mod widgets;
+
+pub use loopback::{CODE_LIFETIME, LoopbackSessions};
+
+use self::http::Fields;
+use crate::proto::raw::RawClient;
+use crate::proto::v1;
+use ::http::request::Parts;
+use ::http::{Method, Response, StatusCode};
+use client::Client;
+use feed::{Denial, Feeds};
+use futures_util::future::BoxFuture;
+use serde_json::json;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio_util::sync::CancellationToken;
+use tonic::body::Body;
+
+pub const PREFIX: &str = "/ui";
+pub const SESSION_LIFETIME: Duration = Duration::from_hours(12);
+
+/// The user of a session.
+pub struct Viewer {
+    /// Identifies the credentials. Viewers of the same name share what was read with them in a tenant.
+    pub name: String,
+    pub client: RawClient,
+}
+
+/// Logins and sessions, which differ between a server and `nodectl dashboard`.
+#[tonic::async_trait]
+pub trait Sessions: Send + Sync {
+    /// The port, if the dashboard is served over plain HTTP on loopback.
+    fn loopback_port(&self) -> Option<u16>;
+    /// Exchanges a login code or a token for the value of the cookie. The error is for the user.
+    async fn log_in(&self, request: &Parts, secret: &str, host: &str) -> Result<String, String>;
+    fn viewer(&self, request: &Parts, cookie: &str, host: &str) -> Option<Viewer>;
+    fn log_out(&self, cookie: &str);
+}
+
+/// A Git repository to deploy from. Empty fields take their defaults.
+pub struct Repository {
+    pub tenant: String,
+    pub url: String,
+    pub reference: String,
+    pub app: String,
+    pub port: Option<u32>,
+}
+
+/// Clones and builds a repository, and returns the request that deploys the result.
+pub type Builder =
+    Arc<dyn Fn(Repository) -> BoxFuture<'static, Result<v1::DeployRequest, String>> + Send + Sync>;
+
+#[derive(Clone)]
+pub struct Dashboard {
+    sessions: Arc<dyn Sessions>,
+    /// Absent on servers, which never clone: repository credentials stay on the user's machine.
+    builder: Option<Builder>,
+    feeds: Feeds,
+    stopping: CancellationToken,
+}
+
+impl Dashboard {
+    pub fn new(sessions: Arc<dyn Sessions>, builder: Option<Builder>, stopping: CancellationToken) -> Self {
+        Self { sessions, builder, feeds: Feeds::new(stopping.clone()), stopping }
+    }
+
+    pub fn handle(&self, request: Parts, body: Body) -> BoxFuture<'static, Response<Body>> {
+        let dashboard = self.clone();
+        Box::pin(async move { http::harden(dashboard.route(request, body).await) })
+    }
+
+    async fn route(self, request: Parts, body: Body) -> Response<Body> {
+        let port = self.sessions.loopback_port();
+        if let Err((status, message)) = http::check(&request, port) {
+            return http::error(status, message);
+        }
+        let Some(path) = request.uri.path().strip_prefix(PREFIX) else { return http::redirect(PREFIX) };
+        let Some((tenant, path)) = scope::split(path.trim_matches('/')) else {
+            return http::html(StatusCode::NOT_FOUND, layout::denied("The URL has an invalid tenant name."));
+        };
+        if let Some(name) = path.strip_prefix("assets/") {
+            return http::asset(name, &request);
+        }
+        let mut fields = Fields::parse(request.uri.query().unwrap_or_default().as_bytes());
+        let is_post = request.method == Method::POST;
+        if path == "login" {
+            return if is_post {
+                self.log_in(&request, body).await
+            } else {
+                self.login_page(StatusCode::OK, "")
+            };
+        }
+        if path == "logout" && is_post {
+            self.sessions.log_out(http::cookie(&request, port));
+            return http::with_cookie(http::json(&json!({"location": "/ui/login"})), port, None);
+        }
+        let Some(viewer) = self.viewer(&request) else {
+            return self.login_page(StatusCode::UNAUTHORIZED, "");
+        };
+        // Changes use this request's client, not the feed's, so that the audit log has its address.
+        let client = Client(viewer.client.with_tenant(tenant));
+        let feed = self.feeds.of(viewer.name, tenant, &client);
+        match feed.loaded().await.denial {
+            Some(Denial::Credentials) => {
+                return self
+                    .login_page(StatusCode::UNAUTHORIZED, "Your credentials were revoked or have expired.");
+            }
+            Some(Denial::Tenant(reason)) if path.starts_with("do/") => {
+                return http::error(StatusCode::FORBIDDEN, &reason);
+            }
+            Some(Denial::Tenant(reason)) => {
+                return http::html(StatusCode::FORBIDDEN, layout::denied(&reason));
+            }
+            None => {}
+        }
+        if is_post && let Err((status, message)) = fields.read_form(body, http::FORM_BYTES_MAX).await {
+            return http::error(status, message);
+        }
+        let context = pages::Context::new(feed, client, path.to_owned(), fields, self.builder.clone());
+        match context.path.strip_prefix("do/") {
+            Some(action) if is_post => actions::perform(action, &context).await,
+            Some(action) => actions::ask(action, &context).await,
+            None if is_post => http::error(StatusCode::METHOD_NOT_ALLOWED, "method not allowed: use GET"),
+            None if !context.field("live").is_empty() => live::respond(self, request, context),
+            None => {
+                let (page, tenants) = tokio::join!(pages::render(&context), context.tenant_names());
+                http::html(page.status, layout::document(&context, &page, &tenants))
+            }
+        }
+    }
+
+    fn viewer(&self, request: &Parts) -> Option<Viewer> {
+        self.sessions.viewer(
+            request,
+            http::cookie(request, self.sessions.loopback_port()),
+            http::host(request),
+        )
+    }
+
+    fn login_page(&self, status: StatusCode, notice: &str) -> Response<Body> {
+        http::html(status, layout::login(self.sessions.loopback_port().is_some(), notice))
+    }
+
+    async fn log_in(&self, request: &Parts, body: Body) -> Response<Body> {
+        let mut fields = Fields::default();
+        if let Err((status, message)) = fields.read_form(body, http::LOGIN_BYTES_MAX).await {
+            return http::error(status, message);
+        }
+        match self.sessions.log_in(request, fields.get("code").trim(), http::host(request)).await {
+            Ok(session) => {
+                let response = http::json(&json!({"location": PREFIX}));
+                http::with_cookie(response, self.sessions.loopback_port(), Some(&session))
+            }
+            Err(message) => http::error(StatusCode::UNAUTHORIZED, &message),
+        }
+    }
+}
+
+// Crate aliases.
+use crate as dashboard;
+use nodectl_base::clock;
+use nodectl_model as model;
+use nodectl_proto as proto;

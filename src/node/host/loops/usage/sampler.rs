@@ -1,0 +1,125 @@
+//! Builds this node's usage report from its cgroups and its proxy's counters.
+
+use crate::agent::containers;
+use crate::model::ids::{ProcessKey, ReleaseNumber};
+use crate::model::routes::counted::Counted;
+use crate::proto::v1;
+use crate::proxy::{Stats, Supervisor};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// A proxy that takes longer is reported as missing, so that CPU and memory still arrive.
+const PROXY_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Cumulative counters by process, and by process and release.
+type Counters = BTreeMap<(ProcessKey, Option<ReleaseNumber>), Counted>;
+
+pub(super) struct Sampler {
+    containers: containers::Host,
+    supervisor: Arc<Supervisor>,
+    started: Instant,
+    /// `None` before the first sample: an adopted proxy's earlier requests are not recent.
+    previous: Option<Counters>,
+}
+
+impl Sampler {
+    pub fn new(containers: containers::Host, supervisor: Arc<Supervisor>) -> Self {
+        Self { containers, supervisor, started: Instant::now(), previous: None }
+    }
+
+    pub async fn sample(&mut self) -> anyhow::Result<v1::UsageReport> {
+        let containers = self.containers.clone();
+        let running = tokio::task::spawn_blocking(move || containers.usage()).await?;
+        let stats =
+            tokio::time::timeout(PROXY_TIMEOUT, self.supervisor.stats()).await.ok().and_then(Result::ok);
+        let clock_ms = self.started.elapsed().as_millis() as u64;
+        let instances = running.into_iter().map(|(id, attempt, used)| {
+            let served = stats.as_ref().and_then(|stats| stats.instances.get(&(id, attempt)));
+            v1::InstanceSample {
+                instance: id.0,
+                attempt,
+                cpu_us: used.cpu_us,
+                memory_bytes: used.memory_bytes,
+                requests: served.map(|served| served.requests),
+                in_flight: served.map_or(0, |served| u32::try_from(served.in_flight).unwrap_or(u32::MAX)),
+            }
+        });
+        let instances = instances.collect();
+        let mut traffic = Vec::new();
+        if let Some(current) = stats.as_ref().map(counters) {
+            traffic = self.previous.as_ref().map(|previous| increase(previous, &current)).unwrap_or_default();
+            self.previous = Some(current);
+        }
+        Ok(v1::UsageReport { clock_ms, has_proxy: stats.is_some(), instances, traffic })
+    }
+}
+
+fn counters(stats: &Stats) -> Counters {
+    let mut counters = Counters::new();
+    for (key, service) in &stats.services {
+        let [.., errors] = service.by_class;
+        let total =
+            Counted { requests: service.by_class.iter().sum(), errors, latency: service.latency, waiting: 0 };
+        let releases = service.releases.iter().map(|(number, stats)| (Some(*number), stats.counted));
+        let used = releases.chain([(None, total)]).filter(|(_, counted)| counted.requests > 0);
+        counters.extend(used.map(|(release, counted)| ((key.clone(), release), counted)));
+    }
+    counters
+}
+
+fn increase(previous: &Counters, current: &Counters) -> Vec<v1::TrafficSample> {
+    let mut samples = Vec::new();
+    for (key, now) in current {
+        // A new proxy counts from zero.
+        let before = previous.get(key).filter(|before| before.requests <= now.requests);
+        let before = before.copied().unwrap_or_default();
+        if now.requests == before.requests {
+            continue;
+        }
+        let counted = v1::Counted {
+            requests: now.requests - before.requests,
+            errors: now.errors.saturating_sub(before.errors),
+            latency: now
+                .latency
+                .iter()
+                .zip(before.latency)
+                .map(|(now, before)| now.saturating_sub(before))
+                .collect(),
+            waiting: 0,
+        };
+        let (ProcessKey { app, process }, release) = key;
+        samples.push(v1::TrafficSample {
+            app: Some(app.into()),
+            process: process.to_string(),
+            release: release.map(|number| number.0),
+            counted: Some(counted),
+        });
+    }
+    samples
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::ids::ProcessName;
+    use crate::proxy::ServiceStats;
+    use crate::scheduler::testing::key;
+
+    #[test]
+    fn only_new_requests_are_reported_even_after_a_proxy_restart() {
+        let after = |ok, failed| {
+            let web = ProcessKey { app: key("shop"), process: ProcessName::new("web").unwrap() };
+            let service = ServiceStats { by_class: [0, ok, 0, 0, failed], ..Default::default() };
+            counters(&Stats { services: [(web, service)].into(), ..Default::default() })
+        };
+        let reported = |previous, current| {
+            let counts = increase(&previous, &current).into_iter().filter_map(|sample| sample.counted);
+            counts.map(|counted| (counted.requests, counted.errors)).collect::<Vec<_>>()
+        };
+        assert_eq!(reported(after(0, 0), after(5, 1)), [(6, 1)]);
+        assert_eq!(reported(after(5, 1), after(9, 3)), [(6, 2)]);
+        assert_eq!(reported(after(9, 3), after(9, 3)), []);
+        assert_eq!(reported(after(9, 3), after(2, 0)), [(2, 0)]);
+    }
+}

@@ -1,0 +1,178 @@
+//! The composition root: opens the stores, starts the loops, orders the shutdown. No logic
+//! of its own. Start with `run.rs`.
+
+mod acme;
+mod cluster;
+pub mod devcluster;
+mod host;
+mod run;
+mod run_dir;
+mod serving;
+mod signals;
+pub mod upgrade;
+mod upgrading;
+
+pub use crate::cluster::addresses::{Addresses, NewAddresses, addresses};
+pub use crate::cluster::enrol::{Choice, Enrolment};
+pub use crate::cluster::recovery::{Holdings, Voter, holdings, recover};
+pub use crate::host::health::doctor;
+pub use crate::host::loops::ingress::DevHttps;
+pub use run::{Options, Part, Standing, Up};
+
+use crate::cluster::enrol;
+use crate::cluster::settings::Settings;
+use futures_util::future::LocalBoxFuture;
+use std::path::Path;
+use std::process::ExitCode;
+
+/// Runs a node in the foreground until it is signalled to stop; see [`run::run`]. Errors are printed to
+/// standard error with a hint.
+pub fn main<F>(options: Options, on_up: impl FnOnce(Up) -> F) -> ExitCode
+where
+    F: Future<Output = anyhow::Result<()>>,
+{
+    run_in_foreground(options, None, Box::new(|up| Box::pin(on_up(up))))
+}
+
+/// Whether the data directory holds an enrolled node.
+pub fn is_enrolled(data_dir: &Path) -> bool {
+    Settings::is_there(data_dir)
+}
+
+/// Whether the node in `data_dir` belongs to the cluster that issued the join token.
+///
+/// # Errors
+/// The node's keys cannot be read.
+pub fn is_of_cluster(data_dir: &Path, token: &crate::pki::Token) -> anyhow::Result<bool> {
+    let credentials = crate::pki::Keyring::open(&enrol::keyring_dir(data_dir))?.credentials()?;
+    Ok(credentials.roots().iter().any(|root| token.is_for(root)))
+}
+
+/// Enrols the node if requested, then runs it like [`main`].
+pub fn main_of_member<F>(
+    options: Options,
+    choice: &Choice,
+    enrolment: Option<Enrolment>,
+    on_up: impl FnOnce(Up) -> F,
+) -> ExitCode
+where
+    F: Future<Output = anyhow::Result<()>>,
+{
+    run_in_foreground(options, Some((choice, enrolment)), Box::new(|up| Box::pin(on_up(up))))
+}
+
+type OnUp<'a> = Box<dyn FnOnce(Up) -> LocalBoxFuture<'a, anyhow::Result<()>> + 'a>;
+
+/// Not generic: otherwise the whole node is compiled again for each caller.
+fn run_in_foreground(
+    options: Options,
+    member: Option<(&Choice, Option<Enrolment>)>,
+    on_up: OnUp<'_>,
+) -> ExitCode {
+    foreground(async {
+        if let Some((choice, enrolment)) = member {
+            if enrolment.is_some() {
+                enrol::check_host(choice)?;
+            }
+            enrol::enrol(choice, enrolment).await?;
+        }
+        run::run(options, on_up).await
+    })
+}
+
+/// Enrols a node that a service manager will run.
+pub fn enrol_for_service(choice: &Choice, enrolment: Option<Enrolment>) -> ExitCode {
+    foreground(async {
+        enrol::check_host(choice)?;
+        enrol::enrol(choice, enrolment).await
+    })
+}
+
+/// Enrols a node without running it, and prints the command that runs it.
+pub fn enrol_only(choice: &Choice, enrolment: Option<Enrolment>, run_with: &str) -> ExitCode {
+    foreground(async {
+        if enrolment.is_some() {
+            enrol::check_host(choice)?;
+        }
+        enrol::enrol(choice, enrolment).await?;
+        println!("enrolled; run it with: {run_with} --data-dir {}", choice.data_dir.display());
+        Ok(())
+    })
+}
+
+fn foreground(work: impl Future<Output = anyhow::Result<()>>) -> ExitCode {
+    crate::telemetry::start();
+    // The node's files (state, images, logs) are private. Files visible to containers get explicit modes, and
+    // shims and execs set their own umask.
+    rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
+    // Two threads: one can block on a lock or the disk while the other responds. Containers and the proxy run
+    // in separate processes.
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
+    let ended = match runtime {
+        Ok(runtime) => {
+            let ended = runtime.block_on(work);
+            runtime.shutdown_timeout(std::time::Duration::from_secs(2));
+            ended
+        }
+        Err(error) => Err(error.into()),
+    };
+    match ended {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            let text = format!("{error:#}");
+            eprintln!("error: {text}");
+            if let Some(hint) = hint(&text) {
+                eprintln!("  {hint}");
+            }
+            ExitCode::FAILURE
+        }
+    }
+}
+
+/// Returns a hint for an OS error. Matches on the message text, so it works for errors from any store.
+fn hint(text: &str) -> Option<&'static str> {
+    let of_disk = [
+        (
+            "No space left on device",
+            "its disk is full: free some space, or choose another directory with --data-dir",
+        ),
+        (
+            "Disk quota exceeded",
+            "its quota is used up: free some space, or choose another directory with --data-dir",
+        ),
+        (
+            "Read-only file system",
+            "it cannot be written to: choose another directory with --data-dir, or mount it rw",
+        ),
+    ];
+    of_disk.into_iter().find(|(sign, _)| text.contains(sign)).map(|(_, hint)| hint)
+}
+
+// Module paths from version 0.1, kept for compatibility.
+#[doc(hidden)]
+pub use crate::cluster::publish;
+
+// Crate aliases.
+use nodectl_agent as agent;
+use nodectl_agent::task;
+use nodectl_api as api;
+use nodectl_api::git;
+use nodectl_base::background;
+use nodectl_base::clock;
+use nodectl_base::telemetry;
+use nodectl_build as build;
+use nodectl_controller as controller;
+use nodectl_controller::alert;
+use nodectl_controller::usage;
+use nodectl_controller::vault;
+use nodectl_images as images;
+use nodectl_images::registry;
+use nodectl_model as model;
+use nodectl_pki as pki;
+use nodectl_pki::mesh;
+use nodectl_proto as proto;
+use nodectl_proto::backup;
+use nodectl_proxy as proxy;
+use nodectl_raft as raft;
+use nodectl_runtime as runtime;
+use nodectl_scheduler as scheduler;

@@ -1,0 +1,375 @@
+//! Accepts mesh connections: performs a bounded TLS handshake and attaches the peer's identity.
+
+use super::caller::Caller;
+use super::connection_registry::{ConnectionRegistry, Lifeline};
+use super::handshake_limiter::{Guest, HandshakeLimiter};
+use super::tunnel;
+use crate::pki::{Credentials, Rotating, WebIssuer, peer_of, server_config};
+use futures_util::future::BoxFuture;
+use rustls::ServerConfig;
+use std::future::Future;
+use std::io;
+use std::net::IpAddr;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{mpsc, watch};
+use tokio_rustls::TlsAcceptor;
+use tokio_rustls::server::TlsStream;
+use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
+use tonic::transport::server::Connected;
+
+/// A handshake is two round trips and a signature.
+const HANDSHAKE: Duration = Duration::from_secs(10);
+/// Maximum concurrent handshakes.
+const HANDSHAKES_MAX: usize = 256;
+/// Maximum concurrent connections without a certificate. A join or login needs one briefly, and a metrics
+/// scraper one per node.
+const STRANGERS_MAX: usize = 128;
+/// Long enough not to spin while descriptors are short, short enough not to be noticed.
+const RETRY: Duration = Duration::from_millis(50);
+
+/// Yields the connections of `listener`, each with its caller, until `shutdown`. A client certificate is
+/// optional; a caller without one is [`Caller::Stranger`]. `admits` is called after the handshake.
+pub fn accept(
+    listener: TcpListener,
+    credentials: &Rotating,
+    lifelines: ConnectionRegistry,
+    admits: impl Fn(&Caller) -> Entry + Send + Sync + 'static,
+    servers: Option<Servers>,
+    shutdown: CancellationToken,
+) -> ReceiverStream<io::Result<Accepted>> {
+    accept_with(listener, credentials, lifelines, admits, servers, Extras::default(), shutdown)
+}
+
+/// The options that a server adds to [`accept`].
+#[derive(Default)]
+pub struct Extras {
+    /// Lets ordinary HTTPS clients connect too.
+    pub web: Option<WebIssuer>,
+    /// Updates the state that `admits` reads, before an unknown login is refused.
+    pub catch_up: Option<Arc<dyn Fn() -> BoxFuture<'static, ()> + Send + Sync>>,
+}
+
+/// As [`accept`], with `extras`.
+pub fn accept_with(
+    listener: TcpListener,
+    credentials: &Rotating,
+    lifelines: ConnectionRegistry,
+    admits: impl Fn(&Caller) -> Entry + Send + Sync + 'static,
+    servers: Option<Servers>,
+    extras: Extras,
+    shutdown: CancellationToken,
+) -> ReceiverStream<io::Result<Accepted>> {
+    // One at a time is enough: the server takes them as they come.
+    let (ready, taken) = mpsc::channel(1);
+    let credentials = credentials.subscribe();
+    let admits: AdmissionCheck = Arc::new(admits);
+    tokio::spawn(async move {
+        tokio::select! {
+            () = shutdown.cancelled() => {}
+            () = accept_all(listener, credentials, lifelines, admits, servers, extras, ready) => {}
+        }
+    });
+    ReceiverStream::new(taken)
+}
+
+/// On a worker, returns the addresses of the servers to relay connections to.
+pub type Servers = Arc<dyn Fn() -> Vec<String> + Send + Sync>;
+
+/// The admission decision for a caller.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Entry {
+    AsItself,
+    /// Treats a former member as unauthenticated, so that it can learn of its removal.
+    AsStranger,
+    Never,
+}
+
+type AdmissionCheck = Arc<dyn Fn(&Caller) -> Entry + Send + Sync>;
+
+async fn accept_all(
+    listener: TcpListener,
+    mut credentials: watch::Receiver<Credentials>,
+    lifelines: ConnectionRegistry,
+    admits: AdmissionCheck,
+    servers: Option<Servers>,
+    extras: Extras,
+    ready: mpsc::Sender<io::Result<Accepted>>,
+) {
+    let (shaking, strangers) = (HandshakeLimiter::of(HANDSHAKES_MAX), HandshakeLimiter::of(STRANGERS_MAX));
+    let mut config: Option<Arc<ServerConfig>> = None;
+    loop {
+        let stream = match listener.accept().await {
+            Ok((stream, _)) => stream,
+            Err(error) => {
+                tracing::warn!(%error, "could not accept a cluster connection; retrying");
+                tokio::time::sleep(RETRY).await;
+                continue;
+            }
+        };
+        if config.is_none() || credentials.has_changed().unwrap_or(false) {
+            let now = credentials.borrow_and_update().clone();
+            match server_config(&now, false, true) {
+                Ok(mut made) => {
+                    if let Some(web) = &extras.web {
+                        web.extend(&mut made);
+                    }
+                    config = Some(Arc::new(made));
+                }
+                Err(error) => tracing::error!(%error, "this node's certificate cannot be used"),
+            }
+        }
+        let Some(config) = config.clone() else { continue };
+        let (ready, lifelines, admits) = (ready.clone(), lifelines.clone(), admits.clone());
+        let (servers, place, strangers) = (servers.clone(), shaking.enter(), strangers.clone());
+        let catch_up = extras.catch_up.clone();
+        tokio::spawn(async move {
+            if let Some(servers) = servers {
+                match in_time(&place, tunnel::wants_a_server(&stream)).await {
+                    Ok(false) => {}
+                    // The server applies its own handshake limit, and the relay ends when the server closes.
+                    Ok(true) => {
+                        drop(place);
+                        return tunnel::pass_on(stream, servers).await;
+                    }
+                    Err(_) => return,
+                }
+            }
+            let shaken = in_time(&place, shake(stream, config)).await;
+            let (stream, mut caller) = match shaken {
+                Ok(shaken) => shaken,
+                Err(error) => return tracing::debug!(%error, "a handshake failed"),
+            };
+            // The login may have been made a moment ago on another server.
+            if let Some(catch_up) = catch_up
+                && caller.identity().is_some_and(|identity| identity.role.is_login())
+                && admits(&caller) != Entry::AsItself
+            {
+                place.out.run_until_cancelled(catch_up()).await;
+            }
+            drop(place);
+            match admits(&caller) {
+                Entry::AsItself => {}
+                Entry::AsStranger => caller = Caller::Stranger,
+                Entry::Never => {
+                    return tracing::debug!(%caller, "rejected a peer that is no longer a member of the cluster");
+                }
+            }
+            let lifeline = match &caller {
+                Caller::Member(peer) => Some(lifelines.hold(peer.identity)),
+                _ => None,
+            };
+            // The member may have been removed between the first check and its registration.
+            if admits(&caller) != Entry::AsItself {
+                return;
+            }
+            let hold = match lifeline {
+                Some(lifeline) => Hold::Member(lifeline),
+                None => Hold::Stranger(strangers.enter()),
+            };
+            let _ = ready.send(Ok(Accepted::new(stream, caller, hold))).await;
+        });
+    }
+}
+
+/// Runs a step that precedes authentication, subject to the handshake timeout and to eviction.
+async fn in_time<T>(place: &Guest, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    let late = |why| io::Error::new(io::ErrorKind::TimedOut, why);
+    tokio::select! {
+        () = place.out.cancelled() => Err(late("too many pending handshakes")),
+        done = tokio::time::timeout(HANDSHAKE, work) => done.unwrap_or_else(|_| Err(late("it took too long"))),
+    }
+}
+
+async fn shake(stream: TcpStream, config: Arc<ServerConfig>) -> io::Result<(TlsStream<TcpStream>, Caller)> {
+    stream.set_nodelay(true)?;
+    let stream = TlsAcceptor::from(config).accept(stream).await?;
+    let caller = match stream.get_ref().1.peer_certificates() {
+        None => Caller::Stranger,
+        Some(chain) => Caller::Member(peer_of(chain).map_err(io::Error::other)?),
+    };
+    Ok((stream, caller))
+}
+
+/// A connection whose handshake is done.
+pub struct Accepted {
+    stream: TlsStream<TcpStream>,
+    caller: Caller,
+    cut: Pin<Box<WaitForCancellationFutureOwned>>,
+    _hold: Hold,
+}
+
+/// Counts a connection while it is open, and lets this side close it.
+enum Hold {
+    Member(Lifeline),
+    Stranger(Guest),
+}
+
+impl Accepted {
+    fn new(stream: TlsStream<TcpStream>, caller: Caller, hold: Hold) -> Self {
+        let cut = match &hold {
+            Hold::Member(lifeline) => lifeline.cut.clone(),
+            Hold::Stranger(guest) => guest.out.clone(),
+        };
+        Self { stream, caller, cut: Box::pin(cut.cancelled_owned()), _hold: hold }
+    }
+
+    /// The address of the peer, which is a worker's if that worker relays the connection.
+    #[doc(hidden)]
+    pub fn source(&self) -> Option<IpAddr> {
+        self.stream.get_ref().0.peer_addr().ok().map(|address| address.ip().to_canonical())
+    }
+}
+
+impl Connected for Accepted {
+    type ConnectInfo = Caller;
+    fn connect_info(&self) -> Caller {
+        self.caller
+    }
+}
+
+impl AsyncRead for Accepted {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        if self.cut.as_mut().poll(cx).is_ready() {
+            return Poll::Ready(Err(io::Error::new(io::ErrorKind::ConnectionAborted, "cut off")));
+        }
+        Pin::new(&mut self.stream).poll_read(cx, buffer)
+    }
+}
+
+impl AsyncWrite for Accepted {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write(cx, bytes)
+    }
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(cx)
+    }
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(cx)
+    }
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffers: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write_vectored(cx, buffers)
+    }
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::clock;
+    use crate::pki::{
+        Authority, Expect, Identity, Kind, Role, SHORT_LIVED, Token, client_config, joining_config,
+    };
+    use std::net::SocketAddr;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio_rustls::TlsConnector;
+    use tokio_stream::StreamExt;
+
+    /// A node that greets each admitted client and then echoes its input.
+    struct World {
+        authority: Authority,
+        address: SocketAddr,
+        _stop: tokio_util::sync::DropGuard,
+    }
+
+    const CLUSTER: u128 = 7;
+
+    impl World {
+        async fn new() -> World {
+            let authority = Authority::generate(CLUSTER, clock::now()).unwrap();
+            let own = Identity { cluster: CLUSTER, role: Role::Server, id: 1 };
+            let credentials = Rotating::new(authority.credentials(own, clock::now(), SHORT_LIVED).unwrap());
+            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let address = listener.local_addr().unwrap();
+            let stop = CancellationToken::new();
+            let mut come = accept(
+                listener,
+                &credentials,
+                ConnectionRegistry::default(),
+                |_| Entry::AsItself,
+                None,
+                stop.clone(),
+            );
+            tokio::spawn(async move {
+                while let Some(Ok(mut stream)) = come.next().await {
+                    tokio::spawn(async move {
+                        stream.write_all(b"!").await?;
+                        stream.flush().await?;
+                        let (mut read, mut write) = tokio::io::split(stream);
+                        tokio::io::copy(&mut read, &mut write).await
+                    });
+                }
+                drop(credentials);
+            });
+            World { authority, address, _stop: stop.drop_guard() }
+        }
+
+        /// Connects, and returns once the client is admitted.
+        async fn enter(
+            &self,
+            config: rustls::ClientConfig,
+        ) -> io::Result<tokio_rustls::client::TlsStream<TcpStream>> {
+            let stream = TcpStream::connect(self.address).await?;
+            let name = rustls::pki_types::ServerName::try_from(tunnel::THIS_NODE).unwrap();
+            let mut stream = TlsConnector::from(Arc::new(config)).connect(name, stream).await?;
+            assert_eq!(stream.read_u8().await?, b'!');
+            Ok(stream)
+        }
+
+        fn stranger(&self) -> rustls::ClientConfig {
+            let token = Token::new(Kind::Server, [7; 25], self.authority.certificate()).unwrap();
+            joining_config(token.pin).unwrap().0
+        }
+
+        fn member(&self) -> rustls::ClientConfig {
+            let who = Identity { cluster: CLUSTER, role: Role::Server, id: 2 };
+            let credentials = self.authority.credentials(who, clock::now(), SHORT_LIVED).unwrap();
+            client_config(&credentials, Expect { roles: vec![Role::Server], id: None }).unwrap()
+        }
+    }
+
+    async fn is_heard(stream: &mut (impl AsyncRead + AsyncWrite + Unpin)) -> bool {
+        stream.write_all(b"?").await.is_ok() && stream.read_u8().await.is_ok_and(|byte| byte == b'?')
+    }
+
+    #[tokio::test]
+    async fn strangers_who_stay_keep_nobody_out() {
+        let world = World::new().await;
+        let mut member = world.enter(world.member()).await.unwrap();
+        let mut strangers = Vec::new();
+        for _ in 0..=STRANGERS_MAX {
+            strangers.push(world.enter(world.stranger()).await.unwrap());
+        }
+        assert!(strangers[0].read_u8().await.is_err(), "the oldest is sent away");
+        assert!(is_heard(&mut strangers[1]).await);
+        assert!(is_heard(strangers.last_mut().unwrap()).await);
+        assert!(is_heard(&mut member).await);
+        assert!(is_heard(&mut world.enter(world.member()).await.unwrap()).await);
+    }
+
+    #[tokio::test]
+    async fn those_who_say_nothing_keep_nobody_out() {
+        let world = World::new().await;
+        let mut silent = Vec::new();
+        for _ in 0..=HANDSHAKES_MAX {
+            silent.push(TcpStream::connect(world.address).await.unwrap());
+        }
+        assert!(is_heard(&mut world.enter(world.member()).await.unwrap()).await);
+        assert!(silent[0].read_u8().await.is_err(), "the oldest is sent away");
+    }
+}

@@ -1,0 +1,282 @@
+//! Dials a member by identity: tries all known addresses and verifies the peer that responds.
+
+use super::tunnel::{ANY_SERVER, THIS_NODE};
+use crate::model::ids::NodeId;
+use crate::pki::{Error, Expect, Pinned, Role, Rotating, client_config, joining_config, reason};
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use hyper_util::rt::TokioIo;
+use rustls::ClientConfig;
+use rustls::pki_types::ServerName;
+use std::collections::BTreeMap;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tokio::net::TcpStream;
+use tokio_rustls::client::TlsStream;
+use tonic::transport::{Channel, Endpoint};
+use tower::service_fn;
+
+/// Network timeouts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Timing {
+    /// The timeout for connecting, including the handshake.
+    pub connect: Duration,
+    /// The ping interval on a silent connection.
+    pub ping_every: Duration,
+    /// The connection is closed if a ping gets no response within this time.
+    pub ping_timeout: Duration,
+}
+
+impl Timing {
+    /// Round trips of up to 100 ms.
+    pub const LAN: Timing = Timing {
+        connect: Duration::from_secs(1),
+        ping_every: Duration::from_millis(500),
+        ping_timeout: Duration::from_secs(1),
+    };
+    /// Round trips of up to a second, with losses.
+    pub const WAN: Timing = Timing {
+        connect: Duration::from_secs(8),
+        ping_every: Duration::from_secs(4),
+        ping_timeout: Duration::from_secs(10),
+    };
+}
+
+/// A second address is tried this long after the first.
+const STAGGER: Duration = Duration::from_millis(150);
+/// One message's frames in flight on a path of 100 ms at 1 Gbit/s.
+const WINDOW_BYTES: u32 = 8 << 20;
+
+/// Connections to the other members, made when they are first needed. Cheap to clone.
+#[derive(Clone)]
+pub struct Dialer(Arc<Inner>);
+
+struct Inner {
+    credentials: Rotating,
+    timing: Timing,
+    known: Mutex<BTreeMap<NodeId, Vec<String>>>,
+    channels: Mutex<BTreeMap<NodeId, Channel>>,
+}
+
+impl Dialer {
+    pub fn new(credentials: Rotating, timing: Timing) -> Self {
+        Self(Arc::new(Inner { credentials, timing, known: Mutex::default(), channels: Mutex::default() }))
+    }
+
+    pub fn credentials(&self) -> &Rotating {
+        &self.0.credentials
+    }
+
+    /// Replaces the known addresses (`host:port`) of `node`, unless `addresses` is empty.
+    pub fn know(&self, node: NodeId, addresses: Vec<String>) {
+        if !addresses.is_empty() {
+            self.0.known.lock().expect("no panic while it is locked").insert(node, addresses);
+        }
+    }
+
+    pub fn known(&self) -> BTreeMap<NodeId, Vec<String>> {
+        self.0.known.lock().expect("no panic while it is locked").clone()
+    }
+
+    /// Makes later calls use new connections; calls in progress finish on the old ones.
+    #[doc(hidden)]
+    pub fn reconnect(&self) {
+        self.0.channels.lock().expect("no panic while it is locked").clear();
+    }
+
+    /// Drops the addresses and connection of a removed node.
+    pub fn forget(&self, node: NodeId) {
+        self.0.known.lock().expect("no panic while it is locked").remove(&node);
+        self.0.channels.lock().expect("no panic while it is locked").remove(&node);
+    }
+
+    /// Returns the shared channel to `node`. It connects on first use and reconnects after a failure.
+    pub fn channel(&self, node: NodeId) -> Channel {
+        let mut channels = self.0.channels.lock().expect("no panic while it is locked");
+        channels.entry(node).or_insert_with(|| self.fresh(node)).clone()
+    }
+
+    /// A connection to `node` that is not shared.
+    pub fn fresh(&self, node: NodeId) -> Channel {
+        let dialer = self.clone();
+        let Timing { connect, ping_every, ping_timeout } = self.0.timing;
+        Endpoint::from_static("http://nodectl.invalid")
+            .connect_timeout(connect)
+            .tcp_nodelay(true)
+            .http2_keep_alive_interval(ping_every)
+            .keep_alive_timeout(ping_timeout)
+            .keep_alive_while_idle(true)
+            .initial_stream_window_size(WINDOW_BYTES)
+            .initial_connection_window_size(2 * WINDOW_BYTES)
+            .connect_with_connector_lazy(service_fn(move |_| {
+                let dialer = dialer.clone();
+                async move { dialer.dial(node).await.map(TokioIo::new) }
+            }))
+    }
+
+    /// Connects to the first known address that authenticates as `node`.
+    ///
+    /// # Errors
+    /// No address did; the error is the last failure.
+    async fn dial(&self, node: NodeId) -> io::Result<TlsStream<TcpStream>> {
+        let addresses =
+            self.0.known.lock().expect("no panic while it is locked").get(&node).cloned().unwrap_or_default();
+        self.dial_at(node, &addresses).await
+    }
+
+    async fn dial_at(&self, node: NodeId, addresses: &[String]) -> io::Result<TlsStream<TcpStream>> {
+        let expect = Expect { roles: vec![Role::Server, Role::Worker], id: Some(node.0) };
+        let config = client_config(&self.0.credentials.current(), expect).map_err(io::Error::other)?;
+        race(addresses, Arc::new(config), THIS_NODE, self.0.timing.connect).await
+    }
+
+    /// Whether `node` itself responds at its last known addresses.
+    pub async fn answers(&self, node: NodeId) -> bool {
+        self.dial(node).await.is_ok()
+    }
+
+    /// Like [`Dialer::answers`], with the reason for a failure.
+    #[doc(hidden)]
+    pub async fn check(&self, node: NodeId) -> io::Result<()> {
+        self.dial(node).await.map(drop)
+    }
+
+    /// Whether `node` itself answers at one of `addresses`.
+    pub async fn answers_at(&self, node: NodeId, addresses: &[String]) -> bool {
+        self.dial_at(node, addresses).await.is_ok()
+    }
+
+    /// Whether any program listens at `node`'s addresses. `Some(false)` if all refuse the connection; `None`
+    /// if that cannot be determined.
+    pub async fn listens(&self, node: NodeId) -> Option<bool> {
+        let addresses = self.0.known.lock().expect("no panic while it is locked").get(&node).cloned()?;
+        let mut refused = false;
+        for address in addresses {
+            let address: SocketAddr = address.parse().ok()?;
+            match tokio::time::timeout(self.0.timing.connect, TcpStream::connect(address)).await {
+                Ok(Ok(_)) => return Some(true),
+                Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => refused = true,
+                _ => return None,
+            }
+        }
+        refused.then_some(false)
+    }
+}
+
+/// Connects to the first server at `addresses` that responds, and reconnects to any of them after a failure.
+///
+/// # Errors
+/// None answers as a server of this cluster.
+pub async fn channel_to_any(
+    addresses: Vec<String>,
+    credentials: &crate::pki::Credentials,
+) -> Result<Channel, Error> {
+    let expect = Expect { roles: vec![Role::Server], id: None };
+    let config = Arc::new(client_config(credentials, expect)?);
+    let limit = Timing::WAN.connect;
+    let first = race(&addresses, config.clone(), ANY_SERVER, limit)
+        .await
+        .map_err(|error| Error::Refused(error.to_string()))?;
+    let mut first = Some(first);
+    Endpoint::from_static("http://nodectl.invalid")
+        .http2_keep_alive_interval(Duration::from_secs(10))
+        .keep_alive_timeout(Duration::from_secs(10))
+        .connect_with_connector(service_fn(move |_| {
+            let (first, addresses, config) = (first.take(), addresses.clone(), config.clone());
+            async move {
+                match first {
+                    Some(stream) => Ok(TokioIo::new(stream)),
+                    None => race(&addresses, config, ANY_SERVER, limit).await.map(TokioIo::new),
+                }
+            }
+        }))
+        .await
+        .map_err(|error| Error::Refused(cause(&error)))
+}
+
+/// A connection to a server of the cluster that `pin` (of a token) names.
+///
+/// # Errors
+/// The server is unreachable, or belongs to another cluster.
+pub async fn dial_pinned(address: &str, pin: [u8; 32]) -> Result<(Channel, Arc<Pinned>), Error> {
+    let (config, pinned) = joining_config(pin)?;
+    let stream =
+        race(&[address.to_owned()], Arc::new(config), ANY_SERVER, Duration::from_secs(10)).await.map_err(
+            |error| Error::Refused(format!("could not reach a server at {address}: {}", cause(&error))),
+        )?;
+    let mut stream = Some(TokioIo::new(stream));
+    let channel = Endpoint::from_static("http://nodectl.invalid")
+        .connect_with_connector(service_fn(move |_| {
+            let stream = stream.take().ok_or_else(|| io::Error::from(io::ErrorKind::NotConnected));
+            async move { stream }
+        }))
+        .await
+        .map_err(|error| Error::Refused(format!("could not talk to {address}: {}", cause(&error))))?;
+    Ok((channel, pinned))
+}
+
+fn cause(error: &(dyn std::error::Error + 'static)) -> String {
+    let mut deepest = error;
+    while let Some(source) = deepest.source() {
+        deepest = source;
+    }
+    deepest.to_string()
+}
+
+/// Returns the first connection that completes a TLS handshake.
+async fn race(
+    addresses: &[String],
+    config: Arc<ClientConfig>,
+    name: &'static str,
+    limit: Duration,
+) -> io::Result<TlsStream<TcpStream>> {
+    first_of(addresses, limit, |address| connect(address, config.clone(), name)).await
+}
+
+/// Tries `connect` on all addresses with staggered starts, and returns the first success.
+pub(super) async fn first_of<T, F: Future<Output = io::Result<T>>>(
+    addresses: &[String],
+    limit: Duration,
+    connect: impl Fn(SocketAddr) -> F,
+) -> io::Result<T> {
+    let connect = &connect;
+    let mut tries: FuturesUnordered<_> = addresses
+        .iter()
+        .enumerate()
+        .map(|(n, address)| async move {
+            tokio::time::sleep(STAGGER * u32::try_from(n).unwrap_or(u32::MAX)).await;
+            let connected = async { connect(parse(address)?).await };
+            tokio::time::timeout(limit, connected)
+                .await
+                .unwrap_or_else(|_| Err(io::Error::new(io::ErrorKind::TimedOut, "no answer")))
+                .map_err(|error| io::Error::new(error.kind(), format!("{address}: {}", reason(&error))))
+        })
+        .collect();
+    let mut last = io::Error::new(io::ErrorKind::NotFound, "its address is not known");
+    while let Some(tried) = tries.next().await {
+        match tried {
+            Ok(stream) => return Ok(stream),
+            Err(error) => last = error,
+        }
+    }
+    Err(last)
+}
+
+fn parse(address: &str) -> io::Result<SocketAddr> {
+    address.parse().map_err(|_| {
+        io::Error::new(io::ErrorKind::InvalidInput, "not an IP address with a port (10.0.0.1:7400)")
+    })
+}
+
+async fn connect(
+    address: SocketAddr,
+    config: Arc<ClientConfig>,
+    name: &'static str,
+) -> io::Result<TlsStream<TcpStream>> {
+    let stream = TcpStream::connect(address).await?;
+    stream.set_nodelay(true)?;
+    // The peer is verified by its certificate's URI; the name only selects this node or any server.
+    let name = ServerName::try_from(name).expect("a host name");
+    tokio_rustls::TlsConnector::from(config).connect(name, stream).await
+}

@@ -1,0 +1,32 @@
+//! Authenticated connections between cluster members. They are dialled by identity and closed when
+//! the member is removed.
+//!
+//! ```text
+//!   Dialer ─ NodeId ─► addresses (hints) ─► TCP ─► TLS: verify the expected node ─► HTTP/2
+//!   accept ◄─ TLS: identify ─ Caller with each request;  ConnectionRegistry ─ close ─► live connections
+//! ```
+//! Authorization of requests is left to the API.
+
+mod accept;
+mod caller;
+mod connection_registry;
+mod dial;
+mod handshake_limiter;
+#[doc(hidden)]
+pub mod probe;
+mod tunnel;
+
+pub use accept::Servers;
+pub use accept::{Accepted, Entry, accept};
+#[doc(hidden)]
+pub use accept::{Extras, accept_with};
+pub use caller::Caller;
+pub use connection_registry::{ConnectionRegistry, Lifeline};
+pub use dial::{Dialer, Timing, channel_to_any, dial_pinned};
+#[doc(hidden)]
+pub use handshake_limiter::HandshakeLimiter;
+#[doc(hidden)]
+pub use tunnel::pass_on;
+
+#[doc(hidden)]
+pub use self::ConnectionRegistry as Lifelines;

@@ -1,0 +1,236 @@
+//! The client's half of a build: selects the files of a source directory and packs them.
+
+use super::ignore::Ignore;
+pub use super::languages::recognizes as suits_buildpack;
+use std::fs::{self, File, Metadata};
+use std::io::{self, Read, Write};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Component, Path, PathBuf};
+
+const CONTEXT_BYTES_MAX: u64 = 4 << 30;
+const TEXT_BYTES_MAX: u64 = 1 << 20;
+
+/// The files to upload.
+pub struct Context {
+    root: PathBuf,
+    entries: Vec<(PathBuf, Metadata)>,
+    pub size_bytes: u64,
+}
+
+pub fn check_context_size(size_bytes: u64) -> io::Result<()> {
+    if size_bytes > CONTEXT_BYTES_MAX {
+        return Err(io::Error::other(
+            "the build context is larger than 4 GiB; exclude files in .dockerignore",
+        ));
+    }
+    Ok(())
+}
+
+/// Returns the name of the directory's Dockerfile.
+pub fn find_dockerfile(directory: &Path) -> Option<&'static str> {
+    ["Dockerfile", "dockerfile", "Containerfile"].into_iter().find(|name| directory.join(name).is_file())
+}
+
+/// Joins a path that the source itself names. It may not lead outside `root`, even through a link.
+///
+/// The result has no links below `root`, because one that passes through another directory could
+/// lead elsewhere by the time it is used.
+pub fn confine(root: &Path, relative: impl AsRef<Path>) -> io::Result<PathBuf> {
+    let path = root.join(relative);
+    let resolved = path.canonicalize().map_err(at(&path))?;
+    let Ok(inside) = resolved.strip_prefix(root.canonicalize()?) else {
+        return Err(io::Error::other(format!("{} leads outside the source directory", path.display())));
+    };
+    Ok(root.join(inside).components().collect())
+}
+
+/// Reads a text file as UTF-8, or as UTF-16 if it starts with that byte order mark.
+pub fn read_text(path: &Path) -> io::Result<String> {
+    let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
+        String::from_utf16_lossy(&bytes.as_chunks().0.iter().copied().map(unit).collect::<Vec<_>>())
+    };
+    let mut bytes = Vec::new();
+    File::open(path)
+        .and_then(|file| file.take(TEXT_BYTES_MAX + 1).read_to_end(&mut bytes))
+        .map_err(at(path))?;
+    if bytes.len() as u64 > TEXT_BYTES_MAX {
+        return Err(io::Error::other(format!("{} is larger than 1 MiB", path.display())));
+    }
+    Ok(match &bytes[..] {
+        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
+        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
+        bytes => String::from_utf8_lossy(bytes).into_owned(),
+    })
+}
+
+impl Context {
+    /// Applies `DOCKERFILE.dockerignore` if it exists, and otherwise the ignore file of the context.
+    pub fn for_dockerfile(root: &Path, dockerfile: &Path) -> io::Result<Self> {
+        let candidates = [
+            dockerfile.with_added_extension("dockerignore"),
+            root.join(".dockerignore"),
+            root.join(".containerignore"),
+        ];
+        let rules =
+            candidates.iter().find(|file| file.is_file()).map(|file| read_rules(root, file, Ignore::parse));
+        Self::scan(root, &rules.transpose()?.unwrap_or_default(), false)
+    }
+
+    /// Leaves out version control data and the matches of `.slugignore`. A working directory also
+    /// loses the matches of its `.gitignore` files; a clean checkout has only files that were committed.
+    pub fn for_buildpack(root: &Path, is_checkout: bool) -> io::Result<Self> {
+        let mut rules = Ignore::default();
+        let slugignore = root.join(".slugignore");
+        if slugignore.is_file() {
+            rules.extend(Path::new(""), read_rules(root, &slugignore, Ignore::parse_unanchored)?);
+        }
+        rules.extend(Path::new(""), Ignore::parse_unanchored(".git\n.hg").expect("constant patterns"));
+        Self::scan(root, &rules, !is_checkout)
+    }
+
+    fn scan(root: &Path, rules: &Ignore, reads_gitignore: bool) -> io::Result<Self> {
+        let mut context = Self { root: root.to_owned(), entries: Vec::new(), size_bytes: 0 };
+        let mut git_rules = Ignore::default();
+        let mut pending = vec![PathBuf::new()];
+        while let Some(directory) = pending.pop() {
+            let host = root.join(&directory);
+            let entries = match fs::read_dir(&host) {
+                // An excluded directory, such as the data of a local database, need not be readable.
+                Err(_) if rules.excludes(&directory) => continue,
+                entries => entries.map_err(at(&host))?,
+            };
+            let gitignore = host.join(".gitignore");
+            if reads_gitignore && gitignore.is_file() {
+                git_rules.extend(&directory, read_rules(root, &gitignore, Ignore::parse_unanchored)?);
+            }
+            for entry in entries {
+                let entry = entry?;
+                let (path, kind) = (directory.join(entry.file_name()), entry.file_type()?);
+                let is_included =
+                    [rules, &git_rules].iter().all(|rules| !rules.excludes_entry(&path, kind.is_dir()));
+                if kind.is_dir() && (is_included || rules.may_include_below(&path)) {
+                    pending.push(path.clone());
+                }
+                if is_included && (kind.is_dir() || kind.is_file() || kind.is_symlink()) {
+                    let metadata = entry.metadata().map_err(at(&entry.path()))?;
+                    context.size_bytes += if kind.is_file() { metadata.len() } else { 0 };
+                    context.entries.push((path, metadata));
+                    check_context_size(context.size_bytes)?;
+                }
+            }
+        }
+        Ok(context)
+    }
+
+    /// Hashes the names, modes and contents of the files, but not their times or owners, nor `.git`, which
+    /// differs between clones.
+    pub fn content_hash(&self) -> io::Result<blake3::Hash> {
+        let is_history = |name: &Path| name.iter().any(|part| part == ".git");
+        let mut entries: Vec<_> = self.entries.iter().filter(|(name, _)| !is_history(name)).collect();
+        entries.sort_by(|one, other| one.0.cmp(&other.0));
+        let mut hasher = blake3::Hasher::new();
+        for (name, metadata) in entries {
+            let path = self.root.join(name);
+            let mut content = blake3::Hasher::new();
+            if metadata.is_symlink() {
+                content.update(fs::read_link(&path).map_err(at(&path))?.as_os_str().as_encoded_bytes());
+            } else if metadata.is_file() {
+                content.update_reader(File::open(&path).map_err(at(&path))?).map_err(at(&path))?;
+            }
+            hasher.update(name.as_os_str().as_encoded_bytes()).update(&[0]);
+            hasher.update(&metadata.mode().to_le_bytes()).update(content.finalize().as_bytes());
+        }
+        Ok(hasher.finalize())
+    }
+
+    /// Writes a tar archive. Symbolic links are stored, never followed.
+    pub fn write_tar(&self, output: &mut dyn Write) -> io::Result<()> {
+        let mut archive = tar::Builder::new(output);
+        for (name, metadata) in &self.entries {
+            let path = self.root.join(name);
+            let mut header = tar::Header::new_gnu();
+            header.set_metadata(metadata);
+            header.set_mode(metadata.mode() & 0o7777);
+            if metadata.is_symlink() {
+                archive.append_link(&mut header, name, fs::read_link(&path)?)?;
+            } else if metadata.is_dir() {
+                archive.append_data(&mut header, name, io::empty())?;
+            } else {
+                let mut content = File::open(&path).map_err(at(&path))?.take(metadata.len());
+                archive.append_data(&mut header, name, &mut content)?;
+                if content.limit() > 0 {
+                    return Err(io::Error::other(format!("{} changed during the upload", path.display())));
+                }
+            }
+        }
+        archive.finish()
+    }
+}
+
+fn read_rules(root: &Path, file: &Path, parse: fn(&str) -> Result<Ignore, String>) -> io::Result<Ignore> {
+    let resolved =
+        if file.is_symlink() { confine(root, std::path::absolute(file)?)? } else { file.to_owned() };
+    parse(&read_text(&resolved)?).map_err(|problem| io::Error::other(format!("{}:{problem}", file.display())))
+}
+
+fn at(path: &Path) -> impl Fn(io::Error) -> io::Error {
+    move |error| io::Error::other(format!("could not read {}: {error}", path.display()))
+}
+
+/// Removes `.`, `..` and the leading slash without reading the disk. `..` stops at the root.
+pub fn normalize(path: &Path) -> PathBuf {
+    let mut normal = PathBuf::new();
+    for component in path.components() {
+        match component {
+            Component::Normal(name) => normal.push(name),
+            Component::ParentDir => _ = normal.pop(),
+            _ => {}
+        }
+    }
+    normal
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_confined_path_does_not_depend_on_links_outside_the_source() {
+        let parent = tempfile::tempdir().unwrap();
+        let root = parent.path().join("source");
+        fs::create_dir_all(root.join("web")).unwrap();
+        std::os::unix::fs::symlink(root.join("web"), parent.path().join("link")).unwrap();
+        assert_eq!(confine(&root, "../link").unwrap(), root.join("web"));
+        assert_eq!(confine(&root, ".").unwrap(), root);
+        assert!(confine(&root, "..").is_err());
+    }
+
+    #[test]
+    fn a_buildpack_upload_follows_nested_gitignore_files() {
+        let root = tempfile::tempdir().unwrap();
+        for (name, text) in [
+            (".gitignore", "*.log\nbuild/\n"),
+            (".slugignore", "web/notes.md\n"),
+            ("web/.gitignore", "/.env\nnode_modules\n!keep.log\n!notes.md\n"),
+            (".env", ""),
+            ("a.log", ""),
+            ("bin/build", ""),
+            ("web/.env", ""),
+            ("web/build/out.js", ""),
+            ("web/keep.log", ""),
+            ("web/node_modules/x/index.js", ""),
+            ("web/notes.md", ""),
+            ("web/src/.env", ""),
+        ] {
+            let path = root.path().join(name);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, text).unwrap();
+        }
+        let context = Context::for_buildpack(root.path(), false).unwrap();
+        let files = context.entries.iter().filter(|(_, metadata)| metadata.is_file());
+        let mut files: Vec<&str> = files.map(|(path, _)| path.to_str().unwrap()).collect();
+        files.retain(|path| !path.ends_with("ignore"));
+        files.sort_unstable();
+        assert_eq!(files, [".env", "bin/build", "web/keep.log", "web/src/.env"]);
+    }
+}

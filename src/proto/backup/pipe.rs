@@ -1,0 +1,91 @@
+//! Bridges between blocking archive code and asynchronous byte streams.
+
+use bytes::{Buf, Bytes};
+use futures_util::stream::{self, BoxStream, StreamExt};
+use std::io::{self, Read, Write};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+
+/// A byte stream. An error is its last item.
+pub type Chunks = BoxStream<'static, io::Result<Bytes>>;
+
+const CHUNK_BYTES: usize = 64 << 10;
+/// Enough to keep the disk and the network busy together.
+const CHUNKS_AHEAD: usize = 4;
+
+/// Streams the output of `write`, which starts on a blocking thread at the first poll and gets an
+/// error once the stream is dropped.
+pub fn produce(write: impl FnOnce(&mut dyn Write) -> io::Result<()> + Send + 'static) -> Chunks {
+    let start = async move {
+        let (sender, chunks) = mpsc::channel(CHUNKS_AHEAD);
+        let task = tokio::task::spawn_blocking(move || {
+            let mut out = io::BufWriter::with_capacity(CHUNK_BYTES, Sender(sender));
+            write(&mut out).and_then(|()| out.flush())
+        });
+        let failure = async move { task.await.unwrap_or_else(|panic| Err(panic.into())).err().map(Err) };
+        ReceiverStream::new(chunks).map(Ok).chain(stream::once(failure).flat_map(stream::iter))
+    };
+    stream::once(start).flatten().boxed()
+}
+
+struct Sender(mpsc::Sender<Bytes>);
+
+impl Write for Sender {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let chunk = &bytes[..bytes.len().min(CHUNK_BYTES)];
+        self.0.blocking_send(Bytes::copy_from_slice(chunk)).map_err(|_| io::ErrorKind::BrokenPipe)?;
+        Ok(chunk.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Reads a stream from one of tokio's blocking threads.
+pub struct Reader {
+    chunks: stream::Fuse<Chunks>,
+    current: Bytes,
+}
+
+impl Reader {
+    pub fn new(chunks: Chunks) -> Self {
+        Self { chunks: chunks.fuse(), current: Bytes::new() }
+    }
+}
+
+impl Read for Reader {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        while self.current.is_empty() {
+            let Some(chunk) = tokio::runtime::Handle::current().block_on(self.chunks.next()) else {
+                return Ok(0);
+            };
+            self.current = chunk?;
+        }
+        let length = buffer.len().min(self.current.len());
+        self.current.copy_to_slice(&mut buffer[..length]);
+        Ok(length)
+    }
+}
+
+/// Splits a stream for use as a gRPC request, which cannot carry errors: returns its data, and a
+/// future that drives it and completes only with an error. The receiver notices the truncation by
+/// the archive's missing end.
+pub fn split_error(mut chunks: Chunks) -> (ReceiverStream<Bytes>, impl Future<Output = io::Error>) {
+    let (sender, data) = mpsc::channel(CHUNKS_AHEAD);
+    let pump = async move {
+        while let Some(chunk) = chunks.next().await {
+            match chunk {
+                Ok(chunk) => {
+                    if sender.send(chunk).await.is_err() {
+                        break;
+                    }
+                }
+                Err(error) => return error,
+            }
+        }
+        drop(sender);
+        std::future::pending().await
+    };
+    (ReceiverStream::new(data), pump)
+}

@@ -1,0 +1,64 @@
+//! The wire types that `build.rs` generates from `proto/`, and their mapping to the model.
+
+pub mod backup;
+pub mod convert; // model values <-> messages
+#[doc(hidden)]
+pub mod levels;
+#[doc(hidden)]
+pub mod raw;
+
+/// `nodectl.v1`: the public API, and the records of the store.
+#[allow(clippy::all, missing_docs)]
+pub mod v1 {
+    tonic::include_proto!("nodectl.v1");
+}
+
+impl std::fmt::Debug for v1::SetSecretRequest {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "SetSecretRequest({}, {} bytes)", self.name, self.value.len())
+    }
+}
+
+impl std::fmt::Debug for v1::RegistryLoginRequest {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "RegistryLoginRequest({}, {})", self.host, self.username)
+    }
+}
+
+impl std::fmt::Debug for v1::AddCertificateRequest {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "AddCertificateRequest({})", self.name)
+    }
+}
+
+impl std::fmt::Debug for v1::SetAlertReceiverRequest {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "SetAlertReceiverRequest({}, {})", self.name, self.kind)
+    }
+}
+
+impl std::fmt::Debug for v1::NodeSecret {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "NodeSecret({}, version {}, {} bytes)", self.name, self.version, self.value.len())
+    }
+}
+
+/// Metadata of a status that `Exec` ends with: what a shell's exit status would be, a number.
+/// 127: there is no such command; 126: it can't be executed.
+pub const EXIT_STATUS_KEY: &str = "nodectl-exit-status";
+
+/// Metadata of an `Exec`'s answer: the instance, where several could have been meant.
+pub const INSTANCE_KEY: &str = "nodectl-instance";
+
+/// The descriptors of every proto file, for server reflection.
+pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
+
+/// The largest status reply: some hundreds of thousands of instances.
+#[doc(hidden)]
+pub const STATUS_BYTES_MAX: usize = 256 << 20;
+
+// Crate aliases.
+use crate as proto;
+use nodectl_model as model;
+#[cfg(test)]
+use nodectl_scheduler as scheduler;

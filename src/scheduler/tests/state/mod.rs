@@ -1,0 +1,13 @@
+//! Tests of the model's rules that need placed instances, and therefore the scheduler.
+
+mod configs;
+mod dependencies;
+mod deploys;
+mod host_claims;
+mod image_retention;
+mod internal_names;
+mod network_policy;
+mod projections;
+mod secrets;
+mod tenants;
+mod uptests;

@@ -1,0 +1,190 @@
+//! The policy from its commands to the routing table.
+
+use crate::model::ClusterState;
+use crate::model::app::App;
+use crate::model::app::network::NetworkSpec;
+use crate::model::app::{AppSpec, ProcessSpec};
+use crate::model::cluster::node::NodeStatus;
+use crate::model::cluster::settings::SettingChange;
+use crate::model::command::{Action, Rejection};
+use crate::model::ids::TenantName;
+use crate::model::ids::{NodeId, ProcessName, ReleaseNumber};
+use crate::model::project::routing_table;
+use crate::model::project::shared::Shared;
+use crate::model::resources::Resources;
+use crate::model::routes::policy::{CallerPolicy, Source};
+use crate::model::tenant::network::*;
+use crate::scheduler::testing::{World, key};
+use ipnet::Ipv4Net;
+use std::collections::BTreeSet;
+
+fn default_tenant() -> TenantName {
+    TenantName::default_tenant()
+}
+
+fn names(text: &str) -> BTreeSet<String> {
+    text.split_whitespace().map(str::to_owned).collect()
+}
+
+fn change(world: &mut World, plan: impl FnOnce(&ClusterState) -> Result<SettingChange, Rejection>) {
+    let change = plan(&world.state).unwrap();
+    world.act(Action::ChangeSettings(vec![change]));
+}
+
+fn set_group(world: &mut World, name: &str, ranges: &str) {
+    change(world, |state| state.plan_set_group(&default_tenant(), name, &Vec::from_iter(names(ranges))));
+}
+
+fn deploy(world: &mut World, app: &str, network: NetworkSpec) {
+    let web = ProcessSpec { port: Some(8080), ..ProcessSpec::default() };
+    let processes = [(ProcessName::new("web").unwrap(), web)].into();
+    world.deploy(app, AppSpec { processes, network, ..AppSpec::default() }, false);
+}
+
+#[test]
+fn the_routing_table_follows_groups_options_and_allowances() {
+    let mut world = World::new();
+    set_group(&mut world, "a", "192.0.2.0/25 192.0.2.7");
+    set_group(&mut world, "b", "192.0.2.128/25");
+    deploy(&mut world, "shop", NetworkSpec { egress: Some(names("a b")), ..NetworkSpec::default() });
+    deploy(&mut world, "db", NetworkSpec::default());
+    let mut shared = Shared::of(&world.state);
+    let mut look = |world: &World, app: &str| {
+        shared.follow(&world.state);
+        let table = shared.table().table(NodeId(1), shared.version());
+        assert_eq!(table.internal, routing_table(&world.state, NodeId(1)).internal);
+        table.internal[&key(app)].clone()
+    };
+    let only = |range: &str| Some(vec![range.parse::<Ipv4Net>().unwrap()]);
+    assert_eq!(look(&world, "shop").egress, only("192.0.2.0/24"));
+    assert_eq!(look(&world, "db").egress, None);
+
+    let options = TenantOptions { declared_callers_only: true, egress: Some(names("b")) };
+    change(&mut world, |state| state.plan_network_options(&default_tenant(), &options));
+    set_group(&mut world, "b", "198.51.100.1");
+    let source: Source = "billing/api".parse().unwrap();
+    change(&mut world, |state| state.plan_allow(&key("db"), &source));
+    assert_eq!(look(&world, "shop").egress, only("198.51.100.1/32"));
+    let db = look(&world, "db");
+    assert_eq!(db.egress, only("198.51.100.1/32"));
+    assert_eq!(db.callers, CallerPolicy { declared_only: true, allowed: [source.clone()].into() });
+    assert_eq!(world.state.network_settings_of(&source.tenant), ["network/default/allow/db/billing/api"]);
+    assert_eq!(world.state.network_settings_of(&default_tenant()).len(), 4);
+
+    change(&mut world, |state| state.plan_revoke(&key("db"), &source));
+    assert!(look(&world, "db").callers.allowed.is_empty());
+}
+
+fn limited_to(groups: &str) -> NetworkSpec {
+    NetworkSpec { egress: Some(names(groups)), ..NetworkSpec::default() }
+}
+
+fn groups_of(world: &World, app: &str) -> Option<BTreeSet<String>> {
+    world.state.egress_groups(world.state.app(&key(app)).unwrap())
+}
+
+/// Runs the scheduler and the agents until nothing changes.
+fn settle(world: &mut World) {
+    loop {
+        let plan = world.plan();
+        world.apply(&plan);
+        if !(world.all_ready() | world.all_gone()) && plan.changes.is_empty() {
+            return;
+        }
+    }
+}
+
+fn add_node(world: &mut World, name: &str) -> NodeId {
+    world.add_node(name, "a", Resources { cpu_milli: 8000, memory_bytes: 1 << 33, disk_bytes: 0 })
+}
+
+#[test]
+fn the_limit_of_a_cancelled_first_deploy_still_applies() {
+    let mut world = World::new();
+    deploy(&mut world, "shop", limited_to(""));
+    assert_eq!(world.act(Action::CancelDeployment { app: key("shop") }).result, None);
+    assert_eq!(world.state.app(&key("shop")).unwrap().target, None);
+    assert_eq!(groups_of(&world, "shop"), Some(names("")));
+}
+
+#[test]
+fn an_old_instance_on_a_down_node_does_not_lift_a_new_limit() {
+    let mut world = World::new();
+    let node = add_node(&mut world, "lost");
+    deploy(&mut world, "shop", NetworkSpec::default());
+    settle(&mut world);
+    add_node(&mut world, "spare");
+    world.act(Action::SetNodeStatus { node, status: NodeStatus::Down });
+    deploy(&mut world, "shop", limited_to(""));
+    settle(&mut world);
+    assert_eq!(world.state.instances_on(node).count(), 1);
+    assert_eq!(groups_of(&world, "shop"), Some(names("")));
+}
+
+#[test]
+fn a_rollback_needs_the_groups_of_its_release() {
+    let mut world = World::new();
+    add_node(&mut world, "a1");
+    set_group(&mut world, "a", "192.0.2.0/24");
+    for groups in ["a", ""] {
+        deploy(&mut world, "shop", limited_to(groups));
+        settle(&mut world);
+    }
+    change(&mut world, |state| state.plan_remove_group(&default_tenant(), "a"));
+    let rollback = Action::Rollback { app: key("shop"), release: ReleaseNumber(1), force: false };
+    let error = world.act(rollback.clone()).result.unwrap().to_string();
+    assert!(error.contains("there is no CIDR group \"a\""), "{error}");
+
+    // The tenant's limit applies anyway, so it need not block a rollback.
+    set_group(&mut world, "a", "192.0.2.0/24");
+    let options = TenantOptions { egress: Some(names("")), ..TenantOptions::default() };
+    change(&mut world, |state| state.plan_network_options(&default_tenant(), &options));
+    assert_eq!(world.act(rollback).result, None);
+    assert_eq!(groups_of(&world, "shop"), Some(names("")));
+}
+
+#[test]
+fn the_ranges_of_all_groups_are_limited_together() {
+    let mut world = World::new();
+    let full: String = (0..=255).map(|host| format!("192.0.2.{host} ")).collect();
+    for name in ["a", "b", "c", "d", "d"] {
+        set_group(&mut world, name, &full);
+    }
+    let error = world.state.plan_set_group(&default_tenant(), "e", &["192.0.2.1".into()]).unwrap_err();
+    assert!(error.to_string().contains("at most 1024 CIDR ranges"), "{error}");
+}
+
+#[test]
+fn invalid_changes_name_their_cause() {
+    let mut world = World::new();
+    set_group(&mut world, "a", "192.0.2.0/24");
+    deploy(&mut world, "shop", NetworkSpec { egress: Some(names("a")), ..NetworkSpec::default() });
+    let (state, tenant) = (&world.state, &default_tenant());
+    let set = |name: &str, ranges: &str| state.plan_set_group(tenant, name, &Vec::from_iter(names(ranges)));
+    let unknown = TenantOptions { egress: Some(names("b")), ..TenantOptions::default() };
+    for (result, expected) in [
+        (set("a/b", "192.0.2.0/24"), "group name \"a/b\""),
+        (set("b", ""), "1 to 256 ranges"),
+        (set("b", "192.0.2.1/24"), "use 192.0.2.0/24 or 192.0.2.1/32"),
+        (set("b", "2001:db8::/32"), "use an IPv4 address"),
+        (state.plan_remove_group(tenant, "a"), "is used by shop"),
+        (state.plan_remove_group(tenant, "b"), "no CIDR group \"b\""),
+        (state.plan_network_options(tenant, &unknown), "no CIDR group \"b\""),
+        (state.plan_allow(&key("shop"), &"default/db".parse().unwrap()), "need no allowance"),
+        (state.plan_revoke(&key("shop"), &"billing".parse().unwrap()), "no allowance for billing"),
+    ] {
+        let error = result.unwrap_err().to_string();
+        assert!(error.contains(expected), "{error}");
+    }
+}
+
+#[test]
+fn an_explanation_does_not_reveal_whether_another_tenant_has_an_app() {
+    let mut world = World::new();
+    deploy(&mut world, "db", NetworkSpec::default());
+    let mut stranger = App::clone(world.state.app(&key("db")).unwrap());
+    stranger.key.tenant = TenantName::new("billing").unwrap();
+    let with_app = world.state.explain_connection(&stranger, &key("db"));
+    assert_eq!(with_app, ClusterState::default().explain_connection(&stranger, &key("db")));
+    assert!(with_app.1[0].contains("`nodectl network allow db --from billing/db --tenant default`"));
+}

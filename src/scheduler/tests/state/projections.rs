@@ -1,0 +1,162 @@
+//! The model's rules for projections.
+
+use crate::model::app::{AppSpec, ProcessSpec};
+use crate::model::cluster::node::NodeStatus;
+use crate::model::command::{Action, NodeFacts};
+use crate::model::ids::Zone;
+use crate::model::ids::{InstanceId, NodeId, ProcessKey, ProcessName};
+use crate::model::instance::{Desired, Phase};
+use crate::model::project::*;
+use crate::model::resources::Resources;
+use crate::model::routes::{BackendLocation, Peer};
+use crate::scheduler::testing::{World, key};
+use std::collections::BTreeMap;
+
+/// Two nodes in two zones, and an instance of an app on each.
+fn world() -> (World, [NodeId; 2]) {
+    let mut world = World::new();
+    let capacity = Resources { cpu_milli: 4000, memory_bytes: 8 << 30, disk_bytes: 0 };
+    let nodes = [("one", "a"), ("two", "b")].map(|(name, zone)| world.add_node(name, zone, capacity));
+    let web = ProcessSpec { count: 2, port: Some(8080), ..ProcessSpec::default() };
+    let processes = BTreeMap::from([(ProcessName::new("web").unwrap(), web)]);
+    world.deploy("shop", AppSpec { processes, ..AppSpec::default() }, false);
+    for _ in 0..5 {
+        let plan = world.plan();
+        world.apply(&plan);
+    }
+    (world, nodes)
+}
+
+fn make_ready(world: &mut World) {
+    let ids: Vec<InstanceId> = world.state.instances().map(|instance| instance.id).collect();
+    for id in ids {
+        world.report(id, |seen| {
+            (seen.attempt, seen.phase, seen.ready) = (1, Phase::Running, true);
+            seen.address = Some(([10, 0, 0, id.0 as u8], 8080).into());
+        });
+    }
+}
+
+#[test]
+fn nobody_waits_for_what_runs_and_does_not_serve_or_fails_again_and_again() {
+    let is_expected = |phase, failures| {
+        let (mut world, [one, _]) = world();
+        for id in world.state.instances().map(|instance| instance.id).collect::<Vec<_>>() {
+            world.report(id, |seen| (seen.attempt, seen.phase, seen.failures) = (1, phase, failures));
+        }
+        let table = routing_table(&world.state, one);
+        table.services.values().any(|service| service.expected)
+    };
+    assert!(is_expected(Phase::Starting, 0) && is_expected(Phase::Backoff, 1));
+    assert!(!is_expected(Phase::Running, 0), "it is in maintenance, or ill");
+    assert!(!is_expected(Phase::Backoff, 4) && !is_expected(Phase::Starting, 4));
+}
+
+#[test]
+fn who_leaves_is_waited_for_only_while_nobody_else_is_ready() {
+    let (mut world, [one, _]) = world();
+    make_ready(&mut world);
+    let told = |world: &World| {
+        let table = routing_table(&world.state, one);
+        table.services.values().map(|service| (service.backends.len(), service.leaving)).collect::<Vec<_>>()
+    };
+    let stop = |world: &mut World, count: usize| {
+        let ids: Vec<InstanceId> = world.state.instances().map(|instance| instance.id).collect();
+        for id in ids.into_iter().take(count) {
+            let mut instance = world.state.instance(id).unwrap().as_ref().clone();
+            instance.desired = Desired::Stop;
+            world.state.put_instance(instance);
+        }
+    };
+    assert_eq!(told(&world), [(2, false)]);
+    stop(&mut world, 1);
+    assert_eq!(told(&world), [(1, false)]);
+    stop(&mut world, 2);
+    assert_eq!(told(&world), [(0, true)]);
+    for id in world.state.instances().map(|instance| instance.id).collect::<Vec<_>>() {
+        world.report(id, |seen| seen.phase = Phase::Stopped);
+    }
+    assert_eq!(told(&world), [(0, false)]);
+}
+
+#[test]
+fn each_nodes_table_has_addresses_of_its_own_instances_alone() {
+    let (mut world, nodes) = world();
+    let of = |world: &World, node| {
+        let table = routing_table(&world.state, node);
+        let web = ProcessKey { app: key("shop"), process: ProcessName::new("web").unwrap() };
+        (table.services[&web].clone(), table)
+    };
+    let (service, _) = of(&world, nodes[0]);
+    assert!(service.backends.is_empty() && service.expected);
+    make_ready(&mut world);
+    for (own, other) in [(nodes[0], nodes[1]), (nodes[1], nodes[0])] {
+        let (service, table) = of(&world, own);
+        assert_eq!(service.backends.len(), 2);
+        for backend in &service.backends {
+            let instance = world.state.instance(backend.instance).unwrap();
+            let expected = match instance.node == own {
+                true => BackendLocation::Here(instance.observed.address.unwrap()),
+                false => BackendLocation::On(other),
+            };
+            assert_eq!((backend.place, backend.attempt), (expected, 1));
+            let zone = &world.state.nodes[&instance.node].zone;
+            assert_eq!(table.zone_of(backend), Some(zone));
+        }
+        assert_eq!((table.node, table.peers.keys().collect::<Vec<_>>()), (Some(own), vec![&other]));
+    }
+}
+
+#[test]
+fn only_a_node_that_is_up_is_confirmed_what_it_is_to_run_of_exclusive_processes() {
+    let (mut world, nodes) = world();
+    let placement = crate::model::app::placement::Placement { exclusive: true, ..Default::default() };
+    let solo = ProcessSpec { placement, ..ProcessSpec::default() };
+    let processes = BTreeMap::from([(ProcessName::new("solo").unwrap(), solo)]);
+    world.deploy("db", AppSpec { processes, ..AppSpec::default() }, false);
+    let plan = world.plan();
+    world.apply(&plan);
+    let one = world.state.instances_of(&key("db")).next().expect("placed").clone();
+    let other = if one.node == nodes[0] { nodes[1] } else { nodes[0] };
+    let of = |world: &World, node| confirmed(&world.state, node, world.state.now);
+    assert_eq!(of(&world, one.node), [one.id].into(), "and nothing of what may run twice");
+    assert_eq!(of(&world, other), [].into());
+    let mut again = world.state.clone();
+    let mut server = crate::model::cluster::node::Node::clone(&again.nodes[&one.node]);
+    server.raft_id = Some(crate::model::ids::RaftId(1));
+    again.nodes.insert(one.node, server.into());
+    let survivor = one.node;
+    let action = Action::Reincarnate { survivor: Some(survivor) };
+    let command = crate::model::command::Command::new(again.now, "test", action);
+    again.apply(again.index + 1, &command);
+    let later = again.now.saturating_add(crate::model::app::placement::EXCLUSIVE_DEADLINE);
+    assert_eq!(confirmed(&again, one.node, again.now), [].into(), "another copy may live");
+    assert_eq!(confirmed(&again, one.node, later), [one.id].into());
+    world.act(Action::SetNodeStatus { node: one.node, status: NodeStatus::Down });
+    assert_eq!(of(&world, one.node), [].into());
+    world.act(Action::SetNodeStatus { node: one.node, status: NodeStatus::Up });
+    assert_eq!(of(&world, one.node), [one.id].into());
+    world.act(Action::SetStopped { app: key("db"), stopped: true });
+    let plan = world.plan();
+    world.apply(&plan);
+    assert_eq!(of(&world, one.node), [].into(), "it is to stop");
+}
+
+#[test]
+fn peers_follow_what_the_state_says_of_the_other_nodes() {
+    let (mut world, nodes) = world();
+    let seen = |world: &World| routing_table(&world.state, nodes[0]).peers.get(&nodes[1]).cloned();
+    let zone = Zone::new("b").unwrap();
+    assert_eq!(seen(&world), Some(Peer { hops: vec![], zone: zone.clone(), up: true }));
+    let node = world.state.nodes[&nodes[1]].clone();
+    let hops = vec!["10.0.0.2:7443".to_owned()];
+    world.act(Action::RegisterNode(NodeFacts {
+        zone: zone.clone(),
+        capacity: node.capacity,
+        hops: hops.clone(),
+        ..NodeFacts::plain(node.id, node.name.as_str())
+    }));
+    world.act(Action::SetNodeStatus { node: nodes[1], status: NodeStatus::Down });
+    let expected = Some(Peer { hops, zone, up: false });
+    assert_eq!(seen(&world), expected);
+}
