@@ -1,26 +1,30 @@
 //! The composition root: opens the stores, starts the loops, orders the shutdown. No logic
-//! of its own. Start with `run.rs`.
+//! of its own. Start with `run/mod.rs`.
 
 mod acme;
-mod cluster;
 pub mod devcluster;
-mod host;
+mod health;
+mod instances;
+mod leader;
+mod member;
+mod metrics;
+mod network;
 mod run;
-mod run_dir;
-mod serving;
-mod signals;
+mod serve;
+mod setup;
+mod state;
+mod storage;
 pub mod upgrade;
-mod upgrading;
 
-pub use crate::cluster::addresses::{Addresses, NewAddresses, addresses};
-pub use crate::cluster::enrol::{Choice, Enrolment};
-pub use crate::cluster::recovery::{Holdings, Voter, holdings, recover};
-pub use crate::host::health::doctor;
-pub use crate::host::loops::ingress::DevHttps;
+pub use crate::health::doctor;
+pub use crate::network::ingress::DevHttps;
+pub use crate::setup::addresses::{Addresses, NewAddresses, addresses};
+pub use crate::setup::enrol::{Choice, Enrolment};
+pub use crate::setup::recovery::{Holdings, Voter, holdings, recover};
 pub use run::{Options, Part, Standing, Up};
 
-use crate::cluster::enrol;
-use crate::cluster::settings::Settings;
+use crate::setup::enrol;
+use crate::setup::settings::Settings;
 use futures_util::future::LocalBoxFuture;
 use std::path::Path;
 use std::process::ExitCode;
@@ -150,7 +154,7 @@ fn hint(text: &str) -> Option<&'static str> {
 
 // Module paths from version 0.1, kept for compatibility.
 #[doc(hidden)]
-pub use crate::cluster::publish;
+pub use crate::state::publish;
 
 // Crate aliases.
 use nodectl_agent as agent;

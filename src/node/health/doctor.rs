@@ -1,0 +1,213 @@
+//! `nodectl doctor`: checks whether this machine can run a node, before or after it has joined.
+
+use super::local::DiskSpace;
+use crate::mesh::probe;
+use crate::model::cluster::condition::Kind;
+use crate::model::cluster::members::Timing;
+use crate::model::edge::HttpsListen;
+use crate::model::resources::Bytes;
+use crate::network::bridge::chain;
+use crate::runtime::cgroup::{self, Layout};
+use crate::runtime::host::preflight;
+use crate::runtime::network;
+use crate::setup::settings::Settings;
+use std::fs;
+use std::net::{SocketAddr, TcpListener};
+use std::path::{Path, PathBuf};
+
+/// The first kernel with overlayfs on idmapped mounts.
+const KERNEL_MIN: (u32, u32) = (5, 19);
+const CONTROLLERS: [&str; 3] = ["cpu", "memory", "pids"];
+
+#[derive(Debug)]
+pub struct Options {
+    pub data_dir: PathBuf,
+    /// Listen addresses to check unless the data directory has its own; HTTP comes last.
+    pub ports: Vec<SocketAddr>,
+    /// Addresses of a server to reach, in addition to those that the node knows.
+    pub server: Vec<SocketAddr>,
+}
+
+#[derive(Debug)]
+pub struct Check {
+    pub name: &'static str,
+    pub detail: String,
+    /// `None` if the check passed.
+    pub fix: Option<&'static str>,
+    /// False for a mere warning.
+    pub is_failure: bool,
+}
+
+impl Check {
+    fn new(name: &'static str, detail: impl Into<String>) -> Self {
+        Self { name, detail: detail.into(), fix: None, is_failure: false }
+    }
+
+    fn warn_if(self, is_bad: bool, fix: &'static str) -> Self {
+        Self { fix: is_bad.then_some(fix), ..self }
+    }
+
+    fn fail_if(self, is_bad: bool, fix: &'static str) -> Self {
+        Self { is_failure: is_bad, ..self.warn_if(is_bad, fix) }
+    }
+}
+
+/// Runs every check.
+///
+/// # Errors
+/// The node's settings are damaged.
+pub fn run(options: &Options) -> anyhow::Result<Vec<Check>> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let data_dir = &options.data_dir;
+    let settings = Settings::is_there(data_dir).then(|| Settings::read(data_dir)).transpose()?;
+    let folder = data_dir.ancestors().find(|folder| folder.is_dir()).unwrap_or(Path::new("/"));
+
+    let mut checks = vec![
+        kernel(&read("/proc/sys/kernel/osrelease")),
+        cgroups(),
+        memfd(&read("/proc/sys/vm/memfd_noexec")),
+    ];
+    if rustix::process::geteuid().is_root() {
+        checks.extend([runtime.block_on(user_namespaces(folder)), container_network()]);
+    } else {
+        checks.push(
+            Check::new("root", "not running as root, so containers were not checked")
+                .fail_if(true, "run it with sudo"),
+        );
+    }
+    let ports =
+        settings.as_ref().map_or_else(|| options.ports.clone(), |own| vec![own.listen, own.hop, own.http]);
+    let is_running = is_node_running(data_dir);
+    checks.extend(ports.iter().map(|address| port(*address, is_running)));
+    // A node starts without its default HTTPS port, but not without a chosen one.
+    let https = settings.as_ref().map(|own| own.https).unwrap_or_default();
+    if let Some(address) = ports.last().and_then(|http| https.address(*http, HttpsListen::PORT)) {
+        let check = port(address, is_running);
+        checks.push(Check { is_failure: check.is_failure && !https.is_default(), ..check });
+    }
+    let mut servers: Vec<Vec<String>> =
+        settings.iter().flat_map(|own| own.servers.values().cloned()).collect();
+    servers.push(options.server.iter().map(ToString::to_string).collect());
+    servers.retain(|addresses| !addresses.is_empty());
+    checks.extend(runtime.block_on(futures_util::future::join_all(servers.into_iter().map(server))));
+    checks.extend([mtu(), clock(), disk(folder)]);
+    Ok(checks)
+}
+
+fn read(path: impl AsRef<Path>) -> String {
+    fs::read_to_string(path).unwrap_or_default().trim().to_owned()
+}
+
+/// Looks at the lock's owner without taking the lock, which could keep a node from starting.
+fn is_node_running(data_dir: &Path) -> bool {
+    read(data_dir.join("lock")).parse::<u32>().is_ok_and(|pid| read(format!("/proc/{pid}/comm")) == "nodectl")
+}
+
+/// Only a warning, because distributions backport features; the other checks try them.
+fn kernel(release: &str) -> Check {
+    let mut numbers = release.split(['.', '-']).map_while(|part| part.parse::<u32>().ok());
+    let version = numbers.next().zip(numbers.next()).unwrap_or_default();
+    Check::new("kernel", format!("Linux {release}")).warn_if(version < KERNEL_MIN, "use Linux 5.19 or later")
+}
+
+fn cgroups() -> Check {
+    let Ok(layout) = cgroup::layout() else {
+        return Check::new("cgroups", "not mounted at /sys/fs/cgroup").fail_if(true, "mount cgroup2 there");
+    };
+    let has = |name: &str| match layout {
+        Layout::V2 => read("/sys/fs/cgroup/cgroup.controllers").split(' ').any(|found| found == name),
+        Layout::V1 => Path::new("/sys/fs/cgroup").join(name).is_dir(),
+    };
+    let missing: Vec<&str> = CONTROLLERS.into_iter().filter(|name| !has(name)).collect();
+    let version = if layout == Layout::V2 { "v2" } else { "v1" };
+    let detail = match missing.is_empty() {
+        true => format!("{version} with {}", CONTROLLERS.join(", ")),
+        false => format!("{version} without {}", missing.join(", ")),
+    };
+    Check::new("cgroups", detail).fail_if(
+        !missing.is_empty(),
+        "enable the controllers, for example with cgroup_enable=memory on the kernel command line",
+    )
+}
+
+fn memfd(value: &str) -> Check {
+    let shown = if value.is_empty() { "not in this kernel" } else { value };
+    Check::new("memfd", format!("vm.memfd_noexec is {shown}")).fail_if(
+        value == "2",
+        "run `sysctl -w vm.memfd_noexec=1`: containers are started from a sealed in-memory copy of nodectl",
+    )
+}
+
+async fn user_namespaces(folder: &Path) -> Check {
+    let problem = preflight::why_no_user_namespaces(folder).await.unwrap_or_else(|error| Some(chain(error)));
+    Check::new("userns", problem.as_deref().unwrap_or("user namespaces and idmapped mounts work"))
+        .fail_if(problem.is_some(), Kind::NoUserNamespaces.fix())
+}
+
+fn container_network() -> Check {
+    let problem = preflight::try_network().err().map(chain);
+    Check::new("network", problem.as_deref().unwrap_or("bridges and nftables work"))
+        .fail_if(problem.is_some(), "load the kernel modules bridge, veth and nf_tables")
+}
+
+fn port(address: SocketAddr, is_node_running: bool) -> Check {
+    match TcpListener::bind(address) {
+        Ok(_) => Check::new("port", format!("{address} is free")),
+        Err(error) if is_node_running && error.kind() == std::io::ErrorKind::AddrInUse => Check::new("port", format!("{address} is in use, and the node is running")),
+        Err(error) => Check::new("port", format!("cannot listen on {address}: {error}"))
+            .fail_if(true, "stop the program that uses it (see `ss -ltnp`), or choose another address with --listen, --hop, --http or --https"),
+    }
+}
+
+async fn server(addresses: Vec<String>) -> Check {
+    let is_open = probe::is_open(&addresses, probe::timeout_for(Timing::Lan)).await;
+    Check::new(
+        "server",
+        format!("{} is {}", addresses.join(" or "), if is_open { "reachable" } else { "unreachable" }),
+    )
+    .fail_if(!is_open, "check that the server runs, and that firewalls allow that TCP port")
+}
+
+fn mtu() -> Check {
+    match network::container_mtu() {
+        Ok(Some(mtu)) => Check::new("mtu", format!("containers get MTU {mtu}, following the uplink")),
+        Ok(None) => Check::new("mtu", "no IPv4 uplink")
+            .warn_if(true, "add an IPv4 route if containers must reach other hosts"),
+        Err(error) => {
+            Check::new("mtu", format!("cannot read the routes: {error}")).warn_if(true, "check `ip route`")
+        }
+    }
+}
+
+fn clock() -> Check {
+    let is_synchronized = preflight::is_clock_synchronized().unwrap_or(false);
+    Check::new("clock", if is_synchronized { "synchronized" } else { "not known to be synchronized" })
+        .warn_if(
+            !is_synchronized,
+            "run an NTP client, for example with `timedatectl set-ntp true`: certificates depend on the time",
+        )
+}
+
+fn disk(folder: &Path) -> Check {
+    const FIX: &str = "free some space, or choose another directory with --data-dir";
+    match DiskSpace::of(folder) {
+        Ok(space) => Check::new("disk", format!("{} free in {}", Bytes(space.free_bytes), folder.display()))
+            .warn_if(space.is_low(false), FIX),
+        Err(error) => {
+            Check::new("disk", format!("cannot measure {}: {error}", folder.display())).fail_if(true, FIX)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn old_kernels_and_forbidden_memfds_are_reported() {
+        for (release, is_old) in [("5.4.0-150-generic", true), ("5.19-rc1", false), ("6.1.0", false)] {
+            assert_eq!(kernel(release).fix.is_some(), is_old, "{release}");
+        }
+        assert_eq!(["", "0", "1", "2"].map(|value| memfd(value).is_failure), [false, false, false, true]);
+    }
+}

@@ -1,0 +1,146 @@
+//! A node's checks of its own host: kernel support and free disk space. Under disk pressure it
+//! collects the image copies that `nodectl image gc` would.
+
+use crate::images;
+use crate::model::cluster::Maintenance;
+use crate::model::cluster::condition::{Findings, Kind, Observer};
+use crate::model::command::Action;
+use crate::model::ids::{Digest, NodeId};
+use crate::model::resources::Bytes;
+use crate::runtime::Runtime;
+use crate::serve::local_host::{LocalHost, RecentImages, blocking};
+use crate::state::source::StateSource;
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// Interval between collections while the pressure lasts.
+const REPEAT_INTERVAL: Duration = Duration::from_secs(15);
+/// Pressure begins below the smaller of these: a share suits small disks, an amount large ones.
+const LOW_PERCENT: u64 = 15;
+const LOW_BYTES: u64 = 5_000_000_000;
+
+pub(crate) struct DiskSpace {
+    pub free_bytes: u64,
+    pub low_bytes: u64,
+}
+
+impl DiskSpace {
+    pub fn of(path: &Path) -> std::io::Result<Self> {
+        let stat = rustix::fs::statvfs(path)?;
+        let total_bytes = stat.f_blocks.saturating_mul(stat.f_frsize);
+        Ok(Self {
+            free_bytes: stat.f_bavail.saturating_mul(stat.f_frsize),
+            low_bytes: (total_bytes / 100 * LOW_PERCENT).min(LOW_BYTES),
+        })
+    }
+
+    /// Pressure ends only a fifth above the threshold, so that the condition does not flap.
+    pub fn is_low(&self, was_low: bool) -> bool {
+        self.free_bytes < self.low_bytes + if was_low { self.low_bytes / 5 } else { 0 }
+    }
+}
+
+pub(crate) struct Monitor {
+    node: NodeId,
+    ground: StateSource,
+    data_dir: PathBuf,
+    images: images::Store,
+    fresh: RecentImages,
+    findings: Findings,
+}
+
+/// The findings that hold for the life of the node process.
+fn kernel_findings(runtime: &Runtime) -> Findings {
+    let text = |why: &str| {
+        format!("cannot give containers a user namespace ({})", why.trim().replace(char::is_control, " "))
+    };
+    runtime.why_no_user_namespaces().map(|why| (Kind::NoUserNamespaces, text(why))).into_iter().collect()
+}
+
+impl Monitor {
+    pub fn new(host: &LocalHost, runtime: &Runtime) -> Self {
+        Self {
+            node: host.node,
+            ground: host.ground.clone(),
+            data_dir: host.data_dir.clone(),
+            images: host.images.clone(),
+            fresh: host.fresh.clone(),
+            findings: kernel_findings(runtime),
+        }
+    }
+
+    pub async fn run(mut self) -> anyhow::Result<()> {
+        let mut reported: Option<(Findings, Instant)> = None;
+        loop {
+            let is_low = self.check_disk();
+            let is_due = |(findings, at): &(Findings, Instant)| {
+                *findings != self.findings || is_low && at.elapsed() > REPEAT_INTERVAL
+            };
+            if reported.as_ref().is_none_or(is_due) {
+                match self.report().await {
+                    Ok(keep) => {
+                        reported = Some((self.findings.clone(), Instant::now()));
+                        if is_low {
+                            self.collect_images(keep).await;
+                        }
+                    }
+                    Err(error) => tracing::debug!("could not report this node's findings: {error:#}"),
+                }
+            }
+            tokio::time::sleep(CHECK_INTERVAL).await;
+        }
+    }
+
+    /// Updates the finding, and returns whether the disk is under pressure.
+    fn check_disk(&mut self) -> bool {
+        let was_low = self.findings.contains_key(&Kind::DiskPressure);
+        let Some(space) = DiskSpace::of(&self.data_dir).ok().filter(|space| space.is_low(was_low)) else {
+            self.findings.remove(&Kind::DiskPressure);
+            return false;
+        };
+        if !was_low {
+            let text = format!(
+                "is low on disk space: its data directory has less than {} free",
+                Bytes(space.low_bytes)
+            );
+            tracing::warn!("this node {text}");
+            self.findings.insert(Kind::DiskPressure, text);
+        }
+        true
+    }
+
+    /// Stores the findings, and returns the images that the cluster relies on this node to keep.
+    async fn report(&self) -> anyhow::Result<BTreeSet<Digest>> {
+        let store = match &self.ground {
+            StateSource::Worker(link) => return link.report_findings(&self.findings).await,
+            StateSource::Server(store) => store,
+        };
+        let state = store.read().await?.state;
+        let stored = state.nodes.get(&self.node).map(|node| node.findings_by(Observer::Node));
+        if stored.unwrap_or_default() != self.findings {
+            let action = Maintenance::SetFindings {
+                node: self.node,
+                observer: Observer::Node,
+                findings: self.findings.clone(),
+            };
+            let proposed = store.propose("node", Action::Maintain(action)).await;
+            // Freeing space must not depend on a write. Under pressure the report is repeated anyway.
+            if !self.findings.contains_key(&Kind::DiskPressure) {
+                proposed?;
+            }
+        }
+        Ok(state.images_to_keep_on(self.node))
+    }
+
+    async fn collect_images(&self, keep: BTreeSet<Digest>) {
+        self.fresh.keep(None);
+        let (images, ground, node) = (self.images.clone(), self.ground.clone(), self.node);
+        match blocking(move || images.gc(|| &keep | &ground.images_to_keep(node))).await {
+            Ok(report) if report.bytes_freed == 0 => {}
+            Ok(report) => tracing::info!("freed {} of unneeded images", Bytes(report.bytes_freed)),
+            Err(error) => tracing::warn!(%error, "could not collect unneeded images"),
+        }
+    }
+}

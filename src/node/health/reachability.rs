@@ -1,0 +1,182 @@
+//! On the leader: checks that nodes which send heartbeats can also be reached, and that their clocks
+//! agree.
+//!
+//! The leader dials each node's cluster port itself. Proxy ports are probed by the other nodes in
+//! turn, which covers the leader's own port and, over time, every pair. A second prober tells a
+//! closed port from one blocked link.
+
+use crate::member::Cluster;
+use crate::mesh::probe;
+use crate::model::ClusterState;
+use crate::model::cluster::Maintenance;
+use crate::model::cluster::condition::{Findings, Kind, Observer};
+use crate::model::cluster::features::LEVEL_2;
+use crate::model::cluster::node::{Node, NodeStatus};
+use crate::model::command::Action;
+use crate::model::ids::NodeId;
+use crate::proto::v1;
+use crate::raft;
+use futures_util::future::join_all;
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+/// Interval between rounds, in heartbeats: 2 s on a LAN.
+const ROUND_HEARTBEATS: u32 = 4;
+/// Bounds the leader's work in a large cluster, where each node is checked less often.
+const NODES_PER_ROUND: usize = 32;
+/// Far above network delay, and well below the skew at which certificates are rejected.
+const CLOCK_SKEW_MAX: Duration = Duration::from_secs(10);
+
+#[derive(Default)]
+struct History {
+    checked_at: Option<Instant>,
+    /// Selects the probers. It advances only after a success, so a blocked link stays under test.
+    turn: usize,
+    last: Findings,
+}
+
+pub(crate) async fn run(cluster: Cluster, store: raft::Handle) -> anyhow::Result<()> {
+    let mut histories: BTreeMap<NodeId, History> = BTreeMap::new();
+    loop {
+        tokio::time::sleep(cluster.pace.heartbeat * ROUND_HEARTBEATS).await;
+        let state = store.view().state;
+        if !store.leadership().borrow().is_leader || state.feature_level < LEVEL_2 {
+            histories.clear();
+            continue;
+        }
+        let live = live_nodes(&cluster, &state);
+        let mut previous = std::mem::take(&mut histories);
+        histories.extend(live.iter().map(|node| (node.id, previous.remove(&node.id).unwrap_or_default())));
+        let mut due = live.clone();
+        due.sort_by_key(|node| histories[&node.id].checked_at);
+        due.truncate(NODES_PER_ROUND);
+
+        let round = ProbeRound {
+            cluster: &cluster,
+            store: &store,
+            live: &live,
+            timeout: probe::timeout_for(state.timing),
+        };
+        let checks: Vec<_> = due.iter().map(|node| round.check(node, histories[&node.id].turn)).collect();
+        for (node, findings) in due.iter().zip(join_all(checks).await) {
+            if histories.entry(node.id).or_default().confirms(&findings)
+                && findings != node.findings_by(Observer::Leader)
+            {
+                let action = Maintenance::SetFindings { node: node.id, observer: Observer::Leader, findings };
+                if let Err(error) = store.propose_as_leader("controller", Action::Maintain(action)).await {
+                    tracing::debug!(%error, node = %node.name, "could not store findings");
+                }
+            }
+        }
+    }
+}
+
+impl History {
+    /// Records a result. A problem counts once it is seen twice in a row, a recovery at once.
+    fn confirms(&mut self, findings: &Findings) -> bool {
+        self.checked_at = Some(Instant::now());
+        self.turn += usize::from(!findings.contains_key(&Kind::LinkBlocked));
+        std::mem::replace(&mut self.last, findings.clone()) == *findings || findings.is_empty()
+    }
+}
+
+/// Nodes with a recent heartbeat. The others are the failure detector's concern.
+fn live_nodes<'a>(cluster: &Cluster, state: &'a ClusterState) -> Vec<&'a Node> {
+    let beats = cluster.heartbeats.all();
+    let is_heard =
+        |node: &Node| beats.get(&node.id).is_some_and(|beat| beat.at.elapsed() < cluster.pace.heartbeat * 3);
+    state
+        .nodes
+        .values()
+        .map(|node| &**node)
+        .filter(|node| node.status == NodeStatus::Up && is_heard(node))
+        .collect()
+}
+
+struct ProbeRound<'a> {
+    cluster: &'a Cluster,
+    store: &'a raft::Handle,
+    live: &'a [&'a Node],
+    timeout: Duration,
+}
+
+impl ProbeRound<'_> {
+    async fn check(&self, node: &Node, turn: usize) -> Findings {
+        let probes: Vec<_> =
+            self.probers(node, turn).into_iter().map(|from| self.probe(from, node)).collect();
+        let (answers, results) = tokio::join!(self.answers(node), join_all(probes));
+        let results: Vec<(&Node, bool)> = results.into_iter().flatten().collect();
+
+        let mut findings = Findings::new();
+        let mut closed = if answers { Vec::new() } else { node.addresses.clone() };
+        if let Some((from, _)) = results.iter().find(|(_, is_open)| !is_open) {
+            if results.iter().any(|(_, is_open)| *is_open) {
+                findings.insert(
+                    Kind::LinkBlocked,
+                    format!("cannot be reached from {} at {}", from.name, node.hops.join(" and ")),
+                );
+            } else {
+                closed.extend_from_slice(&node.hops);
+            }
+        }
+        if !closed.is_empty() {
+            findings.insert(Kind::NodeUnreachable, probe::unreachable_at(&closed));
+        }
+        if self.is_skewed(node) {
+            findings.insert(
+                Kind::ClockSkew,
+                format!("has a clock that is more than {} s off the cluster's", CLOCK_SKEW_MAX.as_secs()),
+            );
+        }
+        findings
+    }
+
+    /// Up to two other nodes, preferring those that are reachable themselves.
+    fn probers(&self, target: &Node, turn: usize) -> Vec<&Node> {
+        let others = || self.live.iter().copied().filter(|node| node.id != target.id);
+        let mut probers: Vec<&Node> =
+            others().filter(|node| !node.has_finding(Kind::NodeUnreachable)).collect();
+        if probers.is_empty() {
+            probers = others().collect();
+        }
+        let first = turn % probers.len().max(1);
+        probers.rotate_left(first);
+        probers.truncate(2);
+        probers
+    }
+
+    /// Whether the node itself, and not some other machine, answers at its cluster port.
+    async fn answers(&self, node: &Node) -> bool {
+        if node.id == self.cluster.node {
+            return true;
+        }
+        let (handshake, is_open) =
+            tokio::join!(self.cluster.dialer.check(node.id), probe::is_open(&node.addresses, self.timeout));
+        // A slow handshake on an open port only means that the node is busy.
+        handshake.map_or_else(|error| error.kind() == std::io::ErrorKind::TimedOut && is_open, |()| true)
+    }
+
+    /// Whether `from` reaches the target's proxy port; `None` if `from` could not be asked.
+    async fn probe<'n>(&self, from: &'n Node, target: &Node) -> Option<(&'n Node, bool)> {
+        if from.id == self.cluster.node {
+            return Some((from, probe::is_open(&target.hops, self.timeout).await));
+        }
+        // A shared channel stays open and is pinged, which is too costly for thousands of workers.
+        let dialer = &self.cluster.dialer;
+        let channel = if from.raft_id.is_some() { dialer.channel(from.id) } else { dialer.fresh(from.id) };
+        let mut client = v1::machine_client::MachineClient::new(channel);
+        let request = v1::ProbePortRequest {
+            addresses: target.hops.clone(),
+            timeout_ms: self.timeout.as_millis() as u32,
+        };
+        let reply = tokio::time::timeout(self.timeout * 2, client.probe_port(request)).await;
+        Some((from, reply.ok()?.ok()?.into_inner().is_open))
+    }
+
+    fn is_skewed(&self, node: &Node) -> bool {
+        self.cluster.heartbeats.last(node.id).is_some_and(|beat| {
+            Duration::from_millis(beat.clock(Instant::now()).unix_ms.abs_diff(self.store.now().unix_ms))
+                > CLOCK_SKEW_MAX
+        })
+    }
+}

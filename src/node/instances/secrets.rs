@@ -1,0 +1,46 @@
+//! Decrypts secrets at container start, with the cluster key on a server or the node's key on a
+//! worker.
+
+use crate::agent::containers::{Given, Secrets};
+use crate::model::ids::{InstanceId, NodeId};
+use crate::model::project::Assignment;
+use crate::state::source::StateSource;
+use crate::vault::Vault;
+
+pub struct Opener {
+    pub node: NodeId,
+    pub ground: StateSource,
+    /// On a server.
+    pub vault: Option<Vault>,
+}
+
+impl Secrets for Opener {
+    fn open(&self, assignment: &Assignment) -> Result<Given, String> {
+        let mut given = Given::new();
+        let mut wanted = assignment.secrets().peekable();
+        if wanted.peek().is_none() {
+            return Ok(given);
+        }
+        let mut sent = match &self.ground {
+            StateSource::Server(_) => Default::default(),
+            StateSource::Worker(link) => link.open_secrets().map_err(|error| error.to_string())?,
+        };
+        for (id, version) in wanted {
+            let value = match (self.ground.store(), &self.vault) {
+                (Some(raft), Some(vault)) => {
+                    vault.open(&raft.view().state, &id, version).map_err(|error| error.to_string())?
+                }
+                (Some(_), None) => return Err("this server has no key for secrets".into()),
+                (None, _) => sent
+                    .remove(&(id.clone(), version))
+                    .ok_or_else(|| format!("no server has sent its secret {id} (version {version}) yet"))?,
+            };
+            given.insert((id.name, version), value);
+        }
+        Ok(given)
+    }
+
+    fn of(&self, instance: InstanceId) -> Option<Given> {
+        self.open(&self.ground.assignment(self.node, instance)?).ok()
+    }
+}

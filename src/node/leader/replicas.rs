@@ -1,0 +1,269 @@
+//! Replicates images on the leader and updates the holder records. Executes the plan from
+//! `controller::replicas` a few copies at a time, backing off after failures.
+
+use crate::api::{HostError, ImageKeeper, Keeping};
+use crate::controller::replicas::{self, Avoid, Step};
+use crate::model::ClusterState;
+use crate::model::cluster::node::NodeStatus;
+use crate::model::command::{Action, HolderChange};
+use crate::model::ids::{Digest, NodeId};
+use crate::raft;
+use crate::storage::images::Images;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+use tokio::task::JoinSet;
+
+/// Concurrent image copies in the whole cluster, so that repair leaves bandwidth for apps.
+const COPIES_MAX: usize = 4;
+/// Poll interval when nothing changes: a node can become lost through time alone.
+const LOOK_EVERY: Duration = Duration::from_secs(5);
+/// Minimum interval between passes, however much changes.
+const REST: Duration = Duration::from_millis(200);
+/// Retry backoff starts here and doubles up to `RETRY_LAST`.
+const RETRY_FIRST: Duration = Duration::from_secs(5);
+const RETRY_LAST: Duration = Duration::from_secs(600);
+/// How often each node's recorded images are verified.
+const CHECK_EVERY: Duration = Duration::from_secs(600);
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Work {
+    Copy(Digest, NodeId),
+    Find(Digest),
+    Check(NodeId),
+    Record,
+}
+
+/// `Ok`: nothing is left to do until something changes.
+type Done = (Work, Result<(), HostError>);
+
+/// Every node's images, as the leader sees them.
+#[derive(Clone)]
+struct Holders {
+    images: Images,
+    raft: raft::Handle,
+}
+
+#[derive(Default)]
+struct Replicas {
+    tasks: JoinSet<Done>,
+    under_way: BTreeSet<Work>,
+    /// The earliest retry time and the failure count of failed work.
+    failed: BTreeMap<Work, (Instant, u32)>,
+    checked: BTreeMap<NodeId, Instant>,
+}
+
+/// Runs until the store closes.
+///
+/// # Errors
+/// Never; failed work is retried.
+pub async fn run(images: Images, raft: raft::Handle) -> anyhow::Result<()> {
+    let holders = Holders { images, raft };
+    let mut views = holders.raft.subscribe();
+    let mut replicas = Replicas::default();
+    loop {
+        if holders.raft.leadership().borrow().is_leader {
+            replicas.look(&holders);
+        } else {
+            replicas = Replicas::default();
+        }
+        tokio::time::sleep(REST).await;
+        let wait = tokio::time::sleep(LOOK_EVERY);
+        tokio::pin!(wait);
+        loop {
+            tokio::select! {
+                () = &mut wait => break,
+                done = replicas.tasks.join_next(), if !replicas.tasks.is_empty() => {
+                    replicas.done(done);
+                    break;
+                }
+                changed = views.changed() => match changed {
+                    Ok((_, touched)) if touched.images || !touched.nodes.is_empty() => break,
+                    Ok(_) => {}
+                    Err(_) => return Ok(()),
+                },
+            }
+        }
+    }
+}
+
+impl Replicas {
+    fn look(&mut self, holders: &Holders) {
+        let state = holders.raft.view().state;
+        let now = Instant::now();
+        self.failed.retain(|_, (until, _)| *until + RETRY_LAST > now);
+        let waits = |work: &Work| self.failed.get(work).is_some_and(|(until, _)| *until > now);
+        let avoid: Avoid = self
+            .failed
+            .keys()
+            .filter(|work| waits(work))
+            .filter_map(|work| match work {
+                Work::Copy(image, node) => Some((image.clone(), *node)),
+                _ => None,
+            })
+            .collect();
+        let mut record = Vec::new();
+        for step in replicas::steps(&state, holders.raft.now(), &avoid) {
+            match step {
+                Step::Copy { image, from, to } => self.copy(holders, &state, image, from, to),
+                Step::Find { image } => {
+                    let work = Work::Find(image.clone());
+                    if self.failed.get(&work).is_none_or(|(until, _)| *until <= now) {
+                        let find = find(holders.clone(), state.clone(), image);
+                        self.start(work, find);
+                    }
+                }
+                Step::Record(change) => record.push(change),
+            }
+        }
+        if !record.is_empty() {
+            let holders = holders.clone();
+            self.start(Work::Record, async move { propose(&holders, record).await });
+        }
+        self.check(holders, &state, now);
+    }
+
+    fn copy(
+        &mut self,
+        holders: &Holders,
+        state: &ClusterState,
+        image: Digest,
+        from: Vec<NodeId>,
+        to: NodeId,
+    ) {
+        let copies = self.under_way.iter().filter_map(|work| match work {
+            Work::Copy(image, _) => Some(image),
+            _ => None,
+        });
+        let (is_coming, count) = copies.fold((false, 0), |(is, n), other| (is || *other == image, n + 1));
+        if is_coming || count >= COPIES_MAX {
+            return;
+        }
+        let Some(node) = state.nodes.get(&to).cloned() else { return };
+        // A joiner has no capacity until it runs. A copy would fail, and the backoff would leave the
+        // image on one node for longer.
+        if node.capacity == Default::default() {
+            return;
+        }
+        let holders = holders.clone();
+        self.start(Work::Copy(image.clone(), to), async move {
+            if to == holders.images.node {
+                holders.images.keep(&image, &from, Keeping::default()).await?;
+            } else {
+                holders.images.remote(&node).keep(&image, &from, |_| {}).await?;
+            }
+            tracing::info!(%image, node = %node.name, "replicated an image to the node");
+            let change = HolderChange { image, add: [to].into(), remove: BTreeSet::new() };
+            propose(&holders, vec![change]).await
+        });
+    }
+
+    /// Verifies a node's recorded images when it comes up, and periodically after that.
+    fn check(&mut self, holders: &Holders, state: &ClusterState, now: Instant) {
+        let is_up = |id: &NodeId| state.nodes.get(id).is_some_and(|node| node.status == NodeStatus::Up);
+        self.checked.retain(|id, at| is_up(id) && at.elapsed() < CHECK_EVERY);
+        let mut held: BTreeMap<NodeId, Vec<Digest>> = BTreeMap::new();
+        for (image, nodes) in &state.holders {
+            for node in nodes.iter().filter(|id| is_up(id) && !self.checked.contains_key(id)) {
+                held.entry(*node).or_default().push(image.clone());
+            }
+        }
+        for (node, held) in held {
+            let work = Work::Check(node);
+            if self.failed.get(&work).is_some_and(|(until, _)| *until > now) {
+                continue;
+            }
+            let (holders, state) = (holders.clone(), state.clone());
+            self.start(work, async move {
+                let Some(known) = state.nodes.get(&node) else { return Ok(()) };
+                let mut lost = Vec::new();
+                for some in held.chunks(10_000) {
+                    let there = holds(&holders, known, some.to_vec()).await?;
+                    lost.extend(some.iter().filter(|image| !there.contains(image)).cloned());
+                }
+                if lost.is_empty() {
+                    return Ok(());
+                }
+                tracing::warn!(node = %known.name, images = lost.len(), "the node has lost images that it held");
+                let change =
+                    |image| HolderChange { image, add: BTreeSet::new(), remove: [node].into() };
+                propose(&holders, lost.into_iter().map(change).collect()).await
+            });
+        }
+    }
+
+    fn start(&mut self, work: Work, task: impl Future<Output = Result<(), HostError>> + Send + 'static) {
+        if self.under_way.insert(work.clone()) {
+            self.tasks.spawn(async move { (work, task.await) });
+        }
+    }
+
+    fn done(&mut self, done: Option<Result<Done, tokio::task::JoinError>>) {
+        match done {
+            None => {}
+            // The failed task is unknown, so treat all as finished. At worst, some work starts twice.
+            Some(Err(error)) => {
+                tracing::warn!(%error, "image replication failed");
+                self.under_way.clear();
+            }
+            Some(Ok((work, result))) => {
+                self.under_way.remove(&work);
+                match result {
+                    Ok(()) => {
+                        self.failed.remove(&work);
+                        if let Work::Check(node) = work {
+                            self.checked.insert(node, Instant::now());
+                        }
+                    }
+                    Err(error) => self.failed(work, &error),
+                }
+            }
+        }
+    }
+
+    fn failed(&mut self, work: Work, error: &HostError) {
+        let times = self.failed.get(&work).map_or(0, |(_, times)| *times);
+        if times == 0 {
+            tracing::warn!(%error, ?work, "an image is under-replicated; retrying");
+        }
+        let wait = RETRY_FIRST.saturating_mul(1 << times.min(10)).min(RETRY_LAST);
+        self.failed.insert(work, (Instant::now() + wait, times + 1));
+    }
+}
+
+/// Asks every live node for an image that has no known holder.
+async fn find(holders: Holders, state: ClusterState, image: Digest) -> Result<(), HostError> {
+    let up = state.nodes.values().filter(|node| node.status == NodeStatus::Up);
+    let asked = up.map(|node| {
+        let (holders, image) = (&holders, image.clone());
+        async move { (node.id, holds(holders, node, vec![image]).await.is_ok_and(|there| !there.is_empty())) }
+    });
+    let answers = futures_util::future::join_all(asked).await;
+    let add: BTreeSet<NodeId> = answers.into_iter().filter(|(_, has)| *has).map(|(node, _)| node).collect();
+    if add.is_empty() {
+        let text = format!(
+            "no node that is up holds the image {image}: start one that does, or load it again with `nodectl image load`"
+        );
+        return Err(HostError::NotFound(text));
+    }
+    propose(&holders, vec![HolderChange { image, add, remove: BTreeSet::new() }]).await
+}
+
+async fn holds(
+    holders: &Holders,
+    node: &crate::model::cluster::node::Node,
+    asked: Vec<Digest>,
+) -> Result<BTreeSet<Digest>, HostError> {
+    if node.id != holders.images.node {
+        return holders.images.remote(node).holds(asked).await;
+    }
+    let store = holders.images.store.clone();
+    crate::serve::local_host::blocking(move || {
+        Ok(asked.into_iter().filter(|image| store.contains(image)).collect())
+    })
+    .await
+}
+
+async fn propose(holders: &Holders, changes: Vec<HolderChange>) -> Result<(), HostError> {
+    let proposed = holders.raft.propose("controller", Action::SetHolders { changes }).await;
+    proposed.map(drop).map_err(|error| HostError::Unable(error.to_string()))
+}

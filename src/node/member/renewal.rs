@@ -1,0 +1,93 @@
+//! Certificates are short-lived: a node renews its own and its proxy's while it runs.
+
+use super::{Cluster, RETRY_EVERY, until};
+use crate::background::{Policy, Tasks};
+use crate::clock;
+use crate::pki::{Credentials, Request, Role};
+use crate::proto::v1;
+use crate::proxy::Supervisor;
+use anyhow::Context;
+use std::sync::Arc;
+use std::time::Duration;
+
+impl Cluster {
+    /// A server issues its own certificate, which needs no quorum.
+    pub(crate) async fn renew_own(&self) -> anyhow::Result<()> {
+        let authority = self.authority.clone().context("this node is not a server")?;
+        loop {
+            let current = self.credentials.current();
+            let life = self.settings().certificate_life();
+            wait_for_renewal(&current).await;
+            let renewed = authority.credentials(current.identity(), clock::now(), life)?;
+            self.keyring.put_credentials(&renewed)?;
+            self.credentials.replace(renewed);
+            tracing::debug!("this node's certificate was renewed");
+        }
+    }
+
+    /// A certificate for this node's proxy.
+    ///
+    /// # Errors
+    /// No server was reachable.
+    pub async fn proxy_credentials(&self) -> anyhow::Result<Credentials> {
+        let identity = crate::pki::Identity { role: Role::Proxy, ..self.credentials.current().identity() };
+        let life = self.settings().certificate_life();
+        if let Some(authority) = &self.authority {
+            return Ok(authority.credentials(identity, clock::now(), life)?);
+        }
+        let request = Request::generate()?;
+        let reply = self.renew_at_a_server(request.der(), true).await?;
+        let roots = self.credentials.current().roots().to_vec();
+        let root = roots.first().cloned().context("this node has no CA certificate")?;
+        Ok(request.into_credentials(reply.certificate.to_vec().into(), root)?)
+    }
+
+    /// Keeps the proxy's certificate renewed; connections between proxies need it.
+    pub fn spawn_proxy_identity(&self, tasks: &mut Tasks, supervisor: Arc<Supervisor>) {
+        let (cluster, stop) = (self.clone(), tasks.shutdown.clone());
+        let work = async move {
+            loop {
+                match cluster.proxy_credentials().await {
+                    Ok(credentials) => {
+                        supervisor.set_identity(credentials.clone());
+                        wait_for_renewal(&credentials).await;
+                    }
+                    Err(error) => {
+                        tracing::warn!("the proxy has no certificate yet: {error:#}");
+                        tokio::time::sleep(RETRY_EVERY * 2).await;
+                    }
+                }
+            }
+        };
+        tasks.spawn("proxy certificate", Policy::Essential, until(stop, work));
+    }
+
+    pub async fn renew_at_a_server(&self, request: &[u8], proxy: bool) -> anyhow::Result<v1::RenewReply> {
+        let mut last = anyhow::anyhow!("no server is known");
+        for (server, _) in self.settings().hints() {
+            let mut client = v1::access_client::AccessClient::new(self.dialer.channel(server));
+            let message =
+                v1::RenewRequest { certificate_request: bytes::Bytes::copy_from_slice(request), proxy };
+            match tokio::time::timeout(Duration::from_secs(10), client.renew(message)).await {
+                Ok(Ok(reply)) => return Ok(reply.into_inner()),
+                Ok(Err(status)) => last = anyhow::anyhow!("{}", status.message()),
+                Err(_) => last = anyhow::anyhow!("timed out"),
+            }
+        }
+        Err(last)
+    }
+}
+
+/// Waits until two thirds of the certificate's lifetime have passed.
+pub async fn wait_for_renewal(current: &Credentials) {
+    let made = clock::now();
+    let at = current.renew_at(made.min(current.not_after()));
+    loop {
+        let left = at.since(clock::now());
+        if left.is_zero() {
+            return;
+        }
+        // Sleep in steps, to notice a clock change or a suspended machine.
+        tokio::time::sleep(left.min(Duration::from_secs(10))).await;
+    }
+}

@@ -1,0 +1,132 @@
+//! The loops behind autoscaling. Every node reports its usage to all servers and passes on its
+//! proxy's wake-up calls; every server keeps a history; the leader runs the autoscaler.
+
+mod sampler;
+mod wake;
+
+use crate::background::{Policy, Tasks};
+use crate::controller::autoscale::{Autoscaler, Measurements};
+use crate::member::{Cluster, until};
+use crate::model::ClusterState;
+use crate::model::cluster::features::LEVEL_2;
+use crate::model::command::Action;
+use crate::model::ids::{NodeId, ProcessKey};
+use crate::proto::v1;
+use crate::proto::v1::agents_client::AgentsClient;
+use crate::raft;
+use crate::serve::local_host::LocalHost;
+use crate::usage::{History, INTERVAL};
+use sampler::Sampler;
+use std::time::Duration;
+use tokio::time::{Instant, Interval, MissedTickBehavior};
+use tonic::transport::Channel;
+
+/// The author of the autoscaler's commands.
+const AUTHOR: &str = "autoscaler";
+/// Allows for a slow link, and bounds the calls that an unreachable server leaves open.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
+/// A longer pause between two steps is a gap in the metrics.
+const STEP_GAP_MAX: Duration = Duration::from_secs(4);
+
+pub(crate) fn spawn(tasks: &mut Tasks, host: &LocalHost, cluster: Option<&Cluster>) {
+    let servers = Servers { node: host.node, raft: host.ground.store().cloned(), cluster: cluster.cloned() };
+    let stop = tasks.shutdown.clone();
+    let sampler = Sampler::new(host.containers.clone(), host.supervisor.clone());
+    let reports = report(sampler, servers.clone(), host.usage.clone());
+    tasks.spawn("usage-reports", Policy::Essential, until(stop.clone(), reports));
+    let wakes = wake::run(host.supervisor.events(), servers);
+    tasks.spawn("wake", Policy::Finite, until(stop.clone(), wakes));
+    if let Some(raft) = host.ground.store() {
+        let history = keep_history(raft.clone(), host.usage.clone());
+        tasks.spawn("usage-history", Policy::Essential, until(stop.clone(), history));
+        tasks.spawn(
+            "autoscaler",
+            Policy::Essential,
+            until(stop, autoscale(raft.clone(), host.usage.clone())),
+        );
+    }
+}
+
+/// This node's connections to the servers.
+#[derive(Clone)]
+struct Servers {
+    node: NodeId,
+    /// On a server.
+    raft: Option<raft::Handle>,
+    cluster: Option<Cluster>,
+}
+
+impl Servers {
+    /// A client for each server but this node.
+    fn others(&self) -> Vec<AgentsClient<Channel>> {
+        let Some(cluster) = &self.cluster else { return Vec::new() };
+        let settings = cluster.settings();
+        let others = settings.hints().filter(|(server, _)| *server != self.node);
+        others.map(|(server, _)| AgentsClient::new(cluster.dialer.channel(server))).collect()
+    }
+}
+
+fn ticks() -> Interval {
+    let mut ticks = tokio::time::interval(INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    ticks
+}
+
+async fn report(mut sampler: Sampler, servers: Servers, history: History) -> anyhow::Result<()> {
+    // Half an interval apart from the history's ticks, so that each tick gets exactly one local report.
+    tokio::time::sleep(INTERVAL / 2).await;
+    let mut ticks = ticks();
+    loop {
+        ticks.tick().await;
+        let report = sampler.sample().await?;
+        for client in servers.others() {
+            tokio::spawn(send_report(client, report.clone()));
+        }
+        if let Some(raft) = &servers.raft {
+            history.record(&raft.view().state, servers.node, report);
+        }
+    }
+}
+
+/// A report that does not arrive is not repeated: the next follows in a second.
+async fn send_report(mut client: AgentsClient<Channel>, report: v1::UsageReport) {
+    if let Ok(Err(status)) = tokio::time::timeout(REPORT_TIMEOUT, client.report_usage(report)).await {
+        tracing::trace!("could not report usage: {}", status.message());
+    }
+}
+
+async fn keep_history(raft: raft::Handle, history: History) -> anyhow::Result<()> {
+    let (started, mut ticks) = (Instant::now(), ticks());
+    loop {
+        ticks.tick().await;
+        history.tick(&raft.view().state, started.elapsed(), raft.now());
+    }
+}
+
+async fn autoscale(raft: raft::Handle, history: History) -> anyhow::Result<()> {
+    let (started, mut ticks) = (Instant::now(), ticks());
+    let mut autoscaler = Autoscaler::default();
+    let mut last_step: Option<(u64, Duration)> = None;
+    loop {
+        ticks.tick().await;
+        let leadership = *raft.leadership().borrow();
+        let (state, now): (ClusterState, _) = (raft.view().state, started.elapsed());
+        if !leadership.is_leader || state.feature_level < LEVEL_2 {
+            continue;
+        }
+        let previous = last_step.replace((leadership.term, now));
+        if previous.is_none_or(|(term, at)| term != leadership.term || now - at > STEP_GAP_MAX) {
+            autoscaler = Autoscaler::default();
+        }
+        let decisions = {
+            let load = |key: &ProcessKey| history.load(&state, key);
+            let can_wake = history.silent_nodes(&state).is_empty();
+            autoscaler.step(&state, &Measurements { load: &load, can_wake, now })
+        };
+        if !decisions.is_empty()
+            && let Err(error) = raft.propose_as_leader(AUTHOR, Action::Autoscale(decisions)).await
+        {
+            tracing::warn!(%error, "could not commit the autoscaler's decisions");
+        }
+    }
+}

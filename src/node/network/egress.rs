@@ -1,0 +1,176 @@
+//! Keeps the firewall's egress limits in step with this node's containers and their apps' policy.
+
+use crate::background::{Policy, Tasks};
+use crate::model::ids::AppKey;
+use crate::model::routes::policy::Caller;
+use crate::runtime::network::{self, EgressLimits, Network};
+use crate::state::source::StateSource;
+use ipnet::Ipv4Net;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+const RETRY_AFTER: Duration = Duration::from_secs(1);
+
+/// The networks that an app may reach; `None` is no limit.
+type Limit = Option<Vec<Ipv4Net>>;
+
+pub(crate) struct Egress {
+    network: Arc<Network>,
+    source: StateSource,
+    containers: Mutex<Containers>,
+    /// The limits in the kernel, if known. Locked during an update, so that updates stay in order.
+    written: tokio::sync::Mutex<Option<EgressLimits>>,
+}
+
+#[derive(Default)]
+struct Containers {
+    /// By the runtime's key.
+    running: BTreeMap<String, Container>,
+    /// The last known limit of each limited app that has run here. It outlives the app, as the app's
+    /// tasks and their retries can.
+    limits: BTreeMap<AppKey, Vec<Ipv4Net>>,
+}
+
+struct Container {
+    address: Ipv4Addr,
+    app: AppKey,
+}
+
+impl Egress {
+    pub fn new(network: Arc<Network>, source: StateSource) -> Self {
+        Self { network, source, containers: Mutex::default(), written: Default::default() }
+    }
+
+    /// Adds a container, and returns once its limit is in force. Builds have no limit.
+    pub async fn add(&self, key: &str, address: IpAddr, caller: &Caller) -> Result<(), network::Error> {
+        self.containers().running.extend(container(address, caller).map(|new| (key.to_owned(), new)));
+        self.update().await
+    }
+
+    /// Adds adopted containers, with the limits that they had. Call it before any other method.
+    pub fn restore(&self, adopted: &[(String, IpAddr, Caller)]) {
+        let saved = self.network.saved_egress();
+        let mut containers = self.containers();
+        for (key, address, caller) in adopted {
+            let Some(found) = container(*address, caller) else { continue };
+            containers
+                .limits
+                .extend(saved.get(&found.address).map(|limit| (found.app.clone(), limit.clone())));
+            containers.running.insert(key.clone(), found);
+        }
+    }
+
+    /// Forgets a container that has ended. The next update, which precedes any reuse of its address,
+    /// removes its limit.
+    pub fn remove(&self, key: &str) {
+        self.containers().running.remove(key);
+    }
+
+    /// Applies changes of the policy to running containers.
+    pub fn spawn(self: Arc<Self>, tasks: &mut Tasks) {
+        let shutdown = tasks.shutdown.clone();
+        tasks.spawn("egress", Policy::Finite, async move {
+            shutdown.run_until_cancelled(self.follow()).await;
+            Ok(())
+        });
+    }
+
+    async fn follow(&self) {
+        match &self.source {
+            StateSource::Server(raft) => {
+                let mut views = raft.subscribe();
+                self.update_until_done().await;
+                while let Ok((_, touched)) = views.changed().await {
+                    if !touched.apps.is_empty() || !touched.nodes.is_empty() {
+                        self.update_until_done().await;
+                    }
+                }
+            }
+            StateSource::Worker(link) => {
+                let mut held = link.held();
+                held.mark_changed();
+                while held.changed().await.is_ok() {
+                    self.update_until_done().await;
+                }
+            }
+        }
+    }
+
+    async fn update_until_done(&self) {
+        while let Err(error) = self.update().await {
+            tracing::warn!(%error, "could not update the egress limits; retrying");
+            tokio::time::sleep(RETRY_AFTER).await;
+        }
+    }
+
+    async fn update(&self) -> Result<(), network::Error> {
+        let mut written = self.written.lock().await;
+        let limits = self.containers().current_limits(|app| self.limit_of(app));
+        if written.as_ref() == Some(&limits) {
+            return Ok(());
+        }
+        *written = None;
+        self.network.set_egress(limits.clone()).await?;
+        *written = Some(limits);
+        Ok(())
+    }
+
+    /// `None` if this node does not know the app.
+    fn limit_of(&self, key: &AppKey) -> Option<Limit> {
+        match &self.source {
+            StateSource::Server(raft) => {
+                let state = raft.view().state;
+                Some(state.egress_ranges(state.app(key)?))
+            }
+            StateSource::Worker(link) => Some(link.held().borrow().table.internal.get(key)?.egress.clone()),
+        }
+    }
+
+    fn containers(&self) -> MutexGuard<'_, Containers> {
+        self.containers.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn container(address: IpAddr, caller: &Caller) -> Option<Container> {
+    let IpAddr::V4(address) = address else { return None };
+    let app = AppKey { tenant: caller.tenant.clone(), app: caller.app.clone()? };
+    Some(Container { address, app })
+}
+
+impl Containers {
+    /// An unknown app, such as one that is being removed, keeps its last limit.
+    fn current_limits(&mut self, limit_of: impl Fn(&AppKey) -> Option<Limit>) -> EgressLimits {
+        let apps: BTreeSet<&AppKey> = self.running.values().map(|container| &container.app).collect();
+        for app in apps {
+            match limit_of(app) {
+                Some(Some(limit)) => _ = self.limits.insert(app.clone(), limit),
+                Some(None) => _ = self.limits.remove(app),
+                None => {}
+            }
+        }
+        self.running.values().filter_map(|it| Some((it.address, self.limits.get(&it.app)?.clone()))).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::scheduler::testing::key;
+
+    #[test]
+    fn running_and_new_containers_keep_the_limit_of_an_unknown_app() {
+        let address = Ipv4Addr::new(10, 209, 0, 2);
+        let only = |name: &str| [(name.to_owned(), Container { address, app: key("shop") })].into();
+        let mut containers = Containers { running: only("1.1"), ..Containers::default() };
+        let limited = EgressLimits::from([(address, Vec::new())]);
+        assert_eq!(containers.current_limits(|_| Some(Some(Vec::new()))), limited);
+        assert_eq!(containers.current_limits(|_| None), limited);
+        containers.running.clear();
+        assert_eq!(containers.current_limits(|_| None), EgressLimits::new());
+        containers.running = only("1.2");
+        assert_eq!(containers.current_limits(|_| None), limited);
+        assert_eq!(containers.current_limits(|_| Some(None)), EgressLimits::new());
+    }
+}

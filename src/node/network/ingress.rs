@@ -1,0 +1,242 @@
+//! Connects the cluster's ingress state to this node's proxy: listeners, certificates and ACME.
+
+use crate::api::IngressStatus;
+use crate::background::{Policy, Tasks};
+use crate::model::edge::{EdgeCertificate, EdgeConfig, HttpsListen, covers};
+use crate::model::ids::{NodeId, ViewVersion};
+use crate::model::project::view_version;
+use crate::model::routes::RoutingTable;
+use crate::pki::LocalCa;
+use crate::proxy::{self, ListenerProtocol, Supervisor};
+use crate::state::source::StateSource;
+use crate::state::worker::Link;
+use crate::vault::Vault;
+use crate::{acme, clock, raft};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+
+/// Time for an adopted proxy to close a listener whose port is needed again.
+const RELEASE_DELAY: Duration = Duration::from_millis(500);
+const BIND_RETRY: Duration = Duration::from_secs(2);
+
+/// The HTTPS set-up of a node that `nodectl dev` runs.
+#[derive(Clone, Debug)]
+pub enum DevHttps {
+    /// A single node, with the local CA in its data directory.
+    Alone(HttpsListen),
+    /// One of several nodes that share a CA. Clients reach them through a forwarder on `port`.
+    Forwarded { ca_dir: PathBuf, port: Option<u16> },
+}
+
+/// A node's public listeners.
+pub(crate) struct Ingress {
+    pub status: watch::Sender<IngressStatus>,
+    pub warnings: Vec<String>,
+    supervisor: Arc<Supervisor>,
+    /// Public TCP ports use the address of the HTTP listener.
+    ip: IpAddr,
+    local_ca: Option<LocalCa>,
+    /// From the local CA, by host.
+    issued: BTreeMap<String, EdgeCertificate>,
+}
+
+impl Ingress {
+    /// Adds the HTTPS listener and the second address family. `configured` is from the node's settings.
+    ///
+    /// # Errors
+    /// An explicitly chosen HTTPS address is unavailable, or the local CA is unreadable.
+    pub async fn open(
+        supervisor: Arc<Supervisor>,
+        http: SocketAddr,
+        configured: HttpsListen,
+        dev_https: Option<&DevHttps>,
+        data_dir: &std::path::Path,
+    ) -> anyhow::Result<Self> {
+        let (listen, default_port, ca_dir) = match dev_https {
+            None => (configured, HttpsListen::PORT, None),
+            Some(DevHttps::Alone(listen)) => (*listen, HttpsListen::DEV_PORT, Some(data_dir)),
+            Some(DevHttps::Forwarded { ca_dir, .. }) => {
+                (configured, HttpsListen::PORT, Some(ca_dir.as_path()))
+            }
+        };
+        let (edge, wanted) = (supervisor.edge(), listen.address(http, default_port));
+        if edge.close_others(ListenerProtocol::Https, wanted.as_slice()) {
+            tokio::time::sleep(RELEASE_DELAY).await;
+        }
+        let mut warnings = Vec::new();
+        let https = match wanted.map(|address| edge.listen(address, ListenerProtocol::Https)).transpose() {
+            Ok(bound) => bound,
+            Err(error) => {
+                let problem =
+                    format!("{}: choose another address with --https, or use --https off", describe(&error));
+                anyhow::ensure!(listen.is_default(), problem);
+                warnings.push(format!("HTTPS is off, because {problem}"));
+                None
+            }
+        };
+        for (address, protocol) in [(Some(http), ListenerProtocol::Http), (https, ListenerProtocol::Https)] {
+            if let Some(Err(error)) = address.map(|address| edge.listen_on_other_family(address, protocol)) {
+                warnings.push(format!("serving only one IP version, because {}", describe(&error)));
+            }
+        }
+        let port = match dev_https {
+            Some(DevHttps::Forwarded { port, .. }) => *port,
+            _ => https.map(|address| address.port()),
+        };
+        let local_ca =
+            ca_dir.filter(|_| https.is_some()).map(|dir| LocalCa::open(dir, clock::now())).transpose()?;
+        Ok(Self {
+            status: watch::Sender::new(IngressStatus {
+                https_port: port,
+                has_local_ca: ca_dir.is_some(),
+                ..Default::default()
+            }),
+            warnings,
+            supervisor,
+            ip: http.ip(),
+            local_ca,
+            issued: BTreeMap::new(),
+        })
+    }
+
+    /// Keeps the proxy's edge configuration current and, on a server, runs ACME.
+    pub fn spawn(self, tasks: &mut Tasks, ground: &StateSource, vault: Option<Vault>, node: NodeId) {
+        let (sender, configs) = watch::channel(None);
+        match (ground, vault) {
+            (StateSource::Server(raft), Some(vault)) => {
+                let served = ViewVersion { own: 0, ..self.supervisor.served().borrow().unwrap_or_default() };
+                spawn(
+                    tasks,
+                    "edge source",
+                    follow_state(raft.subscribe(), vault.clone(), node, served, sender),
+                );
+                spawn(tasks, "acme", acme::run(raft.clone(), vault, self.status.borrow().has_local_ca));
+            }
+            (StateSource::Worker(link), _) => {
+                spawn(tasks, "edge source", follow_projection(link.clone(), sender))
+            }
+            (StateSource::Server(_), None) => unreachable!("every server has the cluster key"),
+        }
+        spawn(tasks, "edge", self.publish(configs));
+    }
+
+    async fn publish(mut self, mut configs: watch::Receiver<Option<EdgeConfig>>) {
+        let mut tables = self.supervisor.tables();
+        let mut published = None;
+        loop {
+            let (config, table) = (configs.borrow_and_update().clone(), tables.borrow_and_update().clone());
+            // Without the table's hosts, an adopted proxy would lose its local certificates.
+            if let Some(mut config) = config.filter(|_| self.local_ca.is_none() || table.is_some()) {
+                config.https_port = self.status.borrow().https_port;
+                if let Some(table) = table {
+                    self.add_local_certificates(&mut config, &table);
+                }
+                if published.as_ref() != Some(&config) {
+                    self.supervisor.edge().publish(&config);
+                }
+                self.bind_tcp_ports(&config);
+                self.status.send_modify(|status| status.has_ssh_keys = config.has_ssh_keys);
+                published = Some(config);
+            }
+            let has_closed_ports = !self.status.borrow().closed_ports.is_empty();
+            tokio::select! {
+                changed = configs.changed() => if changed.is_err() { return },
+                Ok(()) = tables.changed(), if self.local_ca.is_some() => {}
+                () = tokio::time::sleep(BIND_RETRY), if has_closed_ports => {}
+            }
+        }
+    }
+
+    /// Covers each routed host that has no stored certificate.
+    fn add_local_certificates(&mut self, config: &mut EdgeConfig, table: &RoutingTable) {
+        let Some(ca) = &self.local_ca else { return };
+        let mut hosts: BTreeSet<&str> = table.rules.iter().filter_map(|rule| rule.host.as_deref()).collect();
+        hosts.insert("localhost");
+        hosts.retain(|host| !config.certificates.iter().any(|stored| covers(&stored.hosts, host)));
+        self.issued.retain(|host, _| hosts.remove(host.as_str()));
+        for host in hosts {
+            let names = if host == "localhost" { vec![host, "127.0.0.1", "::1"] } else { vec![host] };
+            match ca.issue(names.into_iter().map(str::to_owned).collect(), clock::now()) {
+                Ok(certificate) => drop(self.issued.insert(host.to_owned(), certificate)),
+                Err(error) => tracing::warn!(%error, host, "could not issue a local certificate"),
+            }
+        }
+        config.certificates.extend(self.issued.values().cloned());
+    }
+
+    fn bind_tcp_ports(&self, config: &EdgeConfig) {
+        let edge = self.supervisor.edge();
+        let wanted: Vec<SocketAddr> = config.tcp.keys().map(|port| SocketAddr::new(self.ip, *port)).collect();
+        edge.close_others(ListenerProtocol::Tcp, &wanted);
+        let mut closed = BTreeMap::new();
+        for address in wanted {
+            let bound = edge.listen(address, ListenerProtocol::Tcp);
+            let Err(error) = bound.and_then(|_| edge.listen_on_other_family(address, ListenerProtocol::Tcp))
+            else {
+                continue;
+            };
+            closed.insert(address.port(), describe(&error));
+            if !self.status.borrow().closed_ports.contains_key(&address.port()) {
+                tracing::warn!("a public TCP port is closed, because {}; retrying", describe(&error));
+            }
+        }
+        self.status.send_modify(|status| status.closed_ports = closed);
+    }
+}
+
+fn spawn(tasks: &mut Tasks, name: &'static str, work: impl Future<Output = ()> + Send + 'static) {
+    let shutdown = tasks.shutdown.clone();
+    tasks.spawn(name, Policy::Essential, async move {
+        shutdown.run_until_cancelled(work).await;
+        Ok(())
+    });
+}
+
+/// Skips views older than `served`, so that a server that is catching up takes no certificate away
+/// from the proxy that it adopted.
+async fn follow_state(
+    mut views: raft::Subscription,
+    vault: Vault,
+    node: NodeId,
+    served: ViewVersion,
+    configs: watch::Sender<Option<EdgeConfig>>,
+) {
+    let mut previous = None;
+    while let Ok((view, _)) = views.changed().await {
+        if view_version(&view.state) < served {
+            continue;
+        }
+        if let Some(config) = vault.edge_update(previous.as_ref(), &view.state, node) {
+            configs.send_replace(Some(config));
+        }
+        previous = Some(view.state);
+    }
+}
+
+async fn follow_projection(link: Arc<Link>, configs: watch::Sender<Option<EdgeConfig>>) {
+    let mut held = link.held();
+    let mut previous = None;
+    loop {
+        let changed =
+            held.wait_for(|held| held.table.node.is_some() && previous.as_ref() != Some(&held.edge));
+        let Ok(sealed) = changed.await.map(|held| held.edge.clone()) else { return };
+        match link.open_edge(&sealed) {
+            Ok(config) => drop(configs.send_replace(Some(config))),
+            Err(error) => tracing::warn!(%error, "could not decrypt the certificates"),
+        }
+        previous = Some(sealed);
+    }
+}
+
+/// The error's own text recommends `--http`, which does not apply to these listeners.
+fn describe(error: &proxy::Error) -> String {
+    match error {
+        proxy::Error::PortInUse { address, by } => format!("{address} is in use{by}"),
+        proxy::Error::Listen { address, source } => format!("{address} is unavailable ({source})"),
+        other => other.to_string(),
+    }
+}

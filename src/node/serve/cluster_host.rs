@@ -1,0 +1,207 @@
+//! Implements the API's host interface for a cluster. Images are imported locally; logs and exec go
+//! over the mesh to the instance's node.
+
+use super::local_host::LocalHost;
+use crate::api::{
+    ExecRequest, ExecSession, Freed, Host, HostError, Image, Loaded, LogQuery, LogSource, LogStream,
+    Progress, Remote, Secured, VolumeUsage,
+};
+use crate::backup::pipe::Chunks;
+use crate::images;
+use crate::mesh::Dialer;
+use crate::model::app::uptest::UptestResult;
+use crate::model::app::volume::VolumeRecord;
+use crate::model::cluster::node::NodeStatus;
+use crate::model::ids::{AppKey, AppName, Digest, InstanceId, NodeId, TenantName};
+use crate::proto::v1::{NodeAccessLogReply, NodeAccessLogRequest};
+use crate::raft;
+use crate::storage::images::Images;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex};
+
+/// How many instance locations are cached, to find the logs of removed instances.
+const PLACES_KEPT: usize = 4096;
+
+pub struct ClusterHost {
+    pub here: Arc<LocalHost>,
+    pub images: Images,
+    pub node: NodeId,
+    pub raft: raft::Handle,
+    pub dialer: Dialer,
+    pub places: Mutex<BTreeMap<InstanceId, NodeId>>,
+}
+
+impl ClusterHost {
+    pub fn new(here: Arc<LocalHost>, images: Images, raft: raft::Handle, dialer: Dialer) -> Self {
+        let node = images.node;
+        Self { here, images, node, raft, dialer, places: Mutex::default() }
+    }
+
+    fn remote(&self, node: NodeId) -> Remote {
+        let state = self.raft.view().state;
+        let name = state.nodes.get(&node).map_or_else(|| node.to_string(), |node| node.name.to_string());
+        Remote::new(self.dialer.channel(node), name)
+    }
+
+    /// The node of an instance; `None` if it is this one, or not known.
+    fn elsewhere(&self, instance: InstanceId) -> Option<NodeId> {
+        let stands = self.raft.view().state.instance(instance).map(|instance| instance.node);
+        let stood = || self.places.lock().expect("no panic while it is locked").get(&instance).copied();
+        stands.or_else(stood).filter(|node| *node != self.node)
+    }
+}
+
+#[tonic::async_trait]
+impl Host for ClusterHost {
+    fn image_name(&self, written: &str) -> Result<String, String> {
+        self.here.image_name(written)
+    }
+
+    fn http_port(&self) -> Option<u16> {
+        self.here.http_port()
+    }
+
+    fn git(&self) -> Option<Arc<crate::git::Receiver>> {
+        self.here.git()
+    }
+
+    fn usage(&self) -> crate::usage::History {
+        self.here.usage()
+    }
+
+    fn ingress(&self) -> crate::api::IngressStatus {
+        self.here.ingress()
+    }
+
+    async fn access_log(
+        &self,
+        node: Option<NodeId>,
+        query: NodeAccessLogRequest,
+    ) -> Result<NodeAccessLogReply, HostError> {
+        match node.filter(|node| *node != self.node) {
+            None => self.here.access_log(None, query).await,
+            Some(node) => self.remote(node).access_log(query).await,
+        }
+    }
+
+    async fn metrics(&self, node: Option<NodeId>) -> Result<String, HostError> {
+        match node.filter(|node| *node != self.node) {
+            None => self.here.metrics(None).await,
+            Some(node) => self.remote(node).metrics().await,
+        }
+    }
+
+    async fn image(&self, digest: &Digest) -> Result<Image, HostError> {
+        self.images.look_up(digest).await.map(super::local_host::shown)
+    }
+
+    fn image_store(&self) -> Option<images::Store> {
+        self.here.image_store()
+    }
+
+    async fn fetch_image(&self, digest: &Digest) -> Result<images::Fetched, HostError> {
+        self.images.bring(digest, &[], Default::default()).await
+    }
+
+    async fn prefetch_image(&self, image: &Digest, node: NodeId) -> Result<(), HostError> {
+        match self.raft.view().state.nodes.get(&node) {
+            Some(node) => self.images.prefetch_on(node, image).await,
+            None => Ok(()),
+        }
+    }
+
+    async fn load_image(&self, archive: PathBuf, progress: Progress) -> Result<Vec<Loaded>, HostError> {
+        self.here.load_image(archive, progress).await
+    }
+
+    async fn secure(&self, image: &Digest, progress: &Progress) -> Secured {
+        self.images.secure(&self.raft, image, progress).await
+    }
+
+    async fn build_static(&self, archive: PathBuf, progress: Progress) -> Result<Loaded, HostError> {
+        self.here.build_static(archive, progress).await
+    }
+
+    async fn collect_garbage(&self, keep: BTreeSet<Digest>, dry_run: bool) -> Result<Freed, HostError> {
+        // The caller's set is the union over all nodes; each node gets its own set instead.
+        drop(keep);
+        self.images.collect_everywhere(&self.raft, dry_run).await
+    }
+
+    async fn kept_logs(&self, app: &AppName) -> Result<Vec<LogSource>, HostError> {
+        self.kept_logs_of(&AppKey { tenant: TenantName::default_tenant(), app: app.clone() }).await
+    }
+
+    /// Collects from every node that responds. Logs on nodes that are down are omitted.
+    async fn kept_logs_of(&self, app: &AppKey) -> Result<Vec<LogSource>, HostError> {
+        let mut found = self.here.kept_logs_of(app).await?;
+        let state = self.raft.view().state;
+        let others: Vec<NodeId> = state
+            .nodes
+            .values()
+            .filter(|node| node.id != self.node && node.status == NodeStatus::Up)
+            .map(|node| node.id)
+            .collect();
+        let asked =
+            others.into_iter().map(|node| async move { (node, self.remote(node).kept_logs_of(app).await) });
+        for (node, kept) in futures_util::future::join_all(asked).await {
+            let Ok(kept) = kept else { continue };
+            let mut places = self.places.lock().expect("no panic while it is locked");
+            places.extend(kept.iter().map(|source| (source.instance, node)));
+            while places.len() > PLACES_KEPT {
+                places.pop_first();
+            }
+            found.extend(kept);
+        }
+        found.sort_by_key(|source| source.instance);
+        Ok(found)
+    }
+
+    async fn log(&self, instance: InstanceId, query: LogQuery) -> Result<LogStream, HostError> {
+        match self.elsewhere(instance) {
+            Some(node) => self.remote(node).log(instance, query).await,
+            None => self.here.log(instance, query).await,
+        }
+    }
+
+    async fn export_volume(&self, volume: &VolumeRecord) -> Result<Chunks, HostError> {
+        match volume.node == self.node {
+            true => self.here.export_volume(volume).await,
+            false => self.remote(volume.node).export_volume(volume).await,
+        }
+    }
+
+    async fn stage_volume(&self, volume: &VolumeRecord, tar: Chunks) -> Result<(), HostError> {
+        match volume.node == self.node {
+            true => self.here.stage_volume(volume, tar).await,
+            false => self.remote(volume.node).stage_volume(volume, tar).await,
+        }
+    }
+
+    async fn image_blobs(&self, image: &Digest) -> Result<Vec<(Digest, Chunks)>, HostError> {
+        let fetched = self.images.bring(image, &[], Default::default()).await?;
+        Ok(crate::storage::transfer::export_image(&self.images.store, &fetched))
+    }
+
+    async fn volume_usage(&self, volume: &VolumeRecord) -> Result<Option<VolumeUsage>, HostError> {
+        match volume.node == self.node {
+            true => self.here.volume_usage(volume).await,
+            false => self.remote(volume.node).volume_usage(volume).await,
+        }
+    }
+
+    async fn run_uptests(&self, instance: InstanceId) -> Result<Vec<UptestResult>, HostError> {
+        match self.elsewhere(instance) {
+            Some(node) => self.remote(node).run_uptests(instance).await,
+            None => self.here.run_uptests(instance).await,
+        }
+    }
+
+    async fn exec(&self, request: ExecRequest) -> Result<ExecSession, HostError> {
+        match self.elsewhere(request.instance) {
+            Some(node) => self.remote(node).exec(request).await,
+            None => self.here.exec(request).await,
+        }
+    }
+}

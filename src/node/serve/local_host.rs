@@ -1,0 +1,402 @@
+//! Implements the API's host interface for local images and instances.
+
+use crate::agent::containers;
+use crate::api::{
+    ExecInput, ExecOutput, ExecRequest, ExecSession, Freed, Host, HostError, Image, Layer, Loaded, LogItem,
+    LogLine, LogQuery, LogSource, LogStream, Progress, VolumeUsage,
+};
+use crate::backup::pipe::Chunks;
+use crate::build;
+use crate::images::{self, Limits};
+use crate::model::app::uptest::UptestResult;
+use crate::model::app::volume::VolumeRecord;
+use crate::model::ids::{AppKey, AppName, Digest, InstanceId, NodeId, ProcessName, TenantName};
+use crate::proto::v1::{AccessLogEntry, NodeAccessLogReply, NodeAccessLogRequest};
+use crate::proxy::Supervisor;
+use crate::runtime::{self, ExecSpec, logs};
+use crate::state::source::StateSource;
+use bytes::Bytes;
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant, UNIX_EPOCH};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::sync::mpsc;
+
+/// Chunk size of exec output. A terminal screen fits in one or two chunks.
+const PIECE: usize = 16 * 1024;
+/// Poll interval for a followed log, short enough to go unnoticed.
+const LOOK_EVERY: Duration = Duration::from_millis(100);
+
+pub struct LocalHost {
+    pub containers: containers::Host,
+    pub images: images::Store,
+    pub node: NodeId,
+    pub ground: StateSource,
+    pub supervisor: Arc<Supervisor>,
+    pub started: std::time::SystemTime,
+    /// Pins recently loaded images until their names are recorded.
+    pub fresh: RecentImages,
+    pub data_dir: PathBuf,
+    pub http_port: u16,
+    pub usage: crate::usage::History,
+    pub git: Arc<crate::git::Receiver>,
+    pub ingress: tokio::sync::watch::Receiver<crate::api::IngressStatus>,
+    /// The nodectl binary, which serves static sites.
+    pub program: PathBuf,
+}
+
+/// How long a new image stays pinned, so that its requester can record it in the cluster state.
+const RECORDED_WITHIN: Duration = Duration::from_secs(600);
+
+#[derive(Clone, Default)]
+pub struct RecentImages(Arc<Mutex<Vec<(Instant, images::Pin)>>>);
+
+impl RecentImages {
+    pub fn keep(&self, pin: Option<images::Pin>) {
+        let mut pins = self.0.lock().expect("no panic while it is held");
+        pins.retain(|(since, _)| since.elapsed() < RECORDED_WITHIN);
+        pins.extend(pin.map(|pin| (Instant::now(), pin)));
+    }
+}
+
+/// Replaces the upload's temporary path, which means nothing to the client.
+fn of_the_upload(mut error: images::Error) -> images::Error {
+    use images::Error::{Refused, WrongPlatform};
+    if let Refused { what, .. } | WrongPlatform { what, .. } = &mut error {
+        *what = "the archive".to_owned();
+    }
+    error
+}
+
+pub async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, images::Error> + Send + 'static,
+) -> Result<T, HostError> {
+    match tokio::task::spawn_blocking(work).await {
+        Ok(result) => result.map_err(HostError::from),
+        Err(error) => Err(HostError::Failed(format!("the image store failed: {error}"))),
+    }
+}
+
+fn loaded(imported: images::Imported, fresh: &RecentImages) -> Loaded {
+    fresh.keep(Some(imported.pin));
+    Loaded {
+        names: imported.names,
+        digest: imported.manifest,
+        size_bytes: imported.size_bytes,
+        platform: imported.platform.to_string(),
+    }
+}
+
+#[tonic::async_trait]
+impl Host for LocalHost {
+    fn image_name(&self, written: &str) -> Result<String, String> {
+        images::name::normalise(written).map_err(|error| error.to_string())
+    }
+
+    fn create_task_runner(&self) -> Option<crate::task::Runner> {
+        Some(crate::task::Runner::new(self.containers.clone(), self.images.clone(), &self.data_dir))
+    }
+
+    fn http_port(&self) -> Option<u16> {
+        Some(self.http_port)
+    }
+
+    fn git(&self) -> Option<Arc<crate::git::Receiver>> {
+        Some(self.git.clone())
+    }
+
+    fn usage(&self) -> crate::usage::History {
+        self.usage.clone()
+    }
+
+    fn ingress(&self) -> crate::api::IngressStatus {
+        self.ingress.borrow().clone()
+    }
+
+    async fn access_log(
+        &self,
+        _: Option<NodeId>,
+        query: NodeAccessLogRequest,
+    ) -> Result<NodeAccessLogReply, HostError> {
+        let NodeAccessLogRequest { tenant, app, process, after_unix_nanos } = query;
+        let query = crate::proxy::AccessQuery { request: 0, tenant, app, process, after_unix_nanos };
+        let page =
+            self.supervisor.access_log(query).await.map_err(|error| HostError::Unable(error.to_string()))?;
+        let entries = page.entries.into_iter().map(|entry| AccessLogEntry {
+            at_unix_nanos: entry.at_unix_nanos,
+            node: String::new(),
+            json: entry.json,
+        });
+        Ok(NodeAccessLogReply { entries: entries.collect(), until_unix_nanos: page.until_unix_nanos })
+    }
+
+    async fn metrics(&self, _: Option<NodeId>) -> Result<String, HostError> {
+        Ok(crate::metrics::page::page(
+            self.node,
+            &self.ground,
+            &self.containers,
+            &self.supervisor,
+            self.started,
+        )
+        .await)
+    }
+
+    async fn image(&self, digest: &Digest) -> Result<Image, HostError> {
+        let (images, digest) = (self.images.clone(), digest.clone());
+        blocking(move || images.image(&digest)).await.map(shown)
+    }
+
+    fn image_store(&self) -> Option<images::Store> {
+        Some(self.images.clone())
+    }
+
+    async fn fetch_image(&self, digest: &Digest) -> Result<images::Fetched, HostError> {
+        let (images, digest) = (self.images.clone(), digest.clone());
+        blocking(move || Ok(images::Fetched { pin: images.pin(&digest)?, image: images.image(&digest)? }))
+            .await
+    }
+
+    async fn load_image(&self, archive: PathBuf, progress: Progress) -> Result<Vec<Loaded>, HostError> {
+        let images = self.images.clone();
+        let imported = blocking(move || {
+            let mut tell = |step: images::Progress| progress.set("unpacking", step.bytes_done);
+            images.import(&archive, &Limits::default(), &mut tell).map_err(of_the_upload)
+        });
+        Ok(imported.await?.into_iter().map(|image| loaded(image, &self.fresh)).collect())
+    }
+
+    async fn build_static(&self, archive: PathBuf, progress: Progress) -> Result<Loaded, HostError> {
+        let (images, program) = (self.images.clone(), self.program.clone());
+        progress.set("building", 0);
+        let build = move || build::static_site_archive(&images, &archive, &program, &Limits::default());
+        match tokio::task::spawn_blocking(build).await {
+            Ok(Ok(image)) => Ok(loaded(image, &self.fresh)),
+            Ok(Err(build::Error::Images(error))) => Err(HostError::from(error)),
+            Ok(Err(error)) => Err(HostError::Invalid(crate::network::bridge::chain(error))),
+            Err(error) => Err(HostError::Failed(format!("the build failed: {error}"))),
+        }
+    }
+
+    async fn collect_garbage(&self, keep: BTreeSet<Digest>, dry_run: bool) -> Result<Freed, HostError> {
+        let (images, ground) = (self.images.clone(), self.ground.clone());
+        self.fresh.keep(None);
+        // Evaluated with publishing blocked, so that names recorded since the caller's read count too.
+        let roots = move || &keep | &ground.images_needed();
+        let report = blocking(move || if dry_run { images.gc_plan(roots) } else { images.gc(roots) }).await?;
+        Ok(Freed {
+            blobs: report.blobs_removed as u64,
+            layers: report.layers_removed as u64,
+            bytes: report.bytes_freed,
+            missed: Vec::new(),
+        })
+    }
+
+    async fn kept_logs(&self, app: &AppName) -> Result<Vec<LogSource>, HostError> {
+        self.kept_logs_of(&AppKey { tenant: TenantName::default_tenant(), app: app.clone() }).await
+    }
+
+    async fn kept_logs_of(&self, app: &AppKey) -> Result<Vec<LogSource>, HostError> {
+        let found = logs::sources(&self.data_dir, &app.dotted());
+        let source = |source: logs::Source| {
+            Some(LogSource {
+                instance: InstanceId(source.instance),
+                process: ProcessName::new(&source.process).ok()?,
+                slot: source.slot,
+            })
+        };
+        Ok(found.into_iter().filter_map(source).collect())
+    }
+
+    async fn log(&self, instance: InstanceId, query: LogQuery) -> Result<LogStream, HostError> {
+        let data_dir = self.data_dir.clone();
+        let ground = self.ground.clone();
+        // Bounds the lines buffered for a slow reader.
+        let (tell, told) = mpsc::channel(256);
+        tokio::spawn(async move {
+            let is_gone = || ground.is_gone(instance);
+            send_log(&data_dir, instance, &query, &tell, is_gone).await;
+        });
+        Ok(Box::pin(tokio_stream::wrappers::ReceiverStream::new(told)))
+    }
+
+    async fn export_volume(&self, volume: &VolumeRecord) -> Result<Chunks, HostError> {
+        crate::storage::transfer::export_volume(self.containers.volumes(), volume)
+    }
+
+    async fn stage_volume(&self, volume: &VolumeRecord, tar: Chunks) -> Result<(), HostError> {
+        crate::storage::transfer::stage_volume(self.containers.volumes().clone(), volume.clone(), tar).await
+    }
+
+    async fn volume_usage(&self, volume: &VolumeRecord) -> Result<Option<VolumeUsage>, HostError> {
+        let (volumes, record) = (self.containers.volumes().clone(), volume.clone());
+        let measured = tokio::task::spawn_blocking(move || {
+            // The directory may belong to an older volume of the same name that awaits removal.
+            match volumes.claim(&record.key)?.is_some_and(|claim| claim.is_of(&record)) {
+                true => volumes.usage(&record.key),
+                false => Ok(None),
+            }
+        });
+        let usage = measured.await.map_err(|error| HostError::Failed(error.to_string()))?;
+        let usage = usage.map_err(|error| HostError::Failed(format!("volume {}: {error}", volume.key)))?;
+        Ok(usage.map(|usage| VolumeUsage { bytes: usage.bytes, files: usage.files }))
+    }
+
+    async fn run_uptests(&self, instance: InstanceId) -> Result<Vec<UptestResult>, HostError> {
+        let stopped = || HostError::Unable("the instance is not running".into());
+        let assignment = self.ground.assignment(self.node, instance).ok_or_else(stopped)?;
+        self.containers.run_uptests(&assignment, containers::OnFailure::Continue).await.ok_or_else(stopped)
+    }
+
+    async fn exec(&self, request: ExecRequest) -> Result<ExecSession, HostError> {
+        let Some(container) = self.containers.running(request.instance) else {
+            return Err(HostError::Unable("the instance is not running: see `nodectl status`".into()));
+        };
+        let size = request.size.map_or((24, 80), |size| (size.rows, size.columns));
+        let some = |text: String| Some(text).filter(|text| !text.is_empty());
+        let spec = ExecSpec {
+            command: request.command,
+            env: request.env.into_iter().collect(),
+            user: some(request.user),
+            cwd: some(request.working_dir),
+            terminal: request.terminal.then_some(size),
+        };
+        let session = container.exec(spec).await.map_err(|error| match error {
+            runtime::Error::Command { exit_status, .. } => {
+                HostError::Command { text: error.to_string(), exit_status }
+            }
+            other => HostError::Invalid(crate::network::bridge::chain(other)),
+        })?;
+        Ok(converse(session))
+    }
+}
+
+pub fn shown(image: images::Image) -> Image {
+    let config = image.config.config().clone().unwrap_or_default();
+    let layers = image.layers.iter().map(|layer| Layer {
+        digest: layer.blob.clone(),
+        diff_id: layer.diff_id.to_string(),
+        size_bytes: layer.blob_bytes,
+        media_type: layer.media_type().to_owned(),
+    });
+    Image {
+        platform: image.platform.to_string(),
+        layers: layers.collect(),
+        entrypoint: config.entrypoint().clone().unwrap_or_default(),
+        command: config.cmd().clone().unwrap_or_default(),
+        user: config.user().clone().unwrap_or_default(),
+        working_dir: config.working_dir().clone().unwrap_or_default(),
+        env: config.env().clone().unwrap_or_default(),
+        exposed_ports: config.exposed_ports().clone().unwrap_or_default(),
+        labels: config.labels().clone().unwrap_or_default().into_iter().collect(),
+        config_json: image.config_json,
+    }
+}
+
+/// Sends the matching log lines. With `follow`, continues until the instance or the client is gone.
+async fn send_log(
+    data_dir: &std::path::Path,
+    instance: InstanceId,
+    query: &LogQuery,
+    tell: &mpsc::Sender<Result<LogItem, HostError>>,
+    is_gone: impl Fn() -> bool,
+) {
+    let mut reader = logs::reader::Reader::of_instance(data_dir, instance.0, query.earlier_attempts);
+    let wanted = logs::reader::Query {
+        tail: query.tail.and_then(|tail| usize::try_from(tail).ok()),
+        since: query.since_unix_nanos.map(|nanos| UNIX_EPOCH + Duration::from_nanos(nanos)),
+    };
+    let mut entries = reader.begin(wanted);
+    let mut caught_up = false;
+    loop {
+        let quiet = entries.is_empty();
+        for entry in entries {
+            if tell.send(Ok(LogItem::Line(line(entry)))).await.is_err() {
+                return;
+            }
+        }
+        if !query.follow {
+            return;
+        }
+        if !caught_up {
+            caught_up = true;
+            if tell.send(Ok(LogItem::CaughtUp)).await.is_err() {
+                return;
+            }
+        }
+        if quiet && is_gone() {
+            return;
+        }
+        tokio::select! {
+            () = tokio::time::sleep(LOOK_EVERY) => {}
+            () = tell.closed() => return,
+        }
+        entries = reader.read_on();
+    }
+}
+
+fn line(entry: logs::format::Entry) -> LogLine {
+    let since = entry.time.duration_since(UNIX_EPOCH).unwrap_or_default();
+    LogLine {
+        at_unix_nanos: u64::try_from(since.as_nanos()).unwrap_or(u64::MAX),
+        stream: match entry.stream {
+            logs::format::Stream::Stdout => 1,
+            logs::format::Stream::Stderr => 2,
+        },
+        line: Bytes::from(entry.text),
+        is_partial: entry.partial,
+        attempt: entry.attempt,
+    }
+}
+
+/// Spawns a task that relays between the API's channels and the process.
+fn converse(mut session: runtime::ExecSession) -> ExecSession {
+    // Bounded so that a fast writer waits for a slow reader, both ways.
+    let (input, mut asked) = mpsc::channel::<ExecInput>(16);
+    let (tell, output) = mpsc::channel(16);
+    tokio::spawn(async move {
+        let mut stdin = session.take_stdin();
+        let out = session.take_stdout().map(|stream| carry(stream, tell.clone(), ExecOutput::Stdout));
+        let err = session.take_stderr().map(|stream| carry(stream, tell.clone(), ExecOutput::Stderr));
+        let status = loop {
+            tokio::select! {
+                status = session.wait() => break status,
+                said = asked.recv() => match said {
+                    // The caller is gone: dropping the session ends the command.
+                    None => return,
+                    Some(ExecInput::Eof) => stdin = None,
+                    Some(ExecInput::Resize(size)) => { let _ = session.resize(size.rows, size.columns); }
+                    Some(ExecInput::Signal(number)) => { let _ = session.signal(number).await; }
+                    Some(ExecInput::Stdin(bytes)) => {
+                        let Some(pipe) = stdin.as_mut() else { continue };
+                        tokio::select! {
+                            written = pipe.write_all(&bytes) => if written.is_err() { stdin = None },
+                            status = session.wait() => break status,
+                        }
+                    }
+                },
+            }
+        };
+        // Drain the remaining output, with a timeout: a child process may hold the pipes open.
+        for stream in [out, err].into_iter().flatten() {
+            let _ = tokio::time::timeout(Duration::from_millis(500), stream).await;
+        }
+        let _ = tell.send(ExecOutput::Exit(status)).await;
+    });
+    ExecSession { input, output }
+}
+
+fn carry(
+    mut stream: runtime::exec::client::Output,
+    tell: mpsc::Sender<ExecOutput>,
+    as_output: fn(Bytes) -> ExecOutput,
+) -> tokio::task::JoinHandle<()> {
+    tokio::spawn(async move {
+        let mut buffer = vec![0; PIECE];
+        while let Ok(read @ 1..) = stream.read(&mut buffer).await {
+            if tell.send(as_output(Bytes::copy_from_slice(&buffer[..read]))).await.is_err() {
+                return;
+            }
+        }
+    })
+}

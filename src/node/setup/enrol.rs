@@ -1,0 +1,446 @@
+//! Enrolls a node in a new or existing cluster by creating its data directory. `run` starts it.
+
+use super::data_dir::{self, DataDir};
+use super::machine;
+use super::settings::{Settings, listen_address};
+use crate::backup::RecoveryKey;
+use crate::clock;
+use crate::mesh::dial_pinned;
+use crate::model::cluster::members::RequestedRole;
+use crate::model::edge::HttpsListen;
+use crate::model::ids::NodeId;
+use crate::pki::{Authority, ClusterKey, Identity, Keyring, Kind, Pinned, Request, Role, Token};
+use crate::proto::v1;
+use crate::runtime;
+use anyhow::{Context, bail};
+use std::collections::BTreeMap;
+use std::fs::OpenOptions;
+use std::io::{self, Write};
+use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// The operator's options for a new node.
+#[derive(Clone, Debug)]
+pub struct Choice {
+    pub data_dir: PathBuf,
+    /// `None` uses the host name.
+    pub name: Option<String>,
+    pub zone: String,
+    pub pool: String,
+    pub labels: BTreeMap<String, String>,
+    pub listen: SocketAddr,
+    /// `None` uses the local address of the route to the other nodes.
+    pub advertise: Option<SocketAddr>,
+    pub http: SocketAddr,
+    pub https: HttpsListen,
+    pub hop: SocketAddr,
+    pub wide: bool,
+    pub witness: bool,
+    pub wish: RequestedRole,
+    /// Evict a member of the same name that is down.
+    pub replace: bool,
+    /// In CIDR notation; `None`: a free private network.
+    pub container_subnet: Option<String>,
+    pub certificate_life: Duration,
+}
+
+/// The keyring directory inside a node's data directory.
+pub fn keyring_dir(data_dir: &Path) -> PathBuf {
+    data_dir.join("keys")
+}
+
+/// How a node enters a cluster.
+#[derive(Clone, Debug)]
+pub enum Enrolment {
+    Init {
+        /// The file to write the recovery key to; `None` prints it.
+        recovery_key_file: Option<PathBuf>,
+    },
+    Join {
+        address: SocketAddr,
+        token: Token,
+    },
+    /// Restores a cluster from a backup, with this node as its only member.
+    Restore {
+        file: PathBuf,
+        key: Arc<RecoveryKey>,
+    },
+}
+
+/// # Errors
+/// See [`init`], [`join`] and [`super::recovery::restore`].
+pub async fn enrol(choice: &Choice, how: Option<Enrolment>) -> anyhow::Result<()> {
+    match how {
+        None => Ok(()),
+        Some(Enrolment::Init { recovery_key_file }) => init(choice, recovery_key_file.as_deref()),
+        Some(Enrolment::Join { address, token }) => join(choice, address, &token).await,
+        Some(Enrolment::Restore { file, key }) => {
+            let (choice, file) = (choice.clone(), file.clone());
+            tokio::task::spawn_blocking(move || super::recovery::restore(&choice, &file, &key)).await?
+        }
+    }
+}
+
+/// Checks that the host can run a new node. Call it before showing a key, using a token or joining, so that a
+/// cluster never records a node that cannot start.
+///
+/// # Errors
+/// The process is not root, cgroups are unavailable, or a port is in use.
+pub fn check_host(choice: &Choice) -> anyhow::Result<()> {
+    if Settings::is_there(&choice.data_dir) {
+        return Ok(());
+    }
+    if !rustix::process::geteuid().is_root() {
+        return Err(runtime::Error::NotRoot.into());
+    }
+    runtime::cgroup::layout().map_err(runtime::Error::NoControlGroups)?;
+    if let Some(subnet) = &choice.container_subnet {
+        runtime::network::check_subnet(subnet)?;
+    }
+    // The default HTTPS port is optional, so only a chosen one is checked.
+    let https = choice.https.address(choice.http, HttpsListen::PORT).filter(|_| !choice.https.is_default());
+    let required = [
+        (choice.listen, "the other nodes", "--listen"),
+        (choice.hop, "their proxies", "--hop"),
+        (choice.http, "people", "--http"),
+    ];
+    for (address, what, option) in
+        required.into_iter().chain(https.map(|address| (address, "HTTPS", "--https")))
+    {
+        std::net::TcpListener::bind(address).with_context(|| {
+            format!(
+                "could not listen on {address} for {what}: choose another with {option}, or \
+             stop the process using it"
+            )
+        })?;
+    }
+    Ok(())
+}
+
+/// Creates a single-node cluster. Does nothing if the node is already enrolled.
+///
+/// # Errors
+/// The directory is in use for something else, or an I/O error.
+pub fn init(choice: &Choice, recovery_key_file: Option<&Path>) -> anyhow::Result<()> {
+    if Settings::is_there(&choice.data_dir) {
+        return Ok(());
+    }
+    let advertise = advertised(choice, None)?;
+    let name = choice.name.clone().unwrap_or_else(machine::host_name);
+    let settings = settings(choice, name, advertise, Some(1), true);
+    settings.check_new()?;
+    let folder = fresh_folder(&choice.data_dir, None)?;
+    let made = found(choice, &folder, &settings, recovery_key_file);
+    if made.is_err() {
+        withdraw(folder);
+    }
+    made
+}
+
+fn found(
+    choice: &Choice,
+    folder: &DataDir,
+    settings: &Settings,
+    recovery_key_file: Option<&Path>,
+) -> anyhow::Result<()> {
+    let now = clock::now();
+    let cluster = clock::random_u128();
+    let authority = Authority::generate(cluster, now)?;
+    let keyring = Keyring::open(&keyring_dir(&folder.path))?;
+    keyring.put_server_keys(&authority, &ClusterKey::generate())?;
+    let identity = Identity { cluster, role: Role::Server, id: folder.node.0 };
+    keyring.put_credentials(&authority.credentials(identity, now, choice.certificate_life)?)?;
+    let recovery = RecoveryKey::generate();
+    keyring.put_recipient(&recovery.recipient().0)?;
+    // Deliver the key first, so that no cluster exists whose recovery key was never received.
+    match recovery_key_file {
+        Some(file) => keep_key(file, &recovery)?,
+        None => println!(
+            "the recovery key of this cluster is shown only once and is required to \
+             restore backups; store it outside the cluster\n  {}",
+            recovery.to_text()
+        ),
+    }
+    settings.write(&folder.path)?;
+    Ok(())
+}
+
+/// Writes the recovery key to a new file; fails if the file exists.
+fn keep_key(file: &Path, key: &RecoveryKey) -> anyhow::Result<()> {
+    let mut out = OpenOptions::new()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(file)
+        .with_context(|| format!("could not create {} for the recovery key", file.display()))?;
+    writeln!(out, "{}", key.to_text())?;
+    out.sync_all()?;
+    Ok(())
+}
+
+/// Joins the cluster that issued `token`, through the server at `address`. Does nothing if the node is
+/// already enrolled.
+///
+/// # Errors
+/// The token is rejected, the server is unreachable or belongs to another cluster, or an I/O error.
+pub async fn join(choice: &Choice, address: SocketAddr, token: &Token) -> anyhow::Result<()> {
+    if Settings::is_there(&choice.data_dir) {
+        return Ok(());
+    }
+    if token.kind == Kind::Operator {
+        bail!("this token is for an operator: log in with it (`nodectl login {address} --token …`)");
+    }
+    if token.kind == Kind::Push {
+        bail!("this is a push token, not a join token: make one with `nodectl token create`");
+    }
+    if token.kind == Kind::Metrics {
+        bail!("a metrics token cannot be used to join: create a join token with `nodectl token create`");
+    }
+    if token.kind == Kind::Worker && choice.wish == RequestedRole::Server {
+        bail!("this token is for workers: join without --server, or with a server token");
+    }
+    let advertise = advertised(choice, Some(address))?;
+    check_empty(&choice.data_dir)?;
+    let request = Request::generate()?;
+    let name = choice.name.clone().unwrap_or_else(machine::host_name);
+    // Validate before spending a use of the token.
+    settings(choice, name.clone(), advertise, None, false).check_new()?;
+    let facts = v1::NodeFacts {
+        id: String::new(),
+        name: name.clone(),
+        zone: choice.zone.clone(),
+        pool: choice.pool.clone(),
+        labels: choice.labels.clone(),
+        capacity: Some(machine::capacity(parent_of(&choice.data_dir)).into()),
+        platform: machine::platform(),
+        version: env!("CARGO_PKG_VERSION").into(),
+        addresses: vec![advertise.to_string()],
+        raft_id: None,
+        hops: vec![SocketAddr::new(advertise.ip(), choice.hop.port()).to_string()],
+        witness: choice.witness,
+    };
+    // Held during the request, so that the server can check that they are reachable.
+    let listeners = [choice.listen, choice.hop]
+        .map(|address| std::net::TcpListener::bind(listen_address(address, advertise)));
+    let asked = v1::JoinRequest {
+        is_listening: listeners.iter().all(Result::is_ok),
+        token_id: token.id.clone(),
+        secret: bytes::Bytes::copy_from_slice(token.secret()),
+        wish: v1::Wish::from(choice.wish).into(),
+        certificate_request: bytes::Bytes::copy_from_slice(request.der()),
+        facts: Some(facts),
+        may_rename: choice.name.is_none(),
+        replace: choice.replace,
+    };
+    let (joined, pinned) = ask_to_join(address, token, asked).await?;
+    drop(listeners);
+    for warning in &joined.warnings {
+        eprintln!("warning: {warning}");
+    }
+    let (server, authority) = pinned.found().context("the server did not identify itself")?;
+    let node: NodeId = joined.node_id.parse().ok().context("the server issued an invalid ID")?;
+    let credentials = request.into_credentials(joined.certificate.to_vec().into(), authority.clone())?;
+    if credentials.identity().cluster != server.cluster || credentials.identity().id != node.0 {
+        bail!("the server issued a certificate for a different identity");
+    }
+    let folder = fresh_folder(&choice.data_dir, Some(node))?;
+    let keyring = Keyring::open(&keyring_dir(&folder.path))?;
+    keyring.put_credentials(&credentials)?;
+    if joined.raft_id.is_some() {
+        let authority = Authority::from_parts(authority, &joined.authority_key)?;
+        let key: [u8; 32] =
+            joined.cluster_key[..].try_into().ok().context("the server sent no cluster key")?;
+        keyring.put_server_keys(&authority, &ClusterKey(key))?;
+    }
+    if joined.name != name {
+        eprintln!(
+            "note: the cluster already has a node named {name}, so this one joined as {}; if the other is gone for good, remove it with `nodectl node rm {name}`",
+            joined.name
+        );
+    }
+    let mut settings = settings(choice, joined.name, advertise, joined.raft_id, false);
+    let wide = joined.timing == i32::from(v1::Timing::Wan);
+    settings.timing = if wide { "wan" } else { "lan" }.into();
+    settings.servers = joined.servers.into_iter().map(|server| (server.node_id, server.addresses)).collect();
+    settings.servers.remove(&node.to_string());
+    settings.servers.entry(format!("{:032x}", server.id)).or_default();
+    // The address that just worked is as good a hint as the ones the server advertises.
+    let reached = settings.servers.entry(format!("{:032x}", server.id)).or_default();
+    if !reached.contains(&address.to_string()) {
+        reached.push(address.to_string());
+    }
+    settings.write(&folder.path)?;
+    Ok(())
+}
+
+/// How long to retry after the connection breaks during a join request.
+const ASK_FOR: Duration = Duration::from_secs(20);
+/// Covers an election and the probes of the joining node's ports.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Sends the join request, retrying on a broken connection. Servers recognize a repeated request.
+async fn ask_to_join(
+    address: SocketAddr,
+    token: &Token,
+    asked: v1::JoinRequest,
+) -> anyhow::Result<(v1::JoinReply, Arc<Pinned>)> {
+    let until = Instant::now() + ASK_FOR;
+    let mut has_broken = false;
+    loop {
+        let (channel, pinned) = match dial_pinned(&address.to_string(), token.pin).await {
+            Ok(reached) => reached,
+            Err(_) if has_broken && Instant::now() < until => {
+                tokio::time::sleep(Duration::from_millis(500)).await;
+                continue;
+            }
+            Err(error) => return Err(error.into()),
+        };
+        let mut client = v1::access_client::AccessClient::new(channel);
+        let Ok(reply) = tokio::time::timeout(REPLY_TIMEOUT, client.join(asked.clone())).await else {
+            bail!(
+                "{address} did not reply within {REPLY_TIMEOUT:?}: check the network and `nodectl node ls`"
+            );
+        };
+        let status = match reply {
+            Ok(joined) => return Ok((joined.into_inner(), pinned)),
+            Err(status) => status,
+        };
+        // Only transport errors have a source; a status sent by the server has none.
+        has_broken = std::error::Error::source(&status).is_some();
+        if !has_broken {
+            bail!("{}", status.message());
+        }
+        if Instant::now() >= until {
+            bail!("the connection to {address} closed without a response: try again, or use another server");
+        }
+        tokio::time::sleep(Duration::from_millis(500)).await;
+    }
+}
+
+pub(crate) fn settings(
+    choice: &Choice,
+    name: String,
+    advertise: SocketAddr,
+    raft_id: Option<u64>,
+    founder: bool,
+) -> Settings {
+    Settings {
+        name,
+        zone: choice.zone.clone(),
+        pool: choice.pool.clone(),
+        witness: choice.witness,
+        listen: listen_address(choice.listen, advertise),
+        container_subnet: choice.container_subnet.clone(),
+        advertise,
+        http: choice.http,
+        https: choice.https,
+        hop: listen_address(choice.hop, advertise),
+        timing: if choice.wide { "wan" } else { "lan" }.into(),
+        raft_id,
+        founder,
+        store_made: false,
+        removed: false,
+        certificate_life_s: choice.certificate_life.as_secs(),
+        labels: choice.labels.clone(),
+        servers: BTreeMap::new(),
+    }
+}
+
+fn parent_of(dir: &Path) -> &Path {
+    dir.ancestors().find(|folder| folder.is_dir()).unwrap_or(Path::new("/"))
+}
+
+pub(crate) fn check_empty(dir: &Path) -> anyhow::Result<()> {
+    if dir.join("identity").exists() {
+        bail!(
+            "{} is in use: a standalone node (`nodectl dev`) cannot become a cluster node; \
+             choose another directory with --data-dir",
+            dir.display()
+        );
+    }
+    if keyring_dir(dir).exists() {
+        bail!(
+            "an earlier setup in {} was interrupted: remove that directory and try again \
+             (nothing was running yet)",
+            dir.display()
+        );
+    }
+    match data_dir::is_empty(dir) {
+        Ok(true) => Ok(()),
+        Ok(false) => Err(data_dir::Error::NotOurs { path: dir.to_owned() }.into()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        Err(error) => Err(error).with_context(|| format!("could not read {}", dir.display())),
+    }
+}
+
+pub(crate) fn fresh_folder(dir: &Path, node: Option<NodeId>) -> anyhow::Result<DataDir> {
+    check_empty(dir)?;
+    Ok(DataDir::open_as(dir, node)?)
+}
+
+pub(crate) fn withdraw(folder: DataDir) {
+    let _ = std::fs::remove_dir_all(keyring_dir(&folder.path));
+    let _ = std::fs::remove_file(folder.path.join("node.toml.new"));
+    folder.withdraw();
+}
+
+/// The address to advertise: the chosen one, or else the local address of the route to the other nodes.
+pub(crate) fn advertised(choice: &Choice, towards: Option<SocketAddr>) -> anyhow::Result<SocketAddr> {
+    if let Some(chosen) = choice.advertise {
+        if chosen.ip().is_unspecified() {
+            bail!(
+                "--advertise {chosen} is not reachable by other nodes: specify an address \
+                 of this machine that is"
+            );
+        }
+        return Ok(chosen);
+    }
+    if !choice.listen.ip().is_unspecified() {
+        return Ok(choice.listen);
+    }
+    // Queries the routing table: connecting a UDP socket sends nothing.
+    let towards = towards.unwrap_or_else(|| SocketAddr::from(([192, 0, 2, 1], 9)));
+    let any: IpAddr = if towards.is_ipv4() { [0, 0, 0, 0].into() } else { [0u16; 8].into() };
+    let found = UdpSocket::bind((any, 0)).and_then(|socket| {
+        socket.connect(towards)?;
+        socket.local_addr()
+    });
+    let alone = || {
+        // Fall back to the only IPv4 address that is neither loopback nor link-local.
+        let mut all = nix::ifaddrs::getifaddrs().ok()?.filter_map(|interface| {
+            let address = interface.address?.as_sockaddr_in()?.ip();
+            (!address.is_loopback() && !address.is_link_local()).then_some(IpAddr::V4(address))
+        });
+        all.next().filter(|_| all.next().is_none())
+    };
+    match found {
+        Ok(address) if !address.ip().is_unspecified() => {
+            Ok(SocketAddr::new(address.ip(), choice.listen.port()))
+        }
+        _ if towards.is_ipv4() && alone().is_some() => {
+            let ip = alone().context("the address went away")?;
+            Ok(SocketAddr::new(ip, choice.listen.port()))
+        }
+        _ => bail!("could not detect this machine's address: specify it with --advertise IP:PORT"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::fs;
+
+    #[test]
+    fn a_new_node_takes_an_empty_disk_and_nothing_that_is_somebody_elses() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::create_dir(dir.path().join("lost+found")).unwrap();
+        check_empty(dir.path()).unwrap();
+        check_empty(&dir.path().join("to be made")).unwrap();
+        fs::write(dir.path().join("thesis.odt"), "").unwrap();
+        let refused = check_empty(dir.path()).unwrap_err().to_string();
+        assert!(refused.contains("is not a nodectl data directory"), "{refused}");
+    }
+}

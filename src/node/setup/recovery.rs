@@ -1,0 +1,264 @@
+//! Disaster recovery: restores a backup on a new machine, or recovers from one surviving server.
+//! Both work on a stopped node's directory and report their findings before writing.
+
+use super::data_dir::DataDir;
+use super::enrol::{Choice, advertised, check_empty, fresh_folder, keyring_dir, settings, withdraw};
+use super::machine;
+use super::settings::Settings;
+use crate::backup::{RecoveryKey, Sealed, sections};
+use crate::clock;
+use crate::model::ClusterState;
+use crate::model::app::volume::VolumeRecord;
+use crate::model::cluster::members::Timing;
+use crate::model::time::Timestamp;
+use crate::pki::{Authority, ClusterKey, Identity, Keyring, Role};
+use crate::raft::{self, After, Seed, View};
+use crate::storage::transfer;
+use anyhow::{Context, bail};
+use std::fs::{self, File};
+use std::io::BufReader;
+use std::path::Path;
+use std::sync::Arc;
+
+/// Restores the backup in `file`, with this machine as the cluster's only node.
+///
+/// # Errors
+/// The directory is in use, the backup or key is invalid, or an I/O error. Nothing is left behind.
+pub fn restore(choice: &Choice, file: &Path, key: &RecoveryKey) -> anyhow::Result<()> {
+    if Settings::is_there(&choice.data_dir) {
+        bail!(
+            "{} already belongs to a node: restore into an empty directory with --data-dir",
+            choice.data_dir.display()
+        );
+    }
+    check_empty(&choice.data_dir)?;
+    let name = file.display();
+    let from = File::open(file).with_context(|| format!("could not open {name}"))?;
+
+    let opened = Sealed::read(BufReader::new(from)).and_then(|sealed| sealed.open(key));
+    let mut opened = opened.with_context(|| format!("could not restore {name}"))?;
+    let has_sections = opened.header.with_images || opened.header.with_volumes;
+    let (view, rest) = if has_sections {
+        let mut body = sections::Reader::new(&mut opened.body);
+        (body.next_section().and_then(|_| raft::read_view(&mut body)), Some(body))
+    } else {
+        (raft::read_view(&mut opened.body), None)
+    };
+    let mut view = view.with_context(|| format!("could not restore {name}"))?;
+    let advertise = advertised(choice, None)?;
+    let chosen = choice.name.clone().unwrap_or_else(machine::host_name);
+    settings(choice, chosen, advertise, None, false).check_new()?;
+    let keys = &opened.keys;
+    let authority = Authority::from_parts(keys.authority_certificate.to_vec().into(), &keys.authority_key)?;
+    let cluster_key: [u8; 32] =
+        keys.cluster_key[..].try_into().ok().context("the backup holds no cluster key")?;
+
+    let folder = fresh_folder(&choice.data_dir, None)?;
+    if opened.header.with_volumes {
+        transfer::reassign_volumes(&mut view.state, folder.node);
+    }
+    let made = rest
+        .map_or(Ok(()), |rest| transfer::restore_sections(rest, &view.state, &folder.path, folder.node))
+        .with_context(|| format!("could not restore {name}"))
+        .and_then(|()| found_again(choice, &folder, view, &authority, ClusterKey(cluster_key), advertise));
+    if made.is_err() {
+        for part in ["raft", "images", "volumes"] {
+            let _ = fs::remove_dir_all(folder.path.join(part));
+        }
+        withdraw(folder);
+    }
+    made
+}
+
+fn found_again(
+    choice: &Choice,
+    folder: &DataDir,
+    view: View,
+    authority: &Authority,
+    cluster_key: ClusterKey,
+    advertise: std::net::SocketAddr,
+) -> anyhow::Result<()> {
+    let (now, cluster, timing) = (clock::now(), view.state.cluster_id, view.state.timing);
+    let keyring = Keyring::open(&keyring_dir(&folder.path))?;
+    keyring.put_server_keys(authority, &cluster_key)?;
+    let identity = Identity { cluster, role: Role::Server, id: folder.node.0 };
+    keyring.put_credentials(&authority.credentials(identity, now, choice.certificate_life)?)?;
+    let seed = Seed { view, node: folder.node, address: advertise.to_string(), after: None, at: now };
+    let raft_id = raft::seed(&folder.path.join("raft"), seed)?;
+    let name = choice.name.clone().unwrap_or_else(machine::host_name);
+    let mut settings = settings(choice, name, advertise, Some(raft_id), false);
+    settings.timing = if timing == Timing::Wan { "wan" } else { "lan" }.into();
+    settings.store_made = true;
+    settings.write(&folder.path)?;
+    Ok(())
+}
+
+/// A summary of a stopped server's store, for the operator to review.
+#[derive(Clone, Debug)]
+pub struct Holdings {
+    pub node: String,
+    pub last_index: u64,
+    pub last_term: u64,
+    /// The highest index that this server knows to be committed.
+    pub committed_index: u64,
+    /// Cluster time of the last stored change.
+    pub as_of: Timestamp,
+    pub apps: usize,
+    pub instances: usize,
+    pub voters: Vec<Voter>,
+    /// Volumes on a node that recovery removes or that was already removed, as pairs of the volume's name in
+    /// `volume ls` and the node.
+    pub volumes_out: Vec<(String, String)>,
+}
+
+#[derive(Clone, Debug)]
+pub struct Voter {
+    pub name: String,
+    pub address: String,
+    pub is_here: bool,
+}
+
+/// Summarizes the store of the stopped server in `data_dir`. Changes nothing.
+///
+/// # Errors
+/// The node is running, is not a server, or has a damaged store.
+pub fn holdings(data_dir: &Path) -> anyhow::Result<Holdings> {
+    let stopped = Stopped::open(data_dir)?;
+    let found = raft::examine(&stopped.store())?;
+    Ok(stopped.holdings(&found))
+}
+
+/// Recovers the cluster from the server in `data_dir`, which becomes its only server. The other servers are
+/// removed and the workers stay. The old store is kept next to the new one.
+///
+/// # Errors
+/// The same as [`holdings`], and I/O errors.
+pub fn recover(data_dir: &Path) -> anyhow::Result<Holdings> {
+    let mut stopped = Stopped::open(data_dir)?;
+    let found = raft::examine(&stopped.store())?;
+    let told = stopped.holdings(&found);
+    if told.voters.iter().all(|voter| voter.is_here) {
+        bail!(
+            "{} is the only voter of its cluster: it needs no recovery, `nodectl node run` starts it",
+            told.node
+        );
+    }
+    let fresh = stopped.folder.path.join(FRESH);
+    match fs::remove_dir_all(&fresh) {
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+            return Err(error).with_context(|| format!("could not clear {}", fresh.display()));
+        }
+        _ => {}
+    }
+    let after = After { term: found.term.max(found.last_term), index: found.last_index };
+    let seed = Seed {
+        view: found.view,
+        node: stopped.folder.node,
+        address: stopped.settings.advertise.to_string(),
+        after: Some(after),
+        at: clock::now(),
+    };
+    let raft_id = raft::seed(&fresh, seed)?;
+    // Write the id first, so that an interrupted recovery can be repeated: a store with another id does not
+    // start.
+    stopped.settings.raft_id = Some(raft_id);
+    stopped.settings.write(&stopped.folder.path)?;
+    let aside = stopped.folder.path.join(format!("raft.before-{}", clock::now().unix_ms / 1000));
+    let store = stopped.store();
+    let swap = || -> std::io::Result<()> {
+        fs::rename(&store, &aside)?;
+        fs::rename(&fresh, &store)?;
+        File::open(&stopped.folder.path)?.sync_all()
+    };
+    swap().context("could not move the new store into place")?;
+    stopped.settings.founder = false;
+    stopped.settings.store_made = true;
+    stopped.settings.servers.clear();
+    stopped.settings.write(&stopped.folder.path)?;
+    Ok(told)
+}
+
+/// The directory of a new store that is ready to replace the current one.
+const FRESH: &str = "raft.new";
+
+/// Moves the new store into place if a recovery was interrupted between its two renames.
+///
+/// # Errors
+/// The rename failed.
+pub fn finish_swap(store: &Path) -> anyhow::Result<()> {
+    let fresh = store.with_file_name(FRESH);
+    if !store.exists() && fresh.join("mark").exists() {
+        fs::rename(&fresh, store).context("could not move the new store into place")?;
+    }
+    Ok(())
+}
+
+/// A stopped server's locked data directory.
+struct Stopped {
+    folder: DataDir,
+    settings: Settings,
+}
+
+impl Stopped {
+    fn open(data_dir: &Path) -> anyhow::Result<Self> {
+        let shown = data_dir.display();
+        if !Settings::is_there(data_dir) {
+            bail!("{shown} is not a cluster node's data directory: specify one with --data-dir");
+        }
+        let folder = DataDir::open(data_dir).context("stop the node before recovering its store")?;
+        let settings = Settings::read(&folder.path)?;
+        if settings.raft_id.is_none() {
+            bail!("{shown} belongs to a worker, which holds no cluster state: run this on a server");
+        }
+        if settings.removed {
+            bail!("{shown} belongs to a server that was removed from its cluster: use another server");
+        }
+        let stopped = Self { folder, settings };
+        let store = stopped.store();
+        finish_swap(&store)?;
+        if !store.join("mark").exists() {
+            bail!("{} holds no store: nothing can be recovered from this server", store.display());
+        }
+        Ok(stopped)
+    }
+
+    fn store(&self) -> std::path::PathBuf {
+        self.folder.path.join("raft")
+    }
+
+    /// Mirrors `Reincarnate`: the other servers are removed and the workers stay.
+    fn volumes_out(&self, state: &ClusterState) -> Vec<(String, String)> {
+        let out = |record: &Arc<VolumeRecord>| {
+            let node = state.nodes.get(&record.node);
+            let goes = node.is_none_or(|node| node.raft_id.is_some() && node.id != self.folder.node);
+            let name = node.map_or_else(|| record.node.to_string(), |node| node.name.to_string());
+            goes.then(|| (record.key.to_string(), name))
+        };
+        state.volumes.values().filter_map(out).collect()
+    }
+
+    fn holdings(&self, found: &raft::Survivor) -> Holdings {
+        let state = &found.view.state;
+        let voter = |(id, member): (&u64, &raft::Member)| {
+            let node = state.nodes.values().find(|node| node.raft_id.is_some_and(|of| of.0 == *id));
+            // The Raft member's address dates from its join; the node may have moved since.
+            let address = node.and_then(|node| node.addresses.first()).unwrap_or(&member.address);
+            Voter {
+                name: node.map_or_else(|| member.address.clone(), |node| node.name.to_string()),
+                address: address.clone(),
+                is_here: *id == found.raft_id,
+            }
+        };
+        Holdings {
+            node: self.settings.name.clone(),
+            last_index: found.last_index,
+            last_term: found.last_term,
+            committed_index: found.committed_index,
+            as_of: state.now,
+            apps: state.apps.len(),
+            instances: state.instances().count(),
+            volumes_out: self.volumes_out(state),
+            voters: found.voters.iter().map(voter).collect(),
+        }
+    }
+}

@@ -1,0 +1,5 @@
+//! A node's bulk data: image copies, transfers of volumes and images, and automatic backups.
+
+pub(crate) mod backups;
+pub(crate) mod images;
+pub(crate) mod transfer;
