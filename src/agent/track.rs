@@ -3,6 +3,7 @@
 use super::Answer;
 use crate::model::app::uptest::UptestResult;
 use crate::model::app::{Check, ProcessSpec};
+use crate::model::backoff::Backoff;
 use crate::model::ids::InstanceId;
 use crate::model::instance::{Exit, Observed, Phase};
 use crate::model::time::Timestamp;
@@ -11,9 +12,7 @@ use std::time::Duration;
 
 /// Being ready for this long resets the failure count: a recurring crash would have recurred by then.
 const HEALTHY_WHILE: Duration = Duration::from_secs(30);
-/// Restart backoff grows from 1 s to 5 min.
-const FIRST_DELAY: Duration = Duration::from_secs(1);
-const LONGEST_DELAY: Duration = Duration::from_secs(300);
+const RESTART: Backoff = Backoff::from_secs(1, 300);
 /// Liveness is more lenient than readiness. An instance leaves routing after `unhealthy` consecutive bad
 /// results of any kind. It is killed after three times as many consecutive `Answer::Failed` results. An
 /// instance that responds is alive, and restarts do not fix a shared cause such as a lost database. If a
@@ -599,6 +598,5 @@ impl Track {
 
 /// How long to wait after the `failures`-th failure in a row.
 pub fn backoff(failures: u32) -> Duration {
-    let doublings = failures.saturating_sub(1).min(16);
-    (FIRST_DELAY * 2u32.pow(doublings)).min(LONGEST_DELAY)
+    RESTART.delay(failures.saturating_sub(1))
 }

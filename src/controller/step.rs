@@ -4,6 +4,7 @@ use super::canary_analysis::{self, Counts, Uncounted};
 use super::waits::Waits;
 use super::{Applied, Leadership};
 use crate::model::ClusterState;
+use crate::model::backoff::Backoff;
 use crate::model::command::{Change, ChangeKind, Touched};
 use crate::model::ids::AppKey;
 use crate::model::time::Timestamp;
@@ -23,9 +24,8 @@ pub enum Next {
     WaitUntil(Option<Timestamp>),
 }
 
-/// The backoff doubles with each failed proposal, up to `LONGEST_PAUSE`. An election takes about a second.
-const FIRST_PAUSE: Duration = Duration::from_millis(50);
-const LONGEST_PAUSE: Duration = Duration::from_secs(2);
+/// The backoff doubles with each failed proposal. An election takes about a second.
+const RETRY: Backoff = Backoff::from_millis(50, 2000);
 /// A concurrent state change causes a few rejections at most. This many in a row indicates a bug, so the
 /// controller backs off instead of filling the log at disk speed.
 const REFUSALS_IN_A_ROW: u32 = 10;
@@ -137,7 +137,7 @@ impl Controller {
         self.refusals = if applied.refused as usize >= self.changes { self.refusals + 1 } else { 0 };
         if self.refusals >= REFUSALS_IN_A_ROW {
             tracing::warn!(apps = ?self.proposed, "planned changes keep being rejected; backing off");
-            let until = steady.saturating_add(LONGEST_PAUSE);
+            let until = steady.saturating_add(RETRY.longest);
             self.held.extend(std::mem::take(&mut self.proposed).into_iter().map(|app| (app, until)));
         }
         self.again(applied.refused > 0);
@@ -148,9 +148,8 @@ impl Controller {
     /// was applied after all, its duplicate is rejected.
     pub fn failed(&mut self) {
         self.again(true);
-        let doubled = FIRST_PAUSE.saturating_mul(1 << self.failures.min(10));
+        self.pause = Some(RETRY.delay(self.failures));
         self.failures += 1;
-        self.pause = Some(doubled.min(LONGEST_PAUSE));
     }
 
     /// How long to wait before the next step, unless something changes.

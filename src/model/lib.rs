@@ -6,6 +6,8 @@ pub mod app;
 mod apply;
 #[doc(hidden)]
 pub mod audit;
+#[doc(hidden)]
+pub mod backoff;
 pub mod cluster;
 pub mod command;
 mod dependencies;

@@ -17,6 +17,7 @@ use super::table::Service;
 use super::upstream::backend::{Backend, StreamLease, Way};
 use super::upstream::pending::ON_DEMAND_TIMEOUT;
 use super::worker::{ConnectionRegistration, Worker};
+use crate::model::backoff::Backoff;
 use socket2::{SockRef, TcpKeepalive};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -29,8 +30,7 @@ use tokio::time::Instant;
 /// instance to start.
 const PATIENCE: Duration = Duration::from_secs(15);
 /// Backoff between attempts while backends refuse connections, as they do during an in-place restart.
-const FIRST_PAUSE: Duration = Duration::from_millis(20);
-const LAST_PAUSE: Duration = Duration::from_millis(500);
+const RETRY: Backoff = Backoff::from_millis(20, 500);
 /// Maximum backends tried for one connection in one round.
 const MAX_TRIED: usize = 24;
 /// Two for each connection; thousands of quiet ones should cost little.
@@ -111,7 +111,7 @@ async fn reach(
 ) -> Option<(UpstreamConnection, Rc<ServiceCounters>)> {
     let began = Instant::now();
     let mut held = None;
-    let mut pause = FIRST_PAUSE;
+    let mut pause = RETRY.first;
     loop {
         let changed = worker.table_changed.notified();
         tokio::pin!(changed);
@@ -130,7 +130,7 @@ async fn reach(
         }
         tokio::select! {
             () = changed => {}
-            () = tokio::time::sleep(pause) => pause = (pause * 2).min(LAST_PAUSE),
+            () = tokio::time::sleep(pause) => pause = RETRY.after(pause),
         }
         if began.elapsed() >= if service.on_demand { ON_DEMAND_TIMEOUT } else { PATIENCE } {
             return None;

@@ -7,13 +7,14 @@ use super::types::{
     stored_membership_to_wire, vote_from_wire, vote_to_wire,
 };
 use crate::mesh::Dialer;
+use crate::model::backoff::Backoff;
 use crate::model::ids::NodeId;
 use crate::proto::v1;
 use crate::proto::v1::raft_client::RaftClient;
 use futures_util::{Stream, StreamExt};
 use openraft::alias::SnapshotOf;
 use openraft::error::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
-use openraft::network::{Backoff, RPCOption, RaftNetworkFactory};
+use openraft::network::{RPCOption, RaftNetworkFactory};
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
@@ -278,10 +279,11 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         if reply.refused.is_empty() { Ok(Ok(())) } else { Err(malformed(reply.refused)) }
     }
 
-    fn backoff(&self) -> Option<Backoff> {
+    fn backoff(&self) -> Option<openraft::network::Backoff> {
         // A server that restarts is back within the time of an election.
-        let pauses = [50, 100, 200].into_iter().chain(std::iter::repeat(250));
-        Some(Backoff::new(pauses.map(Duration::from_millis)))
+        const RETRY: Backoff = Backoff::from_millis(50, 250);
+        let pauses = std::iter::successors(Some(RETRY.first), |pause| Some(RETRY.after(*pause)));
+        Some(openraft::network::Backoff::new(pauses))
     }
 }
 

@@ -6,6 +6,7 @@ use crate::agent::containers::{Given, Secrets};
 use crate::build::executor::{Failure, Result};
 use crate::model::app::network::NetworkSpec;
 use crate::model::app::{AppSpec, ProcessSpec, Release};
+use crate::model::backoff::Backoff;
 use crate::model::ids::{InstanceId, ProcessName};
 use crate::model::instance::{Cause, Desired, Instance, Observed};
 use crate::model::project::Assignment;
@@ -14,9 +15,8 @@ use crate::model::time::Timestamp;
 use crate::proto::v1::{ExecEof, ExecStart, exec_input};
 use futures_util::{StreamExt, stream};
 use std::sync::Arc;
-use std::time::Duration;
 
-const RETRY_DELAY_MAX: Duration = Duration::from_secs(60);
+const RETRY: Backoff = Backoff::from_secs(1, 60);
 
 pub struct Run {
     pub release: Arc<Release>,
@@ -67,7 +67,7 @@ impl Runner {
             secrets: &[],
             keep_layer: None,
         };
-        let mut delay = Duration::from_secs(1);
+        let mut delay = RETRY.first;
         loop {
             let exit = sandbox.execute(launch.clone(), &mut input).await?;
             let was_interrupted = exit.status == 128 + libc::SIGINT;
@@ -83,7 +83,7 @@ impl Runner {
                 ))
                 .await;
             session.interruptible(tokio::time::sleep(delay)).await?;
-            delay = RETRY_DELAY_MAX.min(delay * 2);
+            delay = RETRY.after(delay);
             task.attempts += 1;
             // Standard input cannot be replayed.
             input = stream::iter([exec_input::Input::Eof(ExecEof {})]).chain(input).boxed();

@@ -2,14 +2,14 @@
 
 use crate::cli::failure::{self, Failure};
 use crate::cli::output::{Tone, say};
+use crate::model::backoff;
 use std::time::Duration;
 use tonic::Status;
 
 pub const LOST: &str = "connection to the node lost; reconnecting";
 
-const FIRST: Duration = Duration::from_millis(100);
 /// A node restarts within two seconds; the user should not wait much longer than it does.
-const LONGEST: Duration = Duration::from_secs(2);
+const DELAYS: backoff::Backoff = backoff::Backoff::from_millis(100, 2000);
 
 /// Waits between attempts, and notifies the user once per lost connection.
 #[derive(Default)]
@@ -45,7 +45,7 @@ impl Backoff {
         if !self.has_worked || !may_pass(&error) {
             return Err(in_words(error));
         }
-        let delay = self.delay.map_or(FIRST, |delay| (delay * 2).min(LONGEST));
+        let delay = DELAYS.after(self.delay.unwrap_or_default());
         // Do not report the first, quick retry.
         if self.delay.is_some() && !std::mem::replace(&mut self.is_lost, true) && !self.is_quiet {
             say(Tone::Dim, &format!("{LOST} (Ctrl-C to stop)"));

@@ -6,6 +6,7 @@
 use super::receiver::{Kind, Receiver};
 use super::records::{Alert, Delivery, Records};
 use super::rules::{Observation, RECEIVER_FAILING};
+use crate::model::backoff::Backoff;
 use crate::model::ids::AppKey;
 use crate::model::time::Timestamp;
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,7 +18,7 @@ const BATCH_MAX: usize = 20;
 const REPEAT_MAX_MS: u64 = 24 * 3_600_000;
 /// The least time between two notifications about changes to one alert.
 const UPDATE_INTERVAL_MS: u64 = 5 * 60_000;
-const RETRY_MAX_MS: u64 = 60_000;
+const RETRY: Backoff = Backoff::from_secs(1, 60);
 /// A receiver that fails for this long raises an alert.
 const FAILING_DELAY: Duration = Duration::from_secs(60);
 
@@ -123,8 +124,7 @@ impl Outbox {
         }
         let beat_ms = (receiver.kind == Kind::Heartbeat).then_some(receiver.interval_ms);
         if outcome.error.is_some() {
-            let backoff_ms =
-                doubled(1000, channel.failures).min(RETRY_MAX_MS).min(beat_ms.unwrap_or(u64::MAX));
+            let backoff_ms = RETRY.delay_ms(channel.failures).min(beat_ms.unwrap_or(u64::MAX));
             channel.not_before =
                 Timestamp::from_unix_ms(now.unix_ms + backoff_ms - random % (backoff_ms / 4 + 1));
             channel.failures = channel.failures.saturating_add(1);
@@ -237,10 +237,7 @@ fn next_notification_ms(alert: &Alert, affected: &Affected<'_>, name: &str, rece
     };
     let has_changed =
         last.revision != alert.revision || affected.values().any(|since_ms| *since_ms > last.at_ms);
-    let repeat_ms = doubled(receiver.interval_ms, last.count.saturating_sub(1)).min(REPEAT_MAX_MS);
+    let repeat_ms =
+        Backoff::from_millis(receiver.interval_ms, REPEAT_MAX_MS).delay_ms(last.count.saturating_sub(1));
     last.at_ms + if has_changed { repeat_ms.min(UPDATE_INTERVAL_MS) } else { repeat_ms }
-}
-
-fn doubled(value: u64, times: u32) -> u64 {
-    value.saturating_mul(2u64.saturating_pow(times))
 }

@@ -4,6 +4,7 @@ use super::super::document::MANIFEST_TYPES;
 use super::super::name::DOCKER_HUB;
 use super::auth::{self, Challenge};
 use super::{Endpoint, Error, is_loopback, tls};
+use crate::model::backoff::Backoff;
 use http::header::{ACCEPT, AUTHORIZATION, LOCATION, RANGE, RETRY_AFTER, WWW_AUTHENTICATE};
 use http::{HeaderValue, StatusCode};
 use reqwest::{Response, Url};
@@ -329,7 +330,8 @@ fn is_machine_local(url: &Url) -> bool {
 
 /// The delay after failed attempt number `attempt`: 250 ms, doubling, with jitter.
 pub(super) fn backoff(attempt: u32) -> Duration {
-    Duration::from_millis((125 << attempt) + crate::clock::random_u64() % 100)
+    let jitter = Duration::from_millis(crate::clock::random_u64() % 100);
+    Backoff::from_millis(250, 8000).delay(attempt.saturating_sub(1)) + jitter
 }
 
 /// `Retry-After` holds seconds or a date (RFC 9110, section 10.2.3).

@@ -8,6 +8,7 @@ use super::node::Node;
 use super::settings::SettingChange;
 use crate::model::ClusterState;
 use crate::model::apply::Effects;
+use crate::model::backoff::Backoff;
 use crate::model::event::EventKind;
 use crate::model::ids::{AppKey, NodeId, ProcessKey, ProcessName, ReleaseNumber};
 use crate::model::instance::Instance;
@@ -21,8 +22,7 @@ const KEY_PREFIX: &str = "node-failures/";
 /// How long a failure keeps its process off the node, and counts towards a quarantine.
 const FAILURE_LIFETIME: Duration = Duration::from_secs(3600);
 const APPS_TO_QUARANTINE: usize = 2;
-const FIRST_PERIOD: Duration = Duration::from_secs(5 * 60);
-const LONGEST_PERIOD: Duration = Duration::from_secs(4 * 3600);
+const PERIOD: Backoff = Backoff::from_secs(5 * 60, 4 * 3600);
 /// After this long without a quarantine, the period starts over.
 const RESET_AFTER: Duration = Duration::from_secs(24 * 3600);
 /// Keeps a record well within the size of a setting.
@@ -100,7 +100,7 @@ impl Record {
         if now.since(Timestamp::from_unix_ms(self.until_ms)) >= RESET_AFTER {
             self.quarantines = 0;
         }
-        let period = LONGEST_PERIOD.min(FIRST_PERIOD * (1 << self.quarantines.min(16)));
+        let period = PERIOD.delay(self.quarantines);
         self.quarantines = self.quarantines.saturating_add(1);
         self.until_ms = now.saturating_add(period).unix_ms;
         period

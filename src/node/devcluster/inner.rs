@@ -3,6 +3,7 @@
 //! service manager. It reads commands from standard input, shuts down on EOF, and reports events on
 //! standard output.
 
+use crate::model::backoff::Backoff;
 use anyhow::Context;
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::signal::{Signal, kill};
@@ -15,7 +16,6 @@ use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{Command, ExitCode, Stdio};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
 /// The first line on PID 1's standard input.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -50,9 +50,8 @@ pub enum Said {
     Failed(String),
 }
 
-const RESTART_AFTER: Duration = Duration::from_millis(200);
-/// The longest restart delay, for a node in a crash loop.
-const RESTART_SLOWLY: Duration = Duration::from_secs(2);
+/// The delay grows while a node is in a crash loop.
+const RESTART: Backoff = Backoff::from_millis(200, 2000);
 
 fn say(said: &Said) {
     let mut line = serde_json::to_string(said).expect("a value without maps");
@@ -120,7 +119,7 @@ fn live() -> anyhow::Result<()> {
     let node = Arc::new(Mutex::new(Node::default()));
     let orders = node.clone();
     std::thread::spawn(move || obey(&orders));
-    let mut pause = RESTART_AFTER;
+    let mut pause = RESTART.first;
     loop {
         let is_enrolled = start.data_dir.join("node.toml").exists();
         let process = spawn(&start, is_enrolled)?;
@@ -139,8 +138,8 @@ fn live() -> anyhow::Result<()> {
         if !start.data_dir.join("node.toml").exists() {
             anyhow::bail!("it could not be enrolled: it ended with {how}");
         }
-        let was_short = began.elapsed() < RESTART_SLOWLY;
-        pause = if was_short { (pause * 2).min(RESTART_SLOWLY) } else { RESTART_AFTER };
+        let was_short = began.elapsed() < RESTART.longest;
+        pause = if was_short { RESTART.after(pause) } else { RESTART.first };
         std::thread::sleep(pause);
         if node.lock().expect("no panic while it is locked").is_stopping {
             return Ok(());

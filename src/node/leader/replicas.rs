@@ -4,6 +4,7 @@
 use crate::api::{HostError, ImageKeeper, Keeping};
 use crate::controller::replicas::{self, Avoid, Step};
 use crate::model::ClusterState;
+use crate::model::backoff::Backoff;
 use crate::model::cluster::node::NodeStatus;
 use crate::model::command::{Action, HolderChange};
 use crate::model::ids::{Digest, NodeId};
@@ -19,9 +20,7 @@ const COPIES_MAX: usize = 4;
 const LOOK_EVERY: Duration = Duration::from_secs(5);
 /// Minimum interval between passes, however much changes.
 const REST: Duration = Duration::from_millis(200);
-/// Retry backoff starts here and doubles up to `RETRY_LAST`.
-const RETRY_FIRST: Duration = Duration::from_secs(5);
-const RETRY_LAST: Duration = Duration::from_secs(600);
+const RETRY: Backoff = Backoff::from_secs(5, 600);
 /// How often each node's recorded images are verified.
 const CHECK_EVERY: Duration = Duration::from_secs(600);
 
@@ -90,7 +89,7 @@ impl Replicas {
     fn look(&mut self, holders: &Holders) {
         let state = holders.raft.view().state;
         let now = Instant::now();
-        self.failed.retain(|_, (until, _)| *until + RETRY_LAST > now);
+        self.failed.retain(|_, (until, _)| *until + RETRY.longest > now);
         let waits = |work: &Work| self.failed.get(work).is_some_and(|(until, _)| *until > now);
         let avoid: Avoid = self
             .failed
@@ -225,7 +224,7 @@ impl Replicas {
         if times == 0 {
             tracing::warn!(%error, ?work, "an image is under-replicated; retrying");
         }
-        let wait = RETRY_FIRST.saturating_mul(1 << times.min(10)).min(RETRY_LAST);
+        let wait = RETRY.delay(times);
         self.failed.insert(work, (Instant::now() + wait, times + 1));
     }
 }

@@ -10,6 +10,7 @@ use super::link::Link;
 use super::sockets::{Inside, Sockets};
 use super::spawn::{self, First, ProxyProcess};
 use super::{convert, handover, wire};
+use crate::model::backoff::Backoff;
 use crate::model::ids::{InstanceId, ProcessKey, ViewVersion};
 use crate::model::routes::RoutingTable;
 use crate::model::routes::counted::Sums;
@@ -664,7 +665,7 @@ impl Task {
                 }
                 Err(error) => {
                     self.callers_applied.send_replace(NOT_NEEDED);
-                    delay = (delay * 2).clamp(Duration::from_millis(50), Duration::from_secs(5));
+                    delay = Backoff::from_millis(50, 5000).after(delay);
                     tracing::error!(%error, ?delay, "could not start the proxy");
                     self.tell(Event::StartFailed { error: error.to_string(), retry_in: delay });
                 }

@@ -4,6 +4,7 @@
 use super::h2c;
 use super::health::Health;
 use super::informational::{Bounded, Heads};
+use crate::model::backoff::Backoff;
 use crate::model::ids::InstanceId;
 use crate::model::ids::ReleaseNumber;
 use crate::model::routes;
@@ -73,8 +74,7 @@ const FRESH_MS: u64 = 250;
 /// Maximum idle connections per backend and worker.
 const MAX_IDLE: usize = 256;
 /// Backoff after a refused connection, doubled for each consecutive refusal.
-const SET_ASIDE_MS: u64 = 200;
-const SET_ASIDE_MAX_MS: u64 = 10_000;
+const SET_ASIDE: Backoff = Backoff::from_millis(200, 10_000);
 
 /// The kernel accepts a connection before the app does, so a new one would be lost if the app were signalled
 /// then. A closing gate waits for connections up to this age as it does for requests.
@@ -263,7 +263,7 @@ impl Backend {
         if news {
             let refusals = self.refusals.get();
             self.refusals.set(refusals.saturating_add(1));
-            let pause = (SET_ASIDE_MS << refusals.min(10)).min(SET_ASIDE_MAX_MS);
+            let pause = SET_ASIDE.delay_ms(refusals);
             self.set_aside_until_ms.set(tick::now_ms() + pause);
             self.idle.borrow_mut().clear();
         }

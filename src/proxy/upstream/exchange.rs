@@ -11,6 +11,7 @@
 use super::backend::{Backend, Key, Lease, Way};
 use super::balance::{Balance, Drawn};
 use super::h2c;
+use crate::model::backoff::Backoff;
 use crate::model::ids::{InstanceId, ReleaseNumber};
 use crate::proxy::by_release::Attempt;
 use crate::proxy::hop;
@@ -35,8 +36,7 @@ const MAX_BROKEN: usize = 5;
 const MAX_REFUSED: usize = 24;
 /// Backoff while an owner's table is behind ours. Nodes learn of a change within milliseconds of each other;
 /// the waits add up to a second, and apply only if no other backend is available.
-const FIRST_WAIT: Duration = Duration::from_millis(8);
-const LAST_WAIT: Duration = Duration::from_millis(600);
+const TABLE_WAIT: Backoff = Backoff::from_millis(8, 600);
 /// Maximum attempts on one backend that find their connection closed just before use.
 const MAX_CLOSED: usize = 3;
 
@@ -216,7 +216,7 @@ pub async fn exchange(
     let (mut tried, mut broken, mut closed, mut sent) = (Vec::new(), 0, 0, false);
     let mut problem = Problem::NothingReady;
     // Backends whose owners have an older table than ours, and the next delay before retrying them.
-    let (mut early, mut wait) = (Vec::new(), FIRST_WAIT);
+    let (mut early, mut wait) = (Vec::new(), TABLE_WAIT.first);
     // Whether to bypass the pool, as after a pooled connection failed.
     let mut anew = ask.upgrade;
     for attempt in 0..MAX_REFUSED {
@@ -232,7 +232,7 @@ pub async fn exchange(
                 return Err(Failed { problem, sent, nobody_left: true });
             }
             tokio::time::sleep(wait).await;
-            wait *= 2;
+            wait = TABLE_WAIT.after(wait);
             tried.retain(|key| !early.contains(key));
             early.clear();
             continue;
@@ -260,7 +260,7 @@ pub async fn exchange(
             Failure::NotYet => {
                 problem = Problem::NothingReady;
                 tried.push(backend.key);
-                if wait < LAST_WAIT {
+                if wait < TABLE_WAIT.longest {
                     early.push(backend.key);
                 }
             }

@@ -3,7 +3,9 @@
 //! Follows Envoy's outlier detection and HAProxy's slow start, including their thresholds, except that a
 //! backend is compared with the others. If a database is down, all backends fail and none is ejected.
 
+use crate::model::backoff::Backoff;
 use std::cell::Cell;
+use std::time::Duration;
 
 /// Consecutive failures that mark a backend as failing, like Envoy's `consecutive_5xx`.
 const IN_A_ROW: u32 = 5;
@@ -15,8 +17,7 @@ const ONE_IN: u64 = 10;
 /// Response counts are halved at this interval.
 const HALF_LIFE_MS: u64 = 5_000;
 /// Ejection time, doubled each time the backend fails again soon after returning.
-const LEFT_OUT_MS: u64 = 10_000;
-const LEFT_OUT_MAX_MS: u64 = 300_000;
+const EJECTION: Backoff = Backoff::from_secs(10, 300);
 /// Caches and just-in-time compilers have seen the usual requests by then.
 const WARM_UP_MS: u64 = 10_000;
 /// The weight of a fully warmed-up backend.
@@ -108,7 +109,8 @@ impl Health {
     pub fn leave_out(&self, now_ms: u64) {
         let (last, until) = (self.left_out_for_ms.get(), self.left_out_until_ms.get());
         let again = last > 0 && now_ms.saturating_sub(until) < last;
-        let pause = if again { (last * 2).min(LEFT_OUT_MAX_MS) } else { LEFT_OUT_MS };
+        let previous = Duration::from_millis(if again { last } else { 0 });
+        let pause = EJECTION.after(previous).as_millis() as u64;
         self.left_out_for_ms.set(pause);
         self.left_out_until_ms.set(now_ms + pause);
         self.warm_at_ms.set(now_ms + pause + WARM_UP_MS);
@@ -189,7 +191,7 @@ mod tests {
         assert_eq!(pauses, [10, 20, 40, 80, 160, 300, 300]);
         now += 301_000;
         health.leave_out(now);
-        assert_eq!(health.left_out_until_ms.get() - now, LEFT_OUT_MS);
+        assert_eq!(health.left_out_until_ms.get() - now, EJECTION.delay_ms(0));
     }
 
     #[test]
@@ -199,6 +201,6 @@ mod tests {
         assert_eq!(shares, [COLD, COLD + (WARM - COLD) / 2, WARM, WARM]);
         assert_eq!(Health::new(5, false).warmth(5), WARM);
         health.leave_out(100_000);
-        assert_eq!(health.warmth(100_000 + LEFT_OUT_MS), COLD, "back, and new again");
+        assert_eq!(health.warmth(100_000 + EJECTION.delay_ms(0)), COLD, "back, and new again");
     }
 }

@@ -10,6 +10,7 @@ pub(super) mod cpu_weights;
 pub(super) mod device_filter;
 pub(super) mod v1;
 
+use crate::model::backoff::Backoff;
 use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -177,7 +178,8 @@ impl CgroupPath {
     /// As [`destroy`](Self::destroy).
     pub fn destroy_but(&self, kept: &[PathBuf], patience: Duration) -> io::Result<()> {
         let deadline = Instant::now() + patience;
-        let mut pause = Duration::from_micros(200);
+        let backoff = Backoff::new(Duration::from_micros(200), Duration::from_millis(20));
+        let mut pause = backoff.first;
         loop {
             // The kernel refuses to remove a group with processes, and a group may outlast
             // its last process for a moment: so try first, kill where that fails.
@@ -189,7 +191,7 @@ impl CgroupPath {
             }
             self.kill_but(kept);
             std::thread::sleep(pause);
-            pause = (pause * 2).min(Duration::from_millis(20));
+            pause = backoff.after(pause);
         }
     }
 

@@ -7,6 +7,7 @@ use crate::model::ClusterState;
 use crate::model::app::Release;
 use crate::model::app::job::schedule::format_time;
 use crate::model::app::job::{JobAction, JobSpec, Overlap};
+use crate::model::backoff::Backoff;
 use crate::model::ids::NodeId;
 use crate::model::syntax::quantity::Span;
 use crate::model::task::job::{Run, RunTask};
@@ -23,8 +24,8 @@ const ACTIVE_MAX: usize = 20;
 pub(super) const LOST_AFTER_MS: u64 = 10_000;
 /// Capacity changes do not mark jobs as dirty, so a job without a node polls.
 const PLACEMENT_POLL_MS: u64 = 1000;
-/// The retry delay doubles this many times.
-const BACKOFF_STEPS_MAX: u32 = 6;
+/// The retry delay doubles six times.
+const RETRY_FACTOR_MAX: u32 = 64;
 const MESSAGE_BYTES_MAX: usize = 1000;
 
 /// One action on one node of a job that runs everywhere, or on any node.
@@ -223,8 +224,8 @@ fn next_attempt(run: &Run, spec: &JobSpec, slot: Slot<'_>) -> Option<(u32, u64)>
     };
     let end_ms =
         last.end_ms.filter(|_| last.state != State::Succeeded && last.attempt <= slot.action.retries)?;
-    let delay_ms =
-        (spec.retry_delay.as_millis() as u64) << last.attempt.saturating_sub(1).min(BACKOFF_STEPS_MAX);
+    let backoff = Backoff::new(spec.retry_delay, spec.retry_delay.saturating_mul(RETRY_FACTOR_MAX));
+    let delay_ms = backoff.delay_ms(last.attempt.saturating_sub(1));
     Some((last.attempt + 1, end_ms + delay_ms))
 }
 
