@@ -1,7 +1,9 @@
-//! Small facilities that several crates share: the clock, background tasks, logging and metrics.
+//! Small facilities that several crates share: the clock, background tasks, byte streams, logging and metrics.
 
 #[doc(hidden)]
 pub mod background;
+#[doc(hidden)]
+pub mod chunks;
 pub mod clock;
 pub mod telemetry;
 

@@ -13,9 +13,9 @@ use crate::model::routes::policy::Caller;
 use crate::model::syntax::quantity::parse_bytes;
 use crate::proto::v1::exec_input::Input as Message;
 use crate::runtime::{self, Launch};
-use bytes::{Buf, Bytes};
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt, stream};
+use nodectl_base::chunks;
 use std::io::{self, Read};
 use std::path::Path;
 use std::sync::Arc;
@@ -116,7 +116,7 @@ impl Job {
     }
 
     fn receive_context(&self, input: Input, directory: &Path, disk_bytes: u64) -> Result<()> {
-        let mut upload = Upload { job: self, input, chunk: Bytes::new(), size_bytes: 0, is_complete: false };
+        let mut upload = self.read_upload(input);
         layer::Writer::new(directory.to_owned(), &[], disk_bytes)?.extract(
             &mut upload,
             Path::new("/"),
@@ -125,6 +125,23 @@ impl Job {
         // A client that fails while packing may still close the archive; only `eof` confirms it.
         io::copy(&mut upload, &mut io::sink())?;
         Ok(())
+    }
+
+    /// The build context as it arrives from the client.
+    fn read_upload(&self, mut input: Input) -> impl Read {
+        let mut size_bytes = 0;
+        chunks::Reader::new(move || {
+            let next = async { tokio::time::timeout(UPLOAD_IDLE_TIMEOUT, input.next()).await.ok().flatten() };
+            let data = match self.wait(next) {
+                Ok(Some(Message::Stdin(data))) => data,
+                Ok(Some(Message::Eof(_))) => return Ok(None),
+                _ => return Err(io::Error::other("the upload was interrupted")),
+            };
+
+            size_bytes += data.len() as u64;
+            nodectl_project::source::check_context_size(size_bytes)?;
+            Ok(Some(data))
+        })
     }
 
     fn wait<T>(&self, work: impl Future<Output = T>) -> Result<T> {
@@ -197,31 +214,5 @@ fn launch(command: Command, caller: Caller) -> Launch {
         // Dockerfiles use sudo, and could switch to root with USER anyway.
         options: runtime::Options { allow_setuid: true, ..Default::default() },
         caller: Some(caller),
-    }
-}
-
-/// The build context as it arrives from the client.
-struct Upload<'a> {
-    job: &'a Job,
-    input: Input,
-    chunk: Bytes,
-    size_bytes: u64,
-    is_complete: bool,
-}
-
-impl Read for Upload<'_> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        while self.chunk.is_empty() && !self.is_complete {
-            let input = &mut self.input;
-            let next = async { tokio::time::timeout(UPLOAD_IDLE_TIMEOUT, input.next()).await.ok().flatten() };
-            match self.job.wait(next) {
-                Ok(Some(Message::Stdin(data))) => self.chunk = data,
-                Ok(Some(Message::Eof(_))) => self.is_complete = true,
-                _ => return Err(io::Error::other("the upload was interrupted")),
-            }
-            self.size_bytes += self.chunk.len() as u64;
-            nodectl_project::source::check_context_size(self.size_bytes)?;
-        }
-        (&mut self.chunk).reader().read(buffer)
     }
 }

@@ -5,7 +5,8 @@ use crate::api::host::{Freed, HostError};
 use crate::images::Peer;
 use crate::model::ids::{Digest, NodeId};
 use crate::proto::v1;
-use bytes::{Buf, Bytes};
+use bytes::Bytes;
+use nodectl_base::chunks;
 use std::collections::BTreeSet;
 use std::io::{self, Read};
 use std::time::Duration;
@@ -131,10 +132,13 @@ impl Peer for RemoteBlobs {
     }
 
     fn open(&self, digest: &Digest, offset: u64) -> io::Result<Box<dyn Read + Send>> {
-        let (tell, told) = mpsc::channel(AHEAD);
+        let (tell, mut told) = mpsc::channel(AHEAD);
         let request = v1::FetchRequest { digest: digest.to_string(), offset };
         self.runtime.spawn(receive(self.client.clone(), request, tell));
-        Ok(Box::new(Incoming { told, chunk: Bytes::new(), is_over: false }))
+        Ok(Box::new(chunks::Reader::new(move || match told.blocking_recv() {
+            Some(result) => result.map_err(io::Error::other),
+            None => Err(io::Error::other("this node is stopping")),
+        })))
     }
 }
 
@@ -165,28 +169,5 @@ async fn receive(
         if tell.send(piece).await.is_err() || is_last {
             return;
         }
-    }
-}
-
-/// A blocking reader over the received chunks.
-struct Incoming {
-    told: mpsc::Receiver<ChunkResult>,
-    chunk: Bytes,
-    is_over: bool,
-}
-
-impl Read for Incoming {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        while self.chunk.is_empty() && !self.is_over {
-            match self.told.blocking_recv() {
-                Some(Ok(Some(chunk))) => self.chunk = chunk,
-                Some(Ok(None)) => self.is_over = true,
-                Some(Err(why)) => return Err(io::Error::other(why)),
-                None => return Err(io::Error::other("this node is stopping")),
-            }
-        }
-        let most = self.chunk.len().min(buffer.len());
-        self.chunk.copy_to_slice(&mut buffer[..most]);
-        Ok(most)
     }
 }

@@ -2,8 +2,9 @@
 //! archive is never silently truncated.
 
 use crate::cli::output::{Out, shows_progress};
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use indicatif::{ProgressBar, ProgressStyle};
+use nodectl_base::chunks;
 use std::future::Future;
 use std::io::{self, Write};
 use tokio::sync::{mpsc, oneshot};
@@ -28,13 +29,14 @@ pub fn spawn_upload(produce: impl FnOnce(&mut dyn Write) -> anyhow::Result<()> +
     let (sender, receiver) = mpsc::channel(AHEAD);
     let (fail, failed) = oneshot::channel();
     std::thread::spawn(move || {
-        let mut writer = ChunkWriter { buffer: BytesMut::with_capacity(CHUNK), sender };
+        let send = |chunk| sender.blocking_send(chunk).map_err(|_| io::ErrorKind::ConnectionAborted.into());
+        let mut writer = chunks::Writer::new(CHUNK, send);
         let result = produce(&mut writer).and_then(|()| Ok(writer.flush()?));
         // If the receiver is gone, the call has ended and its own result says why.
         if let Err(error) = result
-            && !writer.sender.is_closed()
+            && !sender.is_closed()
         {
-            _ = fail.send(Failed(error, writer.sender));
+            _ = fail.send(Failed(error, sender));
         }
     });
     Upload { chunks: ReceiverStream::new(receiver), failed }
@@ -61,31 +63,6 @@ impl UploadTask {
             result = call => result,
             Ok(Failed(error, _open)) = self.failed => Err(error),
         }
-    }
-}
-
-struct ChunkWriter {
-    buffer: BytesMut,
-    sender: mpsc::Sender<Bytes>,
-}
-
-impl Write for ChunkWriter {
-    fn write(&mut self, data: &[u8]) -> io::Result<usize> {
-        let count = data.len().min(CHUNK - self.buffer.len());
-        self.buffer.extend_from_slice(&data[..count]);
-        if self.buffer.len() == CHUNK {
-            self.flush()?;
-        }
-        Ok(count)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        if self.buffer.is_empty() {
-            return Ok(());
-        }
-        let chunk = self.buffer.split().freeze();
-        self.buffer.reserve(CHUNK);
-        self.sender.blocking_send(chunk).map_err(|_| io::ErrorKind::ConnectionAborted.into())
     }
 }
 

@@ -7,7 +7,8 @@ use super::super::streams::digest_bytes;
 use super::client::{Client, MAX_ATTEMPTS, backoff, cause};
 use super::{Endpoint, Error};
 use crate::model::ids::Digest;
-use bytes::{Buf, Bytes};
+use bytes::Bytes;
+use nodectl_base::chunks;
 use reqwest::Response;
 use std::io::{self, Read};
 use std::sync::Mutex;
@@ -81,14 +82,11 @@ impl BlobSource for Repository {
 
     fn layer(&self, digest: &Digest, size_bytes: u64) -> io::Result<Box<dyn Read + '_>> {
         let digest = digest.clone();
-        Ok(Box::new(Download {
-            repository: self,
-            digest,
-            size_bytes,
-            received: 0,
-            response: None,
-            chunk: Bytes::new(),
-        }))
+        let mut download = Download { repository: self, digest, size_bytes, received: 0, response: None };
+        Ok(Box::new(chunks::Reader::new(move || {
+            let has_more = download.received < size_bytes;
+            has_more.then(|| download.next_chunk()).transpose().map_err(|error| self.fail(error))
+        })))
     }
 }
 
@@ -100,7 +98,6 @@ struct Download<'a> {
     received: u64,
     /// The open response, and the offset in the blob of its next byte.
     response: Option<(Response, u64)>,
-    chunk: Bytes,
 }
 
 impl Download<'_> {
@@ -151,16 +148,5 @@ impl Download<'_> {
         };
         let offset = if response.status() == http::StatusCode::PARTIAL_CONTENT { self.received } else { 0 };
         Ok((response, offset))
-    }
-}
-
-impl Read for Download<'_> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        if self.chunk.is_empty() && self.received < self.size_bytes {
-            self.chunk = self.next_chunk().map_err(|error| self.repository.fail(error))?;
-        }
-        let count = self.chunk.len().min(buffer.len());
-        self.chunk.copy_to_slice(&mut buffer[..count]);
-        Ok(count)
     }
 }

@@ -1,7 +1,8 @@
 //! Bridges between blocking archive code and asynchronous byte streams.
 
-use bytes::{Buf, Bytes};
+use bytes::Bytes;
 use futures_util::stream::{self, BoxStream, StreamExt};
+use nodectl_base::chunks;
 use std::io::{self, Read, Write};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -17,54 +18,31 @@ const CHUNKS_AHEAD: usize = 4;
 /// error once the stream is dropped.
 pub fn produce(write: impl FnOnce(&mut dyn Write) -> io::Result<()> + Send + 'static) -> Chunks {
     let start = async move {
-        let (sender, chunks) = mpsc::channel(CHUNKS_AHEAD);
+        let (sender, receiver) = mpsc::channel(CHUNKS_AHEAD);
         let task = tokio::task::spawn_blocking(move || {
-            let mut out = io::BufWriter::with_capacity(CHUNK_BYTES, Sender(sender));
+            let send = |chunk| sender.blocking_send(chunk).map_err(|_| io::ErrorKind::BrokenPipe.into());
+            let mut out = chunks::Writer::new(CHUNK_BYTES, send);
             write(&mut out).and_then(|()| out.flush())
         });
         let failure = async move { task.await.unwrap_or_else(|panic| Err(panic.into())).err().map(Err) };
-        ReceiverStream::new(chunks).map(Ok).chain(stream::once(failure).flat_map(stream::iter))
+        ReceiverStream::new(receiver).map(Ok).chain(stream::once(failure).flat_map(stream::iter))
     };
     stream::once(start).flatten().boxed()
 }
 
-struct Sender(mpsc::Sender<Bytes>);
-
-impl Write for Sender {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let chunk = &bytes[..bytes.len().min(CHUNK_BYTES)];
-        self.0.blocking_send(Bytes::copy_from_slice(chunk)).map_err(|_| io::ErrorKind::BrokenPipe)?;
-        Ok(chunk.len())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
-}
-
 /// Reads a stream from one of tokio's blocking threads.
-pub struct Reader {
-    chunks: stream::Fuse<Chunks>,
-    current: Bytes,
-}
+pub struct Reader(Box<dyn Read + Send>);
 
 impl Reader {
-    pub fn new(chunks: Chunks) -> Self {
-        Self { chunks: chunks.fuse(), current: Bytes::new() }
+    pub fn new(mut chunks: Chunks) -> Self {
+        let next_chunk = move || tokio::runtime::Handle::current().block_on(chunks.next()).transpose();
+        Self(Box::new(chunks::Reader::new(next_chunk)))
     }
 }
 
 impl Read for Reader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        while self.current.is_empty() {
-            let Some(chunk) = tokio::runtime::Handle::current().block_on(self.chunks.next()) else {
-                return Ok(0);
-            };
-            self.current = chunk?;
-        }
-        let length = buffer.len().min(self.current.len());
-        self.current.copy_to_slice(&mut buffer[..length]);
-        Ok(length)
+        self.0.read(buffer)
     }
 }
 

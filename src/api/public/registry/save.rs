@@ -6,10 +6,13 @@ use crate::api::stream::Reply;
 use crate::api::{Api, Fault};
 use crate::images::name::ImageName;
 use crate::proto::v1;
+use nodectl_base::chunks;
 use std::io::{self, Write};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
+/// Far below gRPC's limit of 4 MiB for a message.
+const CHUNK_BYTES: usize = 256 << 10;
 /// Chunks read ahead of the client: enough to keep the disk busy.
 const CHUNKS_AHEAD: usize = 4;
 
@@ -24,28 +27,19 @@ impl Api {
             pins.push(self.host.fetch_image(&record.digest).await?.pin);
             images.push((name, record.digest.clone()));
         }
-        let (sender, chunks) = mpsc::channel(CHUNKS_AHEAD);
+        let (sender, receiver) = mpsc::channel(CHUNKS_AHEAD);
         tokio::spawn(async move {
-            let mut writer = ChunkWriter(sender.clone());
-            if let Err(fault) = blocking(move || store.export(&images, &mut writer)).await {
+            let client = sender.clone();
+            let mut writer = chunks::Writer::new(CHUNK_BYTES, move |data| {
+                client.blocking_send(Ok(v1::SaveChunk { data })).map_err(|_| io::ErrorKind::BrokenPipe.into())
+            });
+            // The flush fails only if the client has gone.
+            let export = move || store.export(&images, &mut writer).map(|()| _ = writer.flush());
+            if let Err(fault) = blocking(export).await {
                 _ = sender.send(Err(fault)).await;
             }
             drop(pins);
         });
-        Ok(self.until_stopped(ReceiverStream::new(chunks)))
-    }
-}
-
-struct ChunkWriter(mpsc::Sender<Result<v1::SaveChunk, Fault>>);
-
-impl Write for ChunkWriter {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let chunk = v1::SaveChunk { data: bytes::Bytes::copy_from_slice(bytes) };
-        self.0.blocking_send(Ok(chunk)).map_err(|_| io::ErrorKind::BrokenPipe)?;
-        Ok(bytes.len())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
+        Ok(self.until_stopped(ReceiverStream::new(receiver)))
     }
 }
