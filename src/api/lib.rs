@@ -12,6 +12,7 @@
 //! a slow client skips views, it never queues them. Start with `public/workloads/apps.rs`.
 
 mod auth;
+mod exec;
 pub mod git;
 mod host;
 mod http;

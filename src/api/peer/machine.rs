@@ -2,12 +2,12 @@
 
 use crate::api::host::{
     ExecInput, ExecOutput, ExecRequest, ExecSession, Host, HostError, LogItem, LogLine, LogQuery, LogSource,
-    LogStream, TerminalSize, VolumeUsage,
+    LogStream, VolumeUsage,
 };
 use crate::api::public::tasks::machine::NodeTasks;
 use crate::api::public::workloads::volume_data::{to_chunks, to_reply};
 use crate::api::stream::Reply;
-use crate::api::{Fault, MESSAGE_BYTES_MAX};
+use crate::api::{Fault, MESSAGE_BYTES_MAX, exec};
 use crate::backup::pipe::{self, Chunks};
 use crate::model::app::uptest::UptestResult;
 use crate::model::app::volume::VolumeRecord;
@@ -17,7 +17,6 @@ use futures_util::StreamExt;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
-use tokio_util::task::AbortOnDropHandle;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status, Streaming};
 use v1::machine_client::MachineClient;
@@ -166,51 +165,29 @@ impl v1::machine_server::Machine for Machine {
         let Some(v1::MachineExecInput { input: Some(Input::Start(start)) }) = inputs.message().await? else {
             return Err(Fault::Invalid("the first exec message must be a start request".into()).into());
         };
-        let what = start.what.unwrap_or_default();
-        let request = ExecRequest {
-            instance: InstanceId(start.instance),
-            command: what.command,
-            terminal: what.terminal,
-            size: what.size.map(size_from_wire),
-            env: what.env,
-            user: what.user,
-            working_dir: what.working_dir,
-        };
-        let ExecSession { input, output } = self.host.exec(request).await.map_err(Fault::from)?;
-        let pump = AbortOnDropHandle::new(tokio::spawn(async move {
-            // If the caller disconnects, dropping `input` hangs up the command.
-            while let Ok(Some(message)) = inputs.message().await {
-                let said = match message.input {
-                    Some(Input::Stdin(data)) => ExecInput::Stdin(data),
-                    Some(Input::Eof(_)) => ExecInput::Eof,
-                    Some(Input::Resize(size)) => ExecInput::Resize(size_from_wire(size)),
-                    Some(Input::Signal(number)) => ExecInput::Signal(number),
-                    Some(Input::Start(_)) | None => continue,
-                };
-                if input.send(said).await.is_err() {
-                    return;
-                }
-            }
-        }));
-        let outputs = futures_util::stream::unfold(Some((output, pump)), |session| async {
-            use v1::exec_output::Output;
-            let (mut output, pump) = session?;
-            let (said, next) = match output.recv().await {
-                Some(ExecOutput::Stdout(data)) => (Output::Stdout(data), Some((output, pump))),
-                Some(ExecOutput::Stderr(data)) => (Output::Stderr(data), Some((output, pump))),
-                Some(ExecOutput::Exit(status)) => (Output::ExitStatus(status), None),
-                Some(ExecOutput::Failed(why)) => return Some((Err(Fault::Internal(why).into()), None)),
-                None => return None,
-            };
-            Some((Ok(v1::ExecOutput { output: Some(said) }), next))
-        });
+        let request = exec::request(InstanceId(start.instance), start.what.unwrap_or_default());
+        let session = self.host.exec(request).await.map_err(Fault::from)?;
+
+        // Unlike a client, a node ends its stream only to hang up the command.
+        let hang_up = futures_util::stream::iter([Err(Status::cancelled("the caller hung up"))]);
+        let inputs = inputs.map(|message| message.map(client_input)).chain(hang_up);
+        let outputs = exec::relay(session, inputs).map(|output| output.map_err(Status::from));
         Ok(Response::new(Box::pin(outputs)))
     }
 }
 
-fn size_from_wire(size: v1::TerminalSize) -> TerminalSize {
-    let bounded = |n: u32| u16::try_from(n).unwrap_or(u16::MAX);
-    TerminalSize { rows: bounded(size.rows), columns: bounded(size.columns) }
+/// A node's message in the form that a client sends.
+fn client_input(message: v1::MachineExecInput) -> v1::ExecInput {
+    use v1::exec_input::Input as Client;
+    use v1::machine_exec_input::Input;
+    let input = match message.input {
+        Some(Input::Stdin(data)) => Some(Client::Stdin(data)),
+        Some(Input::Eof(_)) => Some(Client::Eof(v1::ExecEof {})),
+        Some(Input::Resize(size)) => Some(Client::Resize(size)),
+        Some(Input::Signal(number)) => Some(Client::Signal(number)),
+        Some(Input::Start(_)) | None => None,
+    };
+    v1::ExecInput { input }
 }
 
 fn piece(item: LogItem) -> v1::LogPiece {

@@ -1,21 +1,18 @@
 //! The Instances service: exec here, logs in `logs.rs`.
 
 use super::target;
-use crate::api::host::{self, ExecRequest, ExecSession, TerminalSize};
+use crate::api::host::ExecSession;
 use crate::api::stream::Reply;
-use crate::api::{Api, Fault, View, tenant};
+use crate::api::{Api, Fault, View, exec, tenant};
 use crate::model::ClusterState;
 use crate::model::ids::TenantName;
 use crate::model::instance::{Desired, Instance, Phase};
 use crate::model::syntax::target::Target;
 use crate::proto::v1::exec_input::Input;
-use crate::proto::v1::exec_output::Output;
 use crate::proto::{INSTANCE_KEY, v1};
 use futures_util::StreamExt;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::mpsc;
-use tokio_util::task::AbortOnDropHandle;
 use tonic::{Request, Response, Status, Streaming};
 
 #[tonic::async_trait]
@@ -41,10 +38,8 @@ impl v1::instances_server::Instances for Api {
             }
             Err(_) => return Err(Fault::Invalid("no start request was received".into()).into()),
         };
-        let (ExecSession { input, output }, chosen) = self.start(start).await?;
-        let pump = AbortOnDropHandle::new(tokio::spawn(pump(inputs, input)));
-        let outputs = futures_util::stream::unfold(Some((output, pump)), forward);
-        let mut response = Response::new(self.until_stopped(outputs));
+        let (session, chosen) = self.start(start).await?;
+        let mut response = Response::new(self.until_stopped(exec::relay(session, inputs)));
         if let Some(name) = chosen.and_then(|instance| instance.name().parse().ok()) {
             response.metadata_mut().insert(INSTANCE_KEY, name);
         }
@@ -81,15 +76,7 @@ impl Api {
         }
         let view = self.view_of_here().await?;
         let (instance, is_only) = choose(&view.state, &tenant, &target)?;
-        let request = ExecRequest {
-            instance: instance.id,
-            command: start.command,
-            terminal: start.terminal,
-            size: start.size.map(terminal_size),
-            env: start.env,
-            user: start.user,
-            working_dir: start.working_dir,
-        };
+        let request = exec::request(instance.id, start);
         Ok((self.host.exec(request).await?, (!is_only).then_some(instance)))
     }
 }
@@ -127,58 +114,4 @@ fn phase(instance: &Instance) -> &'static str {
         Phase::Stopping => "being stopped",
         Phase::Stopped => "stopped",
     }
-}
-
-/// Clamps the size to a terminal's range: an oversized value is not worth failing the session.
-fn terminal_size(size: v1::TerminalSize) -> TerminalSize {
-    let bounded = |n: u32| u16::try_from(n).unwrap_or(u16::MAX);
-    TerminalSize { rows: bounded(size.rows), columns: bounded(size.columns) }
-}
-
-/// Forwards client input to the command until either ends. Dropping `to` without `Eof` hangs up the command,
-/// which happens when the client disconnects or violates the protocol.
-async fn pump(mut inputs: Streaming<v1::ExecInput>, to: mpsc::Sender<host::ExecInput>) {
-    let mut is_open = true;
-    loop {
-        let message = match inputs.next().await {
-            Some(Ok(message)) => message,
-            // The client closed its input, but may still be reading output.
-            None => {
-                if is_open {
-                    let _ended = to.send(host::ExecInput::Eof).await;
-                }
-                return to.closed().await;
-            }
-            Some(Err(_)) => return,
-        };
-        let input = match message.input {
-            Some(Input::Stdin(data)) if is_open => host::ExecInput::Stdin(data),
-            Some(Input::Eof(_)) if is_open => {
-                is_open = false;
-                host::ExecInput::Eof
-            }
-            Some(Input::Resize(size)) => host::ExecInput::Resize(terminal_size(size)),
-            Some(Input::Signal(number)) if (1..=64).contains(&number) => host::ExecInput::Signal(number),
-            // Ignore a second start, input after EOF, an invalid signal, or a newer client's message.
-            _ => continue,
-        };
-        if to.send(input).await.is_err() {
-            return;
-        }
-    }
-}
-
-type Session = (mpsc::Receiver<host::ExecOutput>, AbortOnDropHandle<()>);
-
-/// Forwards the command's output to the client, ending with the exit status.
-async fn forward(session: Option<Session>) -> Option<(Result<v1::ExecOutput, Fault>, Option<Session>)> {
-    let (mut output, pump) = session?;
-    let (message, next) = match output.recv().await {
-        Some(host::ExecOutput::Stdout(data)) => (Output::Stdout(data), Some((output, pump))),
-        Some(host::ExecOutput::Stderr(data)) => (Output::Stderr(data), Some((output, pump))),
-        Some(host::ExecOutput::Exit(status)) => (Output::ExitStatus(status), None),
-        Some(host::ExecOutput::Failed(why)) => return Some((Err(Fault::Internal(why)), None)),
-        None => return Some((Err(Fault::Internal("the exec session was interrupted".into())), None)),
-    };
-    Some((Ok(v1::ExecOutput { output: Some(message) }), next))
 }
