@@ -7,6 +7,8 @@ use clap::Args;
 use std::fmt;
 use std::path::Path;
 
+pub use nodectl_project::label::label_from;
+
 /// An app, process or instance: named, or taken from `-a` or ./nodectl.toml.
 #[derive(Args, Debug, Clone)]
 pub struct TargetArguments {
@@ -138,21 +140,6 @@ fn parse_label(kind: &str, name: &str) -> Result<String, String> {
     Err(format!("the {kind} name {name:?} {problem}"))
 }
 
-/// Converts a directory or file name to a label for use as an app name; `None` if nothing is left.
-pub fn label_from(name: &str) -> Option<String> {
-    let mut label = String::new();
-    for c in name.chars().flat_map(char::to_lowercase) {
-        if c.is_ascii_lowercase() || c.is_ascii_digit() {
-            label.push(c);
-        } else if !label.is_empty() && !label.ends_with('-') {
-            label.push('-');
-        }
-    }
-    label.truncate(40);
-    let label = label.trim_end_matches('-');
-    (!label.is_empty()).then(|| label.to_owned())
-}
-
 /// The manifest that supplies the app name when no argument does.
 pub const MANIFEST: &str = "nodectl.toml";
 
@@ -247,19 +234,5 @@ mod tests {
             let error = parse_target(text).expect_err(text);
             assert!(error.contains(part), "{text}: {error}");
         }
-    }
-
-    #[test]
-    fn a_folder_name_becomes_a_label() {
-        for (name, label) in [
-            ("My Site", Some("my-site")),
-            ("shop", Some("shop")),
-            ("...", None),
-            ("_a__b_", Some("a-b")),
-            ("Été", Some("t")),
-        ] {
-            assert_eq!(label_from(name).as_deref(), label, "{name}");
-        }
-        assert_eq!(label_from(&"x".repeat(50)).map(|l| l.len()), Some(40));
     }
 }

@@ -1,6 +1,10 @@
-//! A user's project on disk, as both the client and a builder read it. Start with `source`.
+//! A user's project on disk, as the client and a builder read it: the build context (`source`),
+//! `.env` and Compose files, and the rules of pipelines. Nothing here contacts a cluster.
 
+pub mod compose;
+pub mod dotenv;
 pub mod glob;
 pub mod ignore;
+pub mod label;
 pub mod languages;
 pub mod source;

@@ -1,6 +1,5 @@
 //! `nodectl config`: the variables of an app, and of sets that apps share.
 
-pub(crate) mod dotenv;
 mod values;
 
 use crate::cli::client::{Client, request};

@@ -1,5 +1,4 @@
-//! `nodectl import compose`: one manifest for each service of a compose file, and a report on
-//! every key. Needs no cluster.
+//! Converts a Docker Compose file into one manifest for each service, and a report on every key.
 //!
 //! `yaml.rs` and `interpolate.rs` read the file, `service.rs` translates a service, and
 //! `network.rs` and `storage.rs` handle its ports and mounts.
@@ -12,106 +11,57 @@ mod storage;
 mod tests;
 mod yaml;
 
-use crate::cli::commands::apps::config::dotenv::{self, Variables};
-use crate::cli::failure::Failure;
-use crate::cli::output::OutputArguments;
-use crate::cli::output::{Out, Tone, plain};
-use anyhow::Context;
-use clap::{Args, Subcommand};
+use crate::dotenv::{self, Variables};
 use serde::Serialize;
 use serde_json::Value;
-use std::io::Write;
-use std::os::unix::fs::OpenOptionsExt;
+use std::io;
 use std::path::{Path, PathBuf};
 
-#[derive(Subcommand, Debug)]
-pub enum ImportVerb {
-    /// Write SERVICE.nodectl.toml beside a Docker Compose file, for each of its services
-    #[command(after_help = "Example:\n  nodectl import compose compose.yaml")]
-    Compose(ComposeArguments),
-}
-
-#[derive(Args, Debug)]
-pub struct ComposeArguments {
-    /// The compose file
-    file: PathBuf,
-    /// Overwrite existing manifests
-    #[arg(long)]
-    force: bool,
-    #[command(flatten)]
-    output: OutputArguments,
-}
-
 #[derive(Debug, Default, Serialize)]
-struct Import {
+pub struct Import {
     /// Dependencies first.
-    manifests: Vec<Manifest>,
-    keys: Vec<KeyReport>,
+    pub manifests: Vec<Manifest>,
+    pub keys: Vec<KeyReport>,
 }
 
 #[derive(Debug, Serialize)]
-struct Manifest {
-    app: String,
-    path: PathBuf,
+pub struct Manifest {
+    pub app: String,
+    pub path: PathBuf,
     #[serde(skip)]
-    text: String,
+    pub text: String,
 }
 
 #[derive(Debug, Serialize)]
-struct KeyReport {
-    key: String,
+pub struct KeyReport {
+    pub key: String,
     #[serde(flatten)]
-    outcome: Outcome,
+    pub outcome: Outcome,
 }
 
 #[derive(Debug, PartialEq, Serialize)]
 #[serde(tag = "outcome", content = "detail", rename_all = "lowercase")]
-enum Outcome {
+pub enum Outcome {
     Kept,
     Changed(String),
     Unsupported(String),
 }
 
-pub fn run(ImportVerb::Compose(args): ImportVerb) -> anyhow::Result<()> {
-    let dir = args.file.parent().unwrap_or(Path::new(""));
+/// Translates a compose file with the variables of the process and of the `.env` file beside it.
+/// Writes nothing.
+///
+/// # Errors
+/// A file is unreadable or invalid. The message names it.
+pub fn read(file: &Path) -> io::Result<Import> {
+    let dir = file.parent().unwrap_or(Path::new(""));
     let env_file = dir.join(".env");
     let mut variables = if env_file.is_file() { dotenv::read(&env_file)? } else { Variables::new() };
     variables.extend(
         std::env::vars_os().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok())),
     );
-    let import = translate(&dotenv::read_text(&args.file)?, dir, &variables)
-        .map_err(|problem| Failure::new(format!("{}: {problem}", args.file.display())))?;
-    if let Some(existing) = import.manifests.iter().find(|manifest| !args.force && manifest.path.exists()) {
-        return Err(Failure::new(format!("{} exists", existing.path.display()))
-            .hint("nothing was written; --force overwrites it")
-            .into());
-    }
-    for Manifest { path, text, .. } in &import.manifests {
-        // Private, since the environment often includes passwords.
-        let file = std::fs::File::options().write(true).create(true).truncate(true).mode(0o600).open(path);
-        file.and_then(|mut file| file.write_all(text.as_bytes()))
-            .with_context(|| format!("could not write {}", path.display()))?;
-    }
-    show(&Out::new(args.output), &import)
-}
 
-fn show(out: &Out, import: &Import) -> anyhow::Result<()> {
-    if out.is_json() {
-        return out.json(import);
-    }
-    for KeyReport { key, outcome } in &import.keys {
-        let (tone, word, text) = match outcome {
-            Outcome::Kept => (Tone::Dim, "kept", key.clone()),
-            Outcome::Changed(detail) => (Tone::Warn, "changed", format!("{key}: {detail}")),
-            Outcome::Unsupported(detail) => (Tone::Bad, "unsupported", format!("{key}: {detail}")),
-        };
-        out.line(format!("{} {}", out.paint.paint(tone, &format!("{word:<11}")), plain(&text)))?;
-    }
-    out.line("\nCheck the manifests for passwords before you commit them. Deploy in this order:")?;
-    for manifest in &import.manifests {
-        out.line(format!("  nodectl deploy -f {}", shlex::try_quote(&manifest.path.to_string_lossy())?))?;
-    }
-    Ok(())
+    translate(&dotenv::read_text(file)?, dir, &variables)
+        .map_err(|problem| io::Error::other(format!("{}: {problem}", file.display())))
 }
 
 fn translate(text: &str, dir: &Path, variables: &Variables) -> Result<Import, String> {

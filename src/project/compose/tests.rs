@@ -1,9 +1,9 @@
 //! Compose files, checked by reading the result with the real manifest parser.
 
 use super::*;
-use crate::model::app::AppSpec;
-use crate::model::manifest;
-use crate::model::project::public_process;
+use nodectl_model::app::AppSpec;
+use nodectl_model::manifest;
+use nodectl_model::project::public_process;
 
 fn import(text: &str) -> Result<Import, String> {
     translate(text, Path::new(""), &Variables::new())

@@ -3,7 +3,7 @@
 use super::Outcome::{self, Changed, Kept, Unsupported};
 use super::service::{Service, size};
 use super::yaml::{entries, is_true, items, text};
-use crate::cli::target::label_from;
+use crate::label::label_from;
 use serde_json::{Value, json};
 use std::path::Path;
 

@@ -3,8 +3,8 @@
 use super::Outcome::{self, Changed, Kept, Unsupported};
 use super::yaml::{entries, is_true, items, pairs, text};
 use super::{KeyReport, Manifest, network};
-use crate::cli::commands::apps::config::dotenv::{self, Variables};
-use crate::cli::target::label_from;
+use crate::dotenv::{self, Variables};
+use crate::label::label_from;
 use serde_json::{Value, json};
 use std::path::Path;
 
@@ -156,7 +156,7 @@ impl Service<'_> {
         for entry in items(value).iter().rev() {
             let path = self.project.dir.join(text(entry.get("path").unwrap_or(entry))?);
             if entry.get("required").is_none_or(is_true) || path.exists() {
-                for (name, value) in dotenv::read(&path).map_err(|failure| failure.message)? {
+                for (name, value) in dotenv::read(&path).map_err(|error| error.to_string())? {
                     self.env.entry(name).or_insert(value);
                 }
             }

@@ -1,6 +1,6 @@
 //! Compose's variable syntax: `$NAME`, `${NAME}`, the operators `-`, `?` and `+`, and `$$`.
 
-use crate::cli::commands::apps::config::dotenv::Variables;
+use crate::dotenv::Variables;
 use std::collections::BTreeSet;
 
 const NESTING_MAX: usize = 16;

@@ -3,7 +3,6 @@
 //! The dotenvy crate is not used: it rejects unquoted values with spaces, and replaces `$word` in
 //! a password with nothing.
 
-use crate::cli::failure::Failure;
 use std::collections::BTreeMap;
 use std::io::{self, Read};
 use std::path::Path;
@@ -15,13 +14,13 @@ const BYTES_MAX: usize = 1 << 20;
 const BLANKS: [char; 3] = [' ', '\t', '\u{a0}'];
 
 /// Reads a file, or standard input for `-`. A later assignment replaces an earlier one.
-pub fn read(path: &Path) -> Result<Variables, Failure> {
+pub fn read(path: &Path) -> io::Result<Variables> {
     parse(&read_text(path)?)
-        .map_err(|(line, problem)| Failure::new(format!("{}:{line}: {problem}", path.display())))
+        .map_err(|(line, problem)| io::Error::other(format!("{}:{line}: {problem}", path.display())))
 }
 
 /// Reads UTF-8, or the UTF-16 that PowerShell writes, and normalises line ends.
-pub fn read_text(path: &Path) -> Result<String, Failure> {
+pub fn read_text(path: &Path) -> io::Result<String> {
     let read = || {
         let input: Box<dyn Read> =
             if path == Path::new("-") { Box::new(io::stdin()) } else { Box::new(std::fs::File::open(path)?) };
@@ -31,7 +30,7 @@ pub fn read_text(path: &Path) -> Result<String, Failure> {
         }
         decode(&bytes).ok_or_else(|| io::Error::other("it is not UTF-8 text"))
     };
-    read().map_err(|error| Failure::new(format!("could not read {}: {error}", path.display())))
+    read().map_err(|error| io::Error::other(format!("could not read {}: {error}", path.display())))
 }
 
 fn decode(bytes: &[u8]) -> Option<String> {

@@ -1,0 +1,35 @@
+//! Derives the names of apps, volumes and secrets from the names of files and services.
+
+/// Converts a directory or file name to a label for use as an app name; `None` if nothing is left.
+pub fn label_from(name: &str) -> Option<String> {
+    let mut label = String::new();
+    for c in name.chars().flat_map(char::to_lowercase) {
+        if c.is_ascii_lowercase() || c.is_ascii_digit() {
+            label.push(c);
+        } else if !label.is_empty() && !label.ends_with('-') {
+            label.push('-');
+        }
+    }
+    label.truncate(40);
+    let label = label.trim_end_matches('-');
+    (!label.is_empty()).then(|| label.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_folder_name_becomes_a_label() {
+        for (name, label) in [
+            ("My Site", Some("my-site")),
+            ("shop", Some("shop")),
+            ("...", None),
+            ("_a__b_", Some("a-b")),
+            ("Été", Some("t")),
+        ] {
+            assert_eq!(label_from(name).as_deref(), label, "{name}");
+        }
+        assert_eq!(label_from(&"x".repeat(50)).map(|l| l.len()), Some(40));
+    }
+}
