@@ -7,4 +7,5 @@ pub mod glob;
 pub mod ignore;
 pub mod label;
 pub mod languages;
+pub mod pipeline;
 pub mod source;

@@ -1,6 +1,6 @@
 //! Finds or builds the pipeline's image in the first step's cluster.
 
-use super::{Pipeline, fingerprint};
+use super::Pipeline;
 use crate::cli::commands::deployments::deploy::{build_site, site_folder};
 use crate::cli::commands::deployments::site::{Choice, Folder};
 use crate::cli::commands::images::build::{self, Project};
@@ -10,10 +10,10 @@ use crate::cli::failure::Failure;
 use crate::cli::output::Out;
 use crate::cli::target::MANIFEST;
 use crate::proto::v1;
+use nodectl_project::pipeline::fingerprint;
+use nodectl_project::pipeline::tags::IMAGE_PREFIX;
 use prost::Message;
 use std::path::PathBuf;
-
-pub const TAG_PREFIX: &str = "pipeline-";
 
 /// The image that every step deploys. Each cluster names it `APP:tag`.
 pub struct Image {
@@ -41,14 +41,14 @@ impl Source {
             // A resumed run must find the image even if its credentials or cache flags differ.
             let (method, args) = (spec.method, spec.args);
             let settings = v1::BuildSpec { method, args, ..v1::BuildSpec::default() }.encode_to_vec();
-            let hash = fingerprint::of_archive(&settings, |writer| Ok(context.write_tar(writer)?))?;
-            return Ok(Source::Code { project: Box::new(project), tag: format!("{TAG_PREFIX}{hash}") });
+            let hash = fingerprint::of_archive(&settings, |writer| context.write_tar(writer))?;
+            return Ok(Source::Code { project: Box::new(project), tag: format!("{IMAGE_PREFIX}{hash}") });
         }
         if let Some(site) = &first.manifest.build {
             let folder = site_folder(MANIFEST, pipeline.folder.join(&site.folder))?;
             let files = Folder::scan(&folder, Choice::Site)?;
             let hash = fingerprint::of_archive(&[], |writer| files.write_tar(writer))?;
-            return Ok(Source::Site { folder, tag: format!("{TAG_PREFIX}{hash}") });
+            return Ok(Source::Site { folder, tag: format!("{IMAGE_PREFIX}{hash}") });
         }
         let name = first.manifest.image.clone().ok_or_else(|| {
             Failure::usage("the manifest names no image, and its directory has nothing to build")
@@ -97,7 +97,7 @@ impl Source {
 
     fn image(&self, digest: String) -> Image {
         let tag = match self {
-            Source::Named(_) => format!("{TAG_PREFIX}{}", short_digest(&digest)),
+            Source::Named(_) => format!("{IMAGE_PREFIX}{}", short_digest(&digest)),
             Source::Site { tag, .. } | Source::Code { tag, .. } => tag.clone(),
         };
         Image { digest, tag }

@@ -1,4 +1,5 @@
 //! `nodectl pipeline`: deploys one image through the steps of a manifest. Start at `run.rs`.
+//! The rules are in [`nodectl_project::pipeline`].
 //!
 //! The CLI keeps no state, so any machine can resume a run. The clusters hold the progress:
 //!
@@ -10,7 +11,6 @@
 
 mod approval;
 mod copy;
-mod fingerprint;
 mod image;
 mod run;
 mod status;
@@ -21,8 +21,8 @@ use crate::cli::commands::images::build::{BuildOptions, Checkout};
 use crate::cli::failure::Failure;
 use crate::cli::output::{OutputArguments, units};
 use crate::cli::target::MANIFEST;
-use crate::model::manifest;
 use clap::{Args, Subcommand, ValueHint};
+use nodectl_project::pipeline::Steps;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
@@ -97,33 +97,13 @@ pub async fn run(verb: PipelineVerb, client: Client) -> anyhow::Result<ExitCode>
 
 /// A checked manifest and its steps.
 struct Pipeline {
-    /// The first and the last are deploys.
-    steps: Vec<Step>,
+    steps: Steps<Target>,
+    /// The value of `--tenant`.
+    tenant: Option<String>,
     folder: PathBuf,
     image: Option<String>,
     build: BuildOptions,
     _checkout: Option<Checkout>,
-}
-
-enum Step {
-    Deploy(Box<Target>),
-    Approval(String),
-}
-
-impl Step {
-    fn target(&self) -> Option<&Target> {
-        match self {
-            Step::Deploy(target) => Some(target),
-            Step::Approval(_) => None,
-        }
-    }
-
-    fn name(&self) -> &str {
-        match self {
-            Step::Deploy(target) => &target.name,
-            Step::Approval(name) => name,
-        }
-    }
 }
 
 impl Pipeline {
@@ -138,25 +118,19 @@ impl Pipeline {
         let file_name = file.display().to_string();
         let text = std::fs::read_to_string(&file)
             .map_err(|error| Failure::new(format!("could not read {file_name}: {error}")))?;
-        let mut steps = Vec::new();
-        for step in manifest::parse_pipeline(&file_name, &text).map_err(Failure::of_manifest)? {
-            steps.push(match step.destination {
-                Some(to) => Step::Deploy(Box::new(Target::new(step.name, to, &file_name, &text, client)?)),
-                None => Step::Approval(step.name),
-            });
-        }
-        if steps.is_empty() {
-            return Err(Failure::usage(format!("{file_name} has no pipeline"))
+        let steps = Steps::parse(&file_name, &text, |step| Target::new(step, client));
+        let steps = steps.map_err(Failure::of_manifest)?.ok_or_else(|| {
+            Failure::usage(format!("{file_name} has no pipeline"))
                 .hint("add a [[pipeline]] table for each step, with context = \"NAME\" or approval = true")
-                .into());
-        }
+        })?;
+        let tenant = client.given_tenant().map(str::to_owned);
         let folder =
             file.parent().filter(|parent| *parent != Path::new("")).unwrap_or(Path::new(".")).to_owned();
-        Ok(Self { steps, folder, image: source.image.clone(), build, _checkout: checkout })
+        Ok(Self { steps, tenant, folder, image: source.image.clone(), build, _checkout: checkout })
     }
 
     /// The step whose cluster builds the image.
     fn first(&self) -> &Target {
-        self.steps.iter().find_map(Step::target).expect("a pipeline starts with a deploy")
+        self.steps.first_target()
     }
 }

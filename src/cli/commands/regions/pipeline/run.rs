@@ -2,9 +2,9 @@
 
 use super::approval::Approval;
 use super::copy::{Transfer, copy};
-use super::image::{Image, Source, TAG_PREFIX};
-use super::target::{Progress, Target};
-use super::{Pipeline, RunArguments, Step};
+use super::image::{Image, Source};
+use super::target::Target;
+use super::{Pipeline, RunArguments};
 use crate::cli::client::request_within;
 use crate::cli::commands::deployments::deploy::{DEPLOY_WITHIN, follow_started};
 use crate::cli::commands::deployments::deploy_plan;
@@ -12,6 +12,8 @@ use crate::cli::commands::deployments::deploy_watch::{self, Rollout};
 use crate::cli::commands::images::image::short_digest;
 use crate::cli::failure::{Failure, from_status};
 use crate::cli::output::{Out, Tone, units};
+use nodectl_project::pipeline::tags::IMAGE_PREFIX;
+use nodectl_project::pipeline::{Progress, Step};
 use serde::Serialize;
 use std::io::{self, IsTerminal};
 use std::process::ExitCode;
@@ -63,34 +65,15 @@ pub async fn run(pipeline: &Pipeline, args: &RunArguments) -> anyhow::Result<Exi
 /// Finds mistakes before anything changes. Logins are needed only up to the next approval, so the
 /// CI job for staging needs no credentials for production.
 fn check(pipeline: &Pipeline, approved: &[String]) -> anyhow::Result<()> {
-    let approvals: Vec<&str> =
-        pipeline.steps.iter().filter(|step| step.target().is_none()).map(Step::name).collect();
-    if let Some(unknown) = approved.iter().find(|name| !approvals.contains(&name.as_str())) {
-        let known = if approvals.is_empty() { "none".to_owned() } else { approvals.join(", ") };
-        let message = format!("there is no approval step {unknown:?}; the pipeline has {known}");
-        return Err(Failure::usage(message).into());
-    }
-    let is_reached =
-        |step: &&Step| step.target().is_some() || approved.iter().any(|name| name == step.name());
-    for target in pipeline.steps.iter().take_while(is_reached).filter_map(Step::target) {
+    let reached = pipeline.steps.reached_with(approved).map_err(|error| Failure::usage(error.to_string()))?;
+    for target in reached {
         target.client.address()?;
     }
-    check_distinct(pipeline)
-}
 
-/// Different names in the manifest can still lead to one app: two contexts may be one cluster, and
-/// `--tenant` overrides their tenants. An earlier step would then bypass an approval.
-fn check_distinct(pipeline: &Pipeline) -> anyhow::Result<()> {
-    let targets: Vec<&Target> = pipeline.steps.iter().filter_map(Step::target).collect();
-    for (position, target) in targets.iter().enumerate() {
-        if let Some(earlier) = targets[..position].iter().find(|earlier| earlier.may_overlap(target)) {
-            let (first, second, app) = (&earlier.name, &target.name, target.app());
-            let message = format!("steps {first} and {second} both deploy app {app} to the same cluster");
-            let hint = "give each step its own `tenant` or app name, or check `nodectl context ls`";
-            return Err(Failure::usage(message).hint(hint).into());
-        }
-    }
-    Ok(())
+    pipeline.steps.check_distinct(Target::location).map_err(|error| {
+        let hint = "give each step its own `tenant` or app name, or check `nodectl context ls`";
+        Failure::usage(error.to_string()).hint(hint).into()
+    })
 }
 
 /// Repeating a run with these flags could produce another image than the one that was reviewed.
@@ -146,7 +129,7 @@ impl Run<'_> {
         };
         // With JSON output, the rollout's own result line has the reason.
         anyhow::ensure!(code == ExitCode::SUCCESS, "the rollout did not succeed");
-        let pruned = target.prune_tags(TAG_PREFIX, &self.image.tag, OLD_TAGS_KEPT);
+        let pruned = target.prune_tags(IMAGE_PREFIX, &self.image.tag, OLD_TAGS_KEPT);
         if let Err(error) = target.while_reachable(timeout, pruned).await {
             out.note(format!("warning: could not remove the tags of old pipeline runs: {error:#}"));
         }
@@ -189,7 +172,7 @@ impl Run<'_> {
 
     async fn approve(&self, position: usize, name: &str) -> anyhow::Result<()> {
         let approval = Approval::new(self.pipeline, position, &self.image);
-        let (holder, timeout) = (approval.holder, self.args.cluster_timeout);
+        let (holder, timeout) = (approval.holder(), self.args.cluster_timeout);
         if holder.while_reachable(timeout, approval.is_passed()).await? {
             return self.report_step(name, "skipped", "already approved");
         }
@@ -207,8 +190,7 @@ impl Run<'_> {
         if self.out.is_json() || !io::stdin().is_terminal() || !io::stderr().is_terminal() {
             return Ok(false);
         }
-        let following = self.pipeline.steps[position..].iter().skip_while(|step| step.target().is_none());
-        let next: Vec<&str> = following.map_while(Step::target).map(|target| target.name.as_str()).collect();
+        let next = self.pipeline.steps.guarded_by(position);
         let image = short_digest(&self.image.digest);
         deploy_plan::ask(&format!("step {name}: deploy {image} to {}? [y/N] ", next.join(", ")))
     }

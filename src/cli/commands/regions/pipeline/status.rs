@@ -2,12 +2,13 @@
 
 use super::approval::Approval;
 use super::image::{Image, Source};
-use super::target::{Progress, Target};
-use super::{Pipeline, StatusArguments, Step};
+use super::target::Target;
+use super::{Pipeline, StatusArguments};
 use crate::cli::commands::images::image::short_digest;
 use crate::cli::commands::regions::promptly;
 use crate::cli::output::{Cell, Out, Table, Tone, plain, say, states};
 use futures_util::future::join_all;
+use nodectl_project::pipeline::{Progress, Step};
 use serde::Serialize;
 use std::process::ExitCode;
 

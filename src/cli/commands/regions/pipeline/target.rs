@@ -1,85 +1,42 @@
-//! One deploy step: its cluster, its progress, and the names of its images.
+//! One deploy step with a client for its cluster, and the API calls that it makes.
 
 use crate::cli::client::address::Address;
 use crate::cli::client::{Client, request};
 use crate::cli::commands::regions::{overview, promptly};
 use crate::cli::failure::{Failure, from_status};
-use crate::model::manifest::{self, Destination, Manifest};
 use crate::pki::Role;
 use crate::proto::v1;
-use std::cmp::Reverse;
+use nodectl_project::pipeline::{Deploy, Location, Progress, Releases, tags};
+use std::ops::Deref;
 use std::time::Duration;
 use tonic::Code;
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 
 pub struct Target {
-    pub name: String,
-    pub destination: Destination,
+    step: Deploy,
     pub client: Client,
-    /// With the step's environment applied.
-    pub manifest: Manifest,
-    source: v1::ManifestSource,
 }
 
-/// The state of a step in relation to one image and manifest.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Progress {
-    Current,
-    /// An earlier run started this deployment.
-    Deploying(u64),
-    Pending,
-}
+impl Deref for Target {
+    type Target = Deploy;
 
-impl Progress {
-    pub fn of(plan: &v1::PlanReply, app: Option<&v1::App>) -> Self {
-        let Some(app) = app.filter(|app| plan.reused && app.target == Some(plan.release)) else {
-            return Progress::Pending;
-        };
-        match app.deployment {
-            Some(deployment) => Progress::Deploying(deployment),
-            None if app.serving == app.target => Progress::Current,
-            None => Progress::Pending,
-        }
+    fn deref(&self) -> &Deploy {
+        &self.step
     }
 }
 
 impl Target {
-    pub fn new(
-        name: String,
-        destination: Destination,
-        file_name: &str,
-        text: &str,
-        options: &Client,
-    ) -> Result<Self, Failure> {
-        let manifest = manifest::parse_environment(file_name, text, destination.environment.as_deref())
-            .map_err(Failure::of_manifest)?;
-        let mut client = options.with_context(&destination.context);
-        if let Some(tenant) = &destination.tenant {
+    pub fn new(step: Deploy, options: &Client) -> Self {
+        let mut client = options.with_context(&step.destination.context);
+        if let Some(tenant) = &step.destination.tenant {
             client = client.with_tenant(tenant);
         }
-        let source = v1::ManifestSource { file_name: file_name.to_owned(), text: text.to_owned() };
-        Ok(Self { name, destination, client, manifest, source })
+        Self { step, client }
     }
 
-    pub fn app(&self) -> &str {
-        self.manifest.app.as_str()
-    }
-
-    /// Whether both steps could change one app. False if this machine lacks a login for either.
-    pub fn may_overlap(&self, other: &Target) -> bool {
-        let Some(((cluster, tenant), (other_cluster, other_tenant))) =
-            self.cluster_and_tenant().zip(other.cluster_and_tenant())
-        else {
-            return false;
-        };
-        self.app() == other.app()
-            && cluster == other_cluster
-            && tenant.zip(other_tenant).is_none_or(|(one, other)| one == other)
-    }
-
-    /// The tenant is `None` for a member's default, which only the server knows.
-    fn cluster_and_tenant(&self) -> Option<(String, Option<String>)> {
+    /// `None` if this machine lacks a login for the step.
+    pub fn location(&self) -> Option<Location> {
         let (cluster, is_member) = match self.client.address().ok()? {
             Address::Socket { socket, .. } => (socket.display().to_string(), false),
             Address::Mesh { login, .. } => {
@@ -87,17 +44,13 @@ impl Target {
             }
         };
         let tenant = self.client.tenant().ok()?.or_else(|| (!is_member).then(|| "default".to_owned()));
-        Some((cluster, tenant))
-    }
-
-    /// The step's manifest without comments, other environments or the pipeline.
-    pub fn flat_manifest(&self) -> String {
-        manifest::flatten(&self.source.text, self.destination.environment.as_deref())
+        Some(Location { cluster, tenant })
     }
 
     pub fn deploy_request(&self, digest: &str, force: bool) -> v1::DeployRequest {
+        let source = v1::ManifestSource { file_name: self.file_name.clone(), text: self.text.clone() };
         v1::DeployRequest {
-            source: Some(v1::deploy_request::Source::Manifest(self.source.clone())),
+            source: Some(v1::deploy_request::Source::Manifest(source)),
             environment: self.destination.environment.clone().unwrap_or_default(),
             image_override: Some(digest.to_owned()),
             always_revert: true,
@@ -112,7 +65,9 @@ impl Target {
         let message = request(self.deploy_request(digest, true));
         let plan = self.client.apps().await?.plan(message).await.map_err(from_status)?.into_inner();
         let app = self.status().await?.and_then(|status| status.app);
-        let progress = Progress::of(&plan, app.as_ref());
+        let releases =
+            app.map(|app| Releases { serving: app.serving, target: app.target, deployment: app.deployment });
+        let progress = Progress::of(plan.reused.then_some(plan.release), releases.unwrap_or_default());
         Ok((plan, progress))
     }
 
@@ -164,10 +119,6 @@ impl Target {
         }
     }
 
-    pub fn image_name(&self, tag: &str) -> String {
-        format!("{}:{tag}", self.app())
-    }
-
     /// Names an image `APP:tag`.
     pub async fn tag(&self, digest: &str, tag: &str) -> anyhow::Result<()> {
         let message = v1::TagImageRequest {
@@ -185,35 +136,12 @@ impl Target {
         let mut images = self.client.images().await?;
         let listed = images.list(request(v1::ListImagesRequest::default())).await.map_err(from_status)?;
         let (prefix, current) = (self.image_name(prefix), self.image_name(current));
-        let mut tags = listed.into_inner().images;
-        tags.retain(|tag| tag.name.starts_with(&prefix) && tag.name != current);
-        tags.sort_by_key(|tag| Reverse(tag.image.as_ref().map(|image| image.loaded_at_ms)));
-        for tag in tags.into_iter().skip(kept) {
-            let message = v1::ImageRequest { image: tag.name, ..v1::ImageRequest::default() };
+        let names = listed.into_inner().images.into_iter();
+        let names = names.map(|tag| (tag.name, tag.image.map(|image| image.loaded_at_ms))).collect();
+        for image in tags::obsolete(names, &prefix, &current, kept) {
+            let message = v1::ImageRequest { image, ..v1::ImageRequest::default() };
             images.remove(request(message)).await.map_err(from_status)?;
         }
         Ok(())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_step_is_current_only_while_its_release_serves_alone() {
-        let plan = v1::PlanReply { release: 2, reused: true, ..Default::default() };
-        for (serving, target, deployment, expected) in [
-            (Some(2), Some(2), None, Progress::Current),
-            (Some(1), Some(2), Some(7), Progress::Deploying(7)),
-            (Some(1), Some(1), None, Progress::Pending),
-            (Some(1), Some(2), None, Progress::Pending),
-            (Some(2), Some(3), Some(8), Progress::Pending),
-            (None, None, None, Progress::Pending),
-        ] {
-            let app = v1::App { serving, target, deployment, ..Default::default() };
-            assert_eq!(Progress::of(&plan, Some(&app)), expected, "{app:?}");
-        }
-        assert_eq!(Progress::of(&plan, None), Progress::Pending);
     }
 }

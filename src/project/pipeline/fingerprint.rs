@@ -6,10 +6,10 @@ use std::path::PathBuf;
 
 /// Hashes `settings` and the archive that `write_tar` produces. Times, owners, the order of
 /// entries and version control data differ between checkouts, and do not count.
-pub fn of_archive(
+pub fn of_archive<E: From<io::Error> + Send>(
     settings: &[u8],
-    write_tar: impl FnOnce(&mut dyn Write) -> anyhow::Result<()> + Send,
-) -> anyhow::Result<String> {
+    write_tar: impl FnOnce(&mut dyn Write) -> Result<(), E> + Send,
+) -> Result<String, E> {
     let (reader, mut writer) = io::pipe()?;
     let (entries, written) = std::thread::scope(|scope| {
         let writing = scope.spawn(move || write_tar(&mut writer));
@@ -25,8 +25,8 @@ pub fn of_archive(
 }
 
 /// 64 bits: enough to tell the versions of one app apart, and short enough for a tag.
-pub fn shorten(hash: blake3::Hash) -> String {
-    hex::encode(&hash.as_bytes()[..8])
+pub(super) fn shorten(hash: blake3::Hash) -> String {
+    hash.to_hex()[..16].to_owned()
 }
 
 fn hash_entries(reader: impl Read) -> io::Result<BTreeMap<PathBuf, blake3::Hash>> {
@@ -57,7 +57,7 @@ mod tests {
 
     /// Each file is its path, content, mode and time.
     fn fingerprint(settings: &str, files: &[(&str, &str, u32, u64)]) -> String {
-        let write = |writer: &mut dyn Write| -> anyhow::Result<()> {
+        let write = |writer: &mut dyn Write| -> io::Result<()> {
             let mut archive = tar::Builder::new(writer);
             for (path, content, mode, time) in files {
                 let mut header = tar::Header::new_gnu();
@@ -66,7 +66,7 @@ mod tests {
                 header.set_mtime(*time);
                 archive.append_data(&mut header, path, content.as_bytes())?;
             }
-            Ok(archive.finish()?)
+            archive.finish()
         };
         of_archive(settings.as_bytes(), write).unwrap()
     }
