@@ -30,19 +30,27 @@ fn the_cli_reference_matches_the_help() {
 fn every_manifest_key_is_documented() {
     let page = read(&root().join("docs/manifest.md"));
     let sections: Vec<BTreeSet<&str>> = page.split("\n##").map(documented_keys).collect();
-    let (mut tables, mut problems) = (0, Vec::new());
-    for path in files(&root().join("src/model/manifest"), "rs") {
-        let source: String = read(&path).split_whitespace().collect();
-        for list in enclosed(&source, "known:&[", "]") {
-            tables += 1;
-            let keys: BTreeSet<&str> = list.split('"').skip(1).step_by(2).collect();
-            let missing = sections.iter().map(|section| &keys - section).min_by_key(BTreeSet::len).unwrap();
-            if !missing.is_empty() {
-                problems.push(format!("{missing:?} from {}", path.display()));
-            }
+    let sources: Vec<String> = files(&root().join("src/model/manifest"), "rs")
+        .iter()
+        .map(|path| read(path).split_whitespace().collect())
+        .collect();
+
+    let lists = sources.iter().flat_map(|source| enclosed(source, "known:&[", "]"));
+    let mut tables: Vec<BTreeSet<&str>> =
+        lists.map(|list| list.split('"').skip(1).step_by(2).collect()).collect();
+    assert!(tables.len() >= 15, "only {} `Keys::known` lists were found", tables.len());
+
+    let joined = sources.iter().flat_map(|source| source.matches("known:join!(")).count();
+    assert_eq!(joined, manifest::JOINED_KEY_LISTS.len(), "add the list to `JOINED_KEY_LISTS`");
+    tables.extend(manifest::JOINED_KEY_LISTS.map(|keys| keys.iter().copied().collect()));
+
+    let mut problems = Vec::new();
+    for keys in &tables {
+        let missing = sections.iter().map(|section| keys - section).min_by_key(BTreeSet::len).unwrap();
+        if !missing.is_empty() {
+            problems.push(format!("{missing:?} of the table with {keys:?}"));
         }
     }
-    assert!(tables >= 15, "only {tables} `Keys::known` lists were found");
     assert!(problems.is_empty(), "docs/manifest.md lacks:\n{}", problems.join("\n"));
 }
 

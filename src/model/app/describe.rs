@@ -7,6 +7,7 @@ use super::placement::{Extent, Packing, Placement, Pools};
 use super::secret::{SecretFile, SecretRef};
 use super::volume::Source;
 use super::{AppSpec, Check, DeployPolicy, ProcessSpec, Share, Strategy, UserNamespace};
+use crate::model::manifest::describe_container;
 use crate::model::resources::{Bytes, Cpu};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -232,17 +233,15 @@ fn of_process(process: &ProcessSpec, put: &mut impl FnMut(&str, String)) {
 }
 
 fn of_container(process: &ProcessSpec, put: &mut impl FnMut(&str, String)) {
+    for (key, value) in describe_container(&process.container) {
+        put(key, value);
+    }
+
     let mut put_some = |key: &str, value: Option<String>| {
         if let Some(value) = value {
             put(key, value);
         }
     };
-    let options = &process.container;
-    put_some("entrypoint", options.entrypoint.as_ref().map(|words| format!("{words:?}")));
-    put_some("user", options.user.clone());
-    put_some("working_dir", options.working_dir.clone());
-    put_some("shm_size", options.shm_bytes.map(|bytes| Bytes(bytes).to_string()));
-    put_some("init", options.init.then(|| "true".to_owned()));
     for (key, probe) in [("health", Some(&process.health)), ("liveness", process.liveness.as_ref())] {
         let Some(target) = probe.map(|probe| &probe.target) else { continue };
         put_some(&format!("{key}.port"), target.port.map(|port| port.to_string()));

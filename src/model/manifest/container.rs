@@ -1,18 +1,82 @@
-//! Process keys that mirror `docker run` flags: `entrypoint`, `user`, `working_dir`, `shm_size`, `init`.
+//! Process keys that mirror `docker run` flags. Each is declared once, in the table below.
 
 use super::reader::{Field, Section};
 use super::volumes::size_of;
 use crate::model::app::ContainerOptions;
+use crate::model::resources::Bytes;
 
-pub(super) fn read(section: &Section<'_>) -> ContainerOptions {
-    ContainerOptions {
-        entrypoint: section.get("entrypoint").and_then(|field| entrypoint(&field)),
-        user: section.get("user").and_then(|field| user(&field)),
-        working_dir: section.get("working_dir").and_then(|field| working_dir(&field)),
-        shm_bytes: section.get("shm_size").and_then(|field| size_of(&field)),
-        init: section.get("init").and_then(|field| field.boolean()).unwrap_or(false),
-        image_health: false,
+/// Derives the lists of known keys, the parser, a job's overrides and the lines of `nodectl plan`.
+///
+/// A row is `"key" => field, parse, show;`. `parse` reports its own errors and returns `None` after
+/// one; an absent key leaves the field at its default. `show` returns `None` for that default.
+macro_rules! container_keys {
+    (
+        processes_and_jobs { $($shared_key:literal => $shared_field:ident, $shared_parse:path, $shared_show:path;)* }
+        processes_only { $($key:literal => $field:ident, $parse:path, $show:path;)* }
+    ) => {
+        pub(super) const KEYS: &[&str] = &[$($shared_key,)* $($key,)*];
+        pub(super) const JOB_KEYS: &[&str] = &[$($shared_key,)*];
+
+        pub(super) fn read(section: &Section<'_>) -> ContainerOptions {
+            ContainerOptions {
+                $($shared_field: read_key(section, $shared_key, $shared_parse),)*
+                $($field: read_key(section, $key, $parse),)*
+                // Set by the `health` key.
+                image_health: false,
+            }
+        }
+
+        /// Replaces the inherited options that the job's own table sets.
+        pub(super) fn override_for_job(job: &Section<'_>, inherited: &mut ContainerOptions, own: ContainerOptions) {
+            $(if job.get($shared_key).is_some() {
+                inherited.$shared_field = own.$shared_field;
+            })*
+        }
+
+        /// The keys that differ from their defaults, with their values.
+        pub(crate) fn describe(options: &ContainerOptions) -> impl Iterator<Item = (&'static str, String)> {
+            [$(($shared_key, $shared_show(&options.$shared_field)),)* $(($key, $show(&options.$field)),)*]
+                .into_iter()
+                .filter_map(|(key, value)| Some((key, value?)))
+        }
+    };
+}
+
+container_keys! {
+    processes_and_jobs {
+        "entrypoint" => entrypoint, entrypoint, show_list;
+        "user" => user, user, show_plain;
+        "working_dir" => working_dir, working_dir, show_plain;
+        "shm_size" => shm_bytes, size_of, show_size;
     }
+    processes_only {
+        "init" => init, Field::boolean, show_flag;
+    }
+}
+
+/// The field `F` is a `T` or an `Option<T>`.
+fn read_key<'a, T, F: From<T> + Default>(
+    section: &Section<'a>,
+    key: &str,
+    parse: fn(&Field<'a>) -> Option<T>,
+) -> F {
+    section.get(key).and_then(|field| parse(&field)).map(F::from).unwrap_or_default()
+}
+
+fn show_plain(value: &Option<impl ToString>) -> Option<String> {
+    value.as_ref().map(ToString::to_string)
+}
+
+fn show_list(words: &Option<Vec<String>>) -> Option<String> {
+    words.as_ref().map(|words| format!("{words:?}"))
+}
+
+fn show_size(bytes: &Option<u64>) -> Option<String> {
+    bytes.map(|bytes| Bytes(bytes).to_string())
+}
+
+fn show_flag(is_on: &bool) -> Option<String> {
+    is_on.then(|| "true".to_owned())
 }
 
 /// `[]`, `[""]` and `""` all clear the image's entrypoint.
@@ -44,4 +108,46 @@ fn working_dir(field: &Field<'_>) -> Option<String> {
         return None;
     }
     Some(path.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::model::app::describe::describe;
+    use crate::model::manifest::parse;
+
+    #[test]
+    fn a_job_inherits_the_keys_that_it_does_not_set_and_a_plan_shows_them() {
+        let text = "app = 'shop'\n[process.web]\nentrypoint = ['/init']\nuser = 'app'\nworking_dir = '/srv'\n\
+                    shm_size = '1GB'\ninit = true\n[[job]]\nname = 'j'\ncommand = 'x'\nuser = 'root'";
+        let lines = describe(&parse("f", text).unwrap().spec);
+
+        for (key, process, job) in [
+            ("entrypoint", "[\"/init\"]", "[\"/init\"]"),
+            ("user", "app", "root"),
+            ("working_dir", "/srv", "/srv"),
+            ("shm_size", "1 GB", "1 GB"),
+            ("init", "true", "true"),
+        ] {
+            assert_eq!(lines[&format!("process.web.{key}")].value, process);
+            assert_eq!(lines[&format!("job.j.{key}")].value, job);
+        }
+    }
+
+    #[test]
+    fn hints_list_the_keys_in_their_places() {
+        for (text, expected) in [
+            ("shm_size = '1GB'", "it belongs in [process.web]"),
+            (
+                "[process.web]\nzzzzzz = 1",
+                "are command, entrypoint, user, working_dir, shm_size, init, count",
+            ),
+            (
+                "[[job]]\nname = 'j'\ncommand = 'x'\nzzzzzz = 1",
+                "pids, entrypoint, user, working_dir, shm_size, stop",
+            ),
+        ] {
+            let errors = parse("f", &format!("app = 'shop'\n{text}")).unwrap_err();
+            assert!(errors[0].message.contains(expected), "{errors:?}");
+        }
+    }
 }

@@ -1,5 +1,7 @@
 //! Parses `[[job]]` and `[[job.action]]`.
 
+use super::container;
+use super::key_list::join;
 use super::process::{self, duration};
 use super::reader::{Field, Keys, Section};
 use super::resolve::primary_process;
@@ -23,40 +25,34 @@ const SECOND: Duration = Duration::from_secs(1);
 const DAY: Duration = Duration::from_hours(24);
 const TIMEOUT_MAX: Duration = Duration::from_hours(30 * 24);
 
-const JOB_KEYS: Keys = Keys {
-    known: &[
-        "name",
-        "schedule",
-        "timezone",
-        "command",
-        "action",
-        "retries",
-        "retry_delay",
-        "timeout",
-        "expected_runtime",
-        "jitter",
-        "overlap",
-        "catch_up",
-        "history",
-        "everywhere",
-        "process",
-        "env",
-        "secrets",
-        "cpu",
-        "cpu_max",
-        "memory",
-        "pids",
-        "entrypoint",
-        "user",
-        "working_dir",
-        "shm_size",
-        "stop",
-        "userns",
-        "read_only",
-        "volumes",
-        "where",
-        "pool",
-    ],
+pub(super) const JOB_KEYS: Keys = Keys {
+    known: join!(
+        &[
+            "name",
+            "schedule",
+            "timezone",
+            "command",
+            "action",
+            "retries",
+            "retry_delay",
+            "timeout",
+            "expected_runtime",
+            "jitter",
+            "overlap",
+            "catch_up",
+            "history",
+            "everywhere",
+            "process",
+            "env",
+            "secrets",
+            "cpu",
+            "cpu_max",
+            "memory",
+            "pids",
+        ],
+        container::JOB_KEYS,
+        &["stop", "userns", "read_only", "volumes", "where", "pool",]
+    ),
     later: &[],
     elsewhere: &[(&["requires"], "[[job.action]]"), (&["cron"], "schedule = \"…\"")],
 };
@@ -303,11 +299,10 @@ fn read_process(section: &Section<'_>, name: &ProcessName, base: Option<&Process
     }
     override_keys!(
         "secrets" => secret_files, "cpu" => cpu_milli, "cpu_max" => cpu_max_milli, "memory" => memory_bytes,
-        "pids" => pids_max, "entrypoint" => container.entrypoint, "user" => container.user,
-        "working_dir" => container.working_dir, "shm_size" => container.shm_bytes, "stop" => stop,
-        "userns" => user_namespace, "read_only" => read_only_root, "volumes" => mounts,
-        "where" => placement.constraints, "pool" => placement.pool
+        "pids" => pids_max, "stop" => stop, "userns" => user_namespace, "read_only" => read_only_root,
+        "volumes" => mounts, "where" => placement.constraints, "pool" => placement.pool
     );
+    container::override_for_job(section, &mut spec.container, own.container);
     spec
 }
 

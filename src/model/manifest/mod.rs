@@ -21,6 +21,7 @@ mod deploy;
 mod environment;
 mod health;
 mod job;
+mod key_list;
 mod network;
 mod overrides;
 mod pipeline;
@@ -43,6 +44,7 @@ mod volumes;
 
 #[doc(hidden)]
 pub use build::SourceBuild;
+pub(crate) use container::describe as describe_container;
 #[doc(hidden)]
 pub use environment::{environments, flatten};
 #[doc(hidden)]
@@ -127,11 +129,6 @@ const TOP_KEYS: Keys = Keys {
         (
             &[
                 "command",
-                "entrypoint",
-                "user",
-                "working_dir",
-                "shm_size",
-                "init",
                 "count",
                 "cpu",
                 "cpu_max",
@@ -157,12 +154,17 @@ const TOP_KEYS: Keys = Keys {
             ],
             "[process.web]",
         ),
+        (container::KEYS, "[process.web]"),
         (&["host", "path"], "[[route]]"),
         (&["callers", "egress"], "[network]"),
         (deploy::DEPLOY_KEYS.known, "[deploy]"),
         (&["static", "dockerfile", "buildpack"], "[build]"),
     ],
 };
+
+/// The key lists that are joined from parts, for the test that compares keys with the manual.
+#[doc(hidden)]
+pub const JOINED_KEY_LISTS: [&[&str]; 2] = [process::PROCESS_KEYS.known, job::JOB_KEYS.known];
 
 /// Reads a manifest. `file_name` is for messages only.
 ///

@@ -1,5 +1,7 @@
 //! Parses `[process.NAME]`.
 
+use super::container;
+use super::key_list::join;
 use super::reader::{Field, Keys, Section};
 use crate::model::app::secret::SECRETS_DIR;
 use crate::model::app::{ProcessSpec, StopPolicy, UserNamespace};
@@ -20,45 +22,43 @@ const MEMORY_BYTES_MAX: u64 = 64_000_000_000_000;
 pub(super) const HOUR: Duration = Duration::from_secs(3600);
 
 pub(super) const PROCESS_KEYS: Keys = Keys {
-    known: &[
-        "command",
-        "entrypoint",
-        "user",
-        "working_dir",
-        "shm_size",
-        "init",
-        "count",
-        "cpu",
-        "cpu_max",
-        "memory",
-        "pids",
-        "port",
-        "health",
-        "liveness",
-        "stop",
-        "env",
-        "userns",
-        "read_only",
-        "where",
-        "cluster",
-        "max_per",
-        "unique",
-        "group_by",
-        "prefer",
-        "near",
-        "away",
-        "pack",
-        "pool",
-        "per_zone",
-        "everywhere",
-        "exclusive",
-        "all_zones",
-        "reschedule",
-        "volumes",
-        "secrets",
-        "uptests",
-        "autoscale",
-    ],
+    known: join!(
+        &["command"],
+        container::KEYS,
+        &[
+            "count",
+            "cpu",
+            "cpu_max",
+            "memory",
+            "pids",
+            "port",
+            "health",
+            "liveness",
+            "stop",
+            "env",
+            "userns",
+            "read_only",
+            "where",
+            "cluster",
+            "max_per",
+            "unique",
+            "group_by",
+            "prefer",
+            "near",
+            "away",
+            "pack",
+            "pool",
+            "per_zone",
+            "everywhere",
+            "exclusive",
+            "all_zones",
+            "reschedule",
+            "volumes",
+            "secrets",
+            "uptests",
+            "autoscale",
+        ]
+    ),
     later: &[
         "config",
         "tmpfs",
@@ -140,7 +140,7 @@ pub(super) fn read_settings(name: &ProcessName, section: &Section<'_>) -> Proces
     if let Some(field) = section.get("port") {
         spec.port = field.integer(1..=65_535, 8080).and_then(|port| u16::try_from(port).ok());
     }
-    spec.container = super::container::read(section);
+    spec.container = container::read(section);
     let checks_port = super::health::read(section, &mut spec);
     // Without a port there is no TCP check, so no default to report.
     if section.get("health").is_none() && (spec.port.is_some() || name.as_str() == "web") {
