@@ -107,8 +107,9 @@ impl Cluster {
             );
         }
         let authority = settings.raft_id.map(|_| keyring.authority()).transpose()?;
+        // Raft dials its peers before the renewal task starts, so the certificate must outlast start-up.
         if let Some(authority) = &authority
-            && credentials.not_after() <= clock::now()
+            && credentials.not_after().since(clock::now()) <= settings.certificate_life() / 3
         {
             let identity = credentials.identity();
             credentials = authority.credentials(identity, clock::now(), settings.certificate_life())?;

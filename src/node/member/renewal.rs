@@ -19,8 +19,9 @@ impl Cluster {
             let life = self.settings().certificate_life();
             wait_for_renewal(&current).await;
             let renewed = authority.credentials(current.identity(), clock::now(), life)?;
+            // Use it before storing it, so that a slow disk cannot let the old one expire.
+            self.credentials.replace(renewed.clone());
             self.keyring.put_credentials(&renewed)?;
-            self.credentials.replace(renewed);
             tracing::debug!("this node's certificate was renewed");
         }
     }

@@ -435,10 +435,10 @@ impl Link {
                 Ok(reply) => {
                     let root = current.roots().first().cloned().context("this node has no CA certificate")?;
                     let renewed = request.into_credentials(reply.certificate.to_vec().into(), root)?;
-                    self.cluster.keyring.put_credentials(&renewed)?;
-                    self.cluster.credentials.replace(renewed);
+                    self.cluster.credentials.replace(renewed.clone());
                     // A server checks a certificate once per connection, and the old one may have expired.
                     self.cluster.dialer.reconnect();
+                    self.cluster.keyring.put_credentials(&renewed)?;
                     tracing::info!("renewed this node's certificate");
                 }
                 Err(error) => {

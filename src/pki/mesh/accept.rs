@@ -30,6 +30,9 @@ const HANDSHAKES_MAX: usize = 256;
 /// Maximum concurrent connections without a certificate. A join or login needs one briefly, and a metrics
 /// scraper one per node.
 const STRANGERS_MAX: usize = 128;
+/// How long a connection with an expired certificate stays open, which is enough to request a renewal.
+/// Closing it makes the peer's channels, including Raft's, reconnect with the renewed certificate.
+const RENEWAL_WINDOW: Duration = Duration::from_secs(5);
 /// Long enough not to spin while descriptors are short, short enough not to be noticed.
 const RETRY: Duration = Duration::from_millis(50);
 
@@ -168,6 +171,11 @@ async fn accept_all(
             if admits(&caller) != Entry::AsItself {
                 return;
             }
+            if let (Caller::Member(peer), Some(lifeline)) = (&caller, &lifeline)
+                && peer.expired
+            {
+                tokio::spawn(cancel_after(RENEWAL_WINDOW, lifeline.cut.clone()));
+            }
             let hold = match lifeline {
                 Some(lifeline) => Hold::Member(lifeline),
                 None => Hold::Stranger(strangers.enter()),
@@ -175,6 +183,11 @@ async fn accept_all(
             let _ = ready.send(Ok(Accepted::new(stream, caller, hold))).await;
         });
     }
+}
+
+async fn cancel_after(delay: Duration, token: CancellationToken) {
+    tokio::time::sleep(delay).await;
+    token.cancel();
 }
 
 /// Runs a step that precedes authentication, subject to the handshake timeout and to eviction.
@@ -272,6 +285,7 @@ impl AsyncWrite for Accepted {
 mod tests {
     use super::*;
     use crate::clock;
+    use crate::model::time::Timestamp;
     use crate::pki::{
         Authority, Expect, Identity, Kind, Role, SHORT_LIVED, Token, client_config, joining_config,
     };
@@ -337,14 +351,31 @@ mod tests {
         }
 
         fn member(&self) -> rustls::ClientConfig {
+            self.member_since(clock::now())
+        }
+
+        fn member_since(&self, issued: Timestamp) -> rustls::ClientConfig {
             let who = Identity { cluster: CLUSTER, role: Role::Server, id: 2 };
-            let credentials = self.authority.credentials(who, clock::now(), SHORT_LIVED).unwrap();
+            let credentials = self.authority.credentials(who, issued, SHORT_LIVED).unwrap();
             client_config(&credentials, Expect { roles: vec![Role::Server], id: None }).unwrap()
         }
     }
 
     async fn is_heard(stream: &mut (impl AsyncRead + AsyncWrite + Unpin)) -> bool {
         stream.write_all(b"?").await.is_ok() && stream.read_u8().await.is_ok_and(|byte| byte == b'?')
+    }
+
+    #[tokio::test]
+    async fn connection_with_an_expired_certificate_is_closed_so_that_the_peer_reconnects() {
+        let world = World::new().await;
+        let issued = Timestamp::from_unix_ms(clock::now().unix_ms - 2 * 1000 * SHORT_LIVED.as_secs());
+        let mut valid = world.enter(world.member()).await.unwrap();
+        let mut expired = world.enter(world.member_since(issued)).await.unwrap();
+
+        let read = tokio::time::timeout(RENEWAL_WINDOW * 12, expired.read_u8()).await;
+
+        assert!(read.expect("the listener closes the connection").is_err());
+        assert!(is_heard(&mut valid).await);
     }
 
     #[tokio::test]
