@@ -132,6 +132,9 @@ mod tests {
     use crate::proto::v1;
     use std::collections::BTreeSet;
 
+    const RELEASE_0_1: &[u8] = include_bytes!("../../tests/fixtures/release-0.1/descriptors.bin");
+    const RELEASE_0_2: &[u8] = include_bytes!("../../tests/fixtures/release-0.2/descriptors.bin");
+
     fn schema(descriptors: &[u8]) -> Schema {
         Schema::new(&FileDescriptorSet::decode(descriptors).unwrap())
     }
@@ -140,19 +143,46 @@ mod tests {
         schema.messages.get(name).or(schema.enums.get(name))
     }
 
-    #[test]
-    fn exactly_the_replicated_fields_added_since_the_release_are_gated() {
-        let released = schema(include_bytes!("../../tests/fixtures/release-0.1/descriptors.bin"));
-        let current = schema(crate::proto::DESCRIPTORS);
+    /// The members of `released`'s replicated messages whose level is wrong in `current`. A released member
+    /// keeps its level, and any other needs a level above the release's.
+    fn wrongly_gated<'a>(current: &'a Schema, released: &Schema, released_level: u32) -> Vec<&'a str> {
         let (mut pending, mut seen, mut wrong) = (vec![".nodectl.v1.Command"], BTreeSet::new(), Vec::new());
         while let Some(name) = pending.pop() {
-            let Some(old) = members(&released, name).filter(|_| seen.insert(name)) else { continue };
+            let Some(old) = members(released, name).filter(|_| seen.insert(name)) else { continue };
             pending.extend(old.values().map(|member| member.type_name.as_str()));
-            let all = members(&current, name).unwrap().iter();
-            let mismatched = all.filter(|(number, member)| old.contains_key(number) != (member.level == 1));
-            wrong.extend(mismatched.map(|(_, member)| member.name.as_str()));
+
+            for (number, member) in members(current, name).unwrap() {
+                let is_right =
+                    old.get(number).map_or(member.level > released_level, |old| old.level == member.level);
+                if !is_right {
+                    wrong.push(member.name.as_str());
+                }
+            }
         }
-        assert_eq!(wrong, ["Command.raise_feature_level"], "new fields need `// since level N`");
+        wrong
+    }
+
+    #[test]
+    fn replicated_fields_added_after_a_release_need_a_higher_level() {
+        let current = schema(crate::proto::DESCRIPTORS);
+
+        // The command that raises the level cannot itself wait for it.
+        assert_eq!(wrongly_gated(&current, &schema(RELEASE_0_1), 1), ["Command.raise_feature_level"]);
+        assert_eq!(wrongly_gated(&current, &schema(RELEASE_0_2), 2), [""; 0], "needs `// since level 3`");
+    }
+
+    #[test]
+    fn a_new_field_at_a_released_level_and_a_changed_level_are_reported() {
+        let mut changed = schema(RELEASE_0_2);
+        let fields = changed.messages.get_mut(".nodectl.v1.Command").unwrap();
+        fields.get_mut(&4).unwrap().level = 3;
+        for (number, level) in [(901, 1), (902, 2), (903, 3)] {
+            fields.insert(number, Member { name: format!("level_{level}"), level, type_name: String::new() });
+        }
+
+        let wrong = wrongly_gated(&changed, &schema(RELEASE_0_2), 2);
+
+        assert_eq!(wrong, ["Command.audit_entries", "level_1", "level_2"]);
     }
 
     #[test]

@@ -1,8 +1,6 @@
-//! Commands, data directories, snapshots and backups that version 0.1.0 wrote still open whole.
+//! Commands, data directories, snapshots and backups that released versions wrote still open whole.
 
-use super::fixture;
-use crate::harness::{Node, on_own_network, wait_for};
-use crate::stage::SOON;
+use super::{RELEASES, Release, V0_1, V0_2};
 use nodectl::model::command::Command;
 use nodectl::proto::v1;
 use nodectl::{api, backup, pki, raft, vault};
@@ -12,9 +10,9 @@ use std::fs::{self, File};
 use std::io::Read;
 use std::path::Path;
 
-fn unpack() -> tempfile::TempDir {
+fn unpack(release: Release) -> tempfile::TempDir {
     let directory = tempfile::tempdir().unwrap();
-    let archive = flate2::read::GzDecoder::new(File::open(fixture("data.tar.gz")).unwrap());
+    let archive = flate2::read::GzDecoder::new(File::open(release.fixture("data.tar.gz")).unwrap());
     tar::Archive::new(archive).unpack(directory.path()).unwrap();
     directory
 }
@@ -31,80 +29,179 @@ fn backed_up(directory: &Path) -> raft::View {
     view
 }
 
+fn last_command(release: Release) -> Command {
+    let bytes = fs::read(release.fixture("commands.bin")).unwrap();
+    let mut rest = &bytes[..];
+    let commands = std::iter::from_fn(|| v1::Command::decode_length_delimited(&mut rest).ok());
+    Command::try_from(commands.last().unwrap()).unwrap()
+}
+
 #[test]
 fn every_command_decodes_and_encodes_to_the_same_bytes() {
-    let bytes = fs::read(fixture("commands.bin")).unwrap();
-    let (mut rest, mut kinds) = (&bytes[..], HashSet::new());
-    while !rest.is_empty() {
-        let start = rest;
-        let stored = v1::Command::decode_length_delimited(&mut rest).unwrap();
-        kinds.insert(std::mem::discriminant(stored.action.as_ref().unwrap()));
-        let rewritten = v1::Command::from(&Command::try_from(stored.clone()).unwrap());
-        assert_eq!(rewritten, stored);
-        assert_eq!(rewritten.encode_length_delimited_to_vec(), start[..start.len() - rest.len()]);
+    let mut kinds = HashSet::new();
+    // The number of kinds up to and including each release.
+    for (release, kind_count) in [(V0_1, 36), (V0_2, 44)] {
+        let bytes = fs::read(release.fixture("commands.bin")).unwrap();
+        let mut rest = &bytes[..];
+        while !rest.is_empty() {
+            let start = rest;
+            let stored = v1::Command::decode_length_delimited(&mut rest).unwrap();
+            kinds.insert(std::mem::discriminant(stored.action.as_ref().unwrap()));
+
+            let rewritten = v1::Command::from(&Command::try_from(stored.clone()).unwrap());
+            assert_eq!(rewritten, stored);
+            assert_eq!(rewritten.encode_length_delimited_to_vec(), start[..start.len() - rest.len()]);
+        }
+        assert_eq!(kinds.len(), kind_count, "{}", release.version);
     }
-    assert_eq!(kinds.len(), 36, "35 commands, one of which has two encodings");
 }
 
 #[test]
 fn the_wal_replays_to_the_state_in_the_backup() {
-    let directory = unpack();
-    let state = raft::examine(&directory.path().join("server/raft")).unwrap().view.state;
-    assert_eq!(state, backed_up(directory.path()).state);
-    assert_eq!((state.feature_level, state.nodes.len(), state.apps.len()), (1, 2, 3));
-    for release in state.releases.values() {
-        assert_eq!(api::content_hash(&release.image, &release.spec), release.hash);
+    for (release, app_count) in [(V0_1, 3), (V0_2, 4)] {
+        let directory = unpack(release);
+        let state = raft::examine(&directory.path().join("server/raft")).unwrap().view.state;
+
+        let mut expected = backed_up(directory.path()).state;
+        if release.feature_level >= 2 {
+            // The log has one more command: the audit entry of the backup itself.
+            let _ = expected.apply(expected.index + 1, &last_command(release));
+        }
+        assert_eq!(state, expected, "{}", release.version);
+        assert_eq!(state.feature_level, release.feature_level);
+        assert_eq!((state.nodes.len(), state.apps.len()), (2, app_count));
+        for release in state.releases.values() {
+            assert_eq!(api::content_hash(&release.image, &release.spec), release.hash);
+        }
+
+        let key = pki::Keyring::open(&directory.path().join("server/keys")).unwrap().cluster_key().unwrap();
+        let id = state.secrets.keys().find(|id| id.name.as_str() == "password").unwrap();
+        assert_eq!(vault::Vault::new(key).open(&state, id, 1).unwrap().expose(), b"fixture-value");
     }
-    let key = pki::Keyring::open(&directory.path().join("server/keys")).unwrap().cluster_key().unwrap();
-    let secret = vault::Vault::new(key).open(&state, state.secrets.keys().next().unwrap(), 1).unwrap();
-    assert_eq!(secret.expose(), b"fixture-value");
 }
 
 #[test]
 fn the_snapshot_of_a_restored_server_holds_the_backup() {
-    let directory = unpack();
-    let restored = raft::examine(&directory.path().join("restored/raft")).unwrap().view.state;
-    let original = backed_up(directory.path()).state;
-    assert_eq!(restored.incarnation, original.incarnation + 1);
-    assert!(restored.apps.keys().eq(original.apps.keys()));
-    assert_eq!(
-        (restored.releases, restored.configs, restored.secrets, restored.images),
-        (original.releases, original.configs, original.secrets, original.images)
-    );
+    for release in RELEASES {
+        let directory = unpack(release);
+        let restored = raft::examine(&directory.path().join("restored/raft")).unwrap().view.state;
+        let original = backed_up(directory.path()).state;
+
+        assert_eq!(restored.incarnation, original.incarnation + 1, "{}", release.version);
+        assert!(restored.apps.keys().eq(original.apps.keys()));
+        assert_eq!(
+            (restored.releases, restored.configs, restored.secrets, restored.images),
+            (original.releases, original.configs, original.secrets, original.images)
+        );
+    }
 }
 
-/// The fixture's image is for amd64.
+/// The fixtures' images are for amd64.
 #[cfg(target_arch = "x86_64")]
-#[test]
-fn a_server_and_a_worker_start_and_new_fields_wait_for_both() {
-    on_own_network(|| {
-        let directory = unpack();
-        let start = |name: &str| {
-            let mut node = Node::stopped();
-            fs::rename(directory.path().join(name), &node.data).unwrap();
-            node.start_by(&["node", "run"]);
-            node
-        };
-        let manifest = directory.path().join("nodectl.toml");
-        fs::write(&manifest, "app = 'new'\nimage = 'pause:1'\n[process.main]\nuser = '1000'\n").unwrap();
-        let deploy = ["deploy", "-f", manifest.to_str().unwrap()];
-        let server = start("server");
-        let refusal = crate::harness::text(&server.run(&deploy).stderr);
-        assert!(refusal.contains("worker to nodectl 0.2 or later"), "{refusal}");
+mod running {
+    use super::super::interfaces::assert_keeps_json_output;
+    use super::super::{is_level_raised, wait_for_new_level};
+    use super::*;
+    use crate::harness::{HTTP, Node, get, on_own_network, text, wait_for};
+    use crate::stage::SOON;
 
-        let worker = start("worker");
-        wait_for("the new feature level", SOON, || match server.ok(&["events", "-A"]) {
-            events if events.contains("feature level raised to 2") => Ok(()),
-            events => Err(events),
+    #[test]
+    fn nodes_of_0_1_start_and_new_fields_wait_for_all_of_them() {
+        on_own_network(|| {
+            let directory = unpack(V0_1);
+            let manifest = directory.path().join("nodectl.toml");
+            fs::write(&manifest, "app = 'new'\nimage = 'pause:1'\n[process.main]\nuser = '1000'\n").unwrap();
+            let deploy = ["deploy", "-f", manifest.to_str().unwrap()];
+
+            let server = start(&directory.path().join("server"));
+            let refusal = text(&server.run(&deploy).stderr);
+            assert!(refusal.contains("worker to nodectl 0.2 or later"), "{refusal}");
+
+            let worker = start(&directory.path().join("worker"));
+            wait_for_new_level(&server);
+            server.ok(&deploy);
+            assert_database_is_intact(&server, &worker);
         });
-        server.ok(&deploy);
+    }
+
+    #[test]
+    fn nodes_of_0_2_start_and_the_feature_level_waits_for_all_of_them() {
+        on_own_network(|| {
+            let directory = unpack(V0_2);
+
+            let server = start(&directory.path().join("server"));
+            assert_features_of_0_2_are_intact(&server);
+            assert!(!is_level_raised(&server));
+
+            let worker = start(&directory.path().join("worker"));
+            wait_for_new_level(&server);
+            assert_database_is_intact(&server, &worker);
+            assert_shop_serves();
+            assert_keeps_json_output(V0_2, &server);
+        });
+    }
+
+    #[test]
+    fn a_backup_of_0_2_restores_its_images_and_volumes() {
+        on_own_network(|| {
+            let directory = unpack(V0_2);
+            let command = format!(
+                "restore {0}/full.nodectl-backup --recovery-key-file {0}/recovery-key --name restored \
+                 --listen 127.0.0.1:7400 --advertise 127.0.0.1:7400 --hop 127.0.0.1:7401 --http {HTTP}",
+                directory.path().display()
+            );
+
+            let node = Node::start_as(&command.split(' ').collect::<Vec<_>>());
+
+            assert_features_of_0_2_are_intact(&node);
+            assert_database_is_intact(&node, &node);
+            assert_shop_serves();
+        });
+    }
+
+    fn start(data: &Path) -> Node {
+        let mut node = Node::stopped();
+        fs::rename(data, &node.data).unwrap();
+        node.start_by(&["node", "run"]);
+        node
+    }
+
+    /// The app `db` runs on `node`, with its volume and its secret.
+    fn assert_database_is_intact(server: &Node, node: &Node) {
         let root = wait_for("the database's container", SOON, || {
-            let mut roots = worker.processes().into_keys().map(|pid| format!("/proc/{pid}/root"));
+            let mut roots = node.processes().into_keys().map(|pid| format!("/proc/{pid}/root"));
             roots
                 .find(|root| Path::new(root).join("data/table").exists())
                 .ok_or_else(|| server.ok(&["status", "db"]))
         });
+
         assert_eq!(fs::read_to_string(format!("{root}/data/table")).unwrap(), "row\n");
         assert_eq!(fs::read_to_string(format!("{root}/run/secrets/password")).unwrap(), "fixture-value");
-    });
+    }
+
+    /// The app `shop` serves, with the options of its route.
+    fn assert_shop_serves() {
+        let response = wait_for("the shop", SOON, || match get("shop.test", "/") {
+            Ok(response) if response.status == 200 => Ok(response),
+            other => Err(format!("{other:?}")),
+        });
+
+        assert!(response.head.to_lowercase().contains("x-fixture: 0.2"), "{}", response.head);
+    }
+
+    fn assert_features_of_0_2_are_intact(server: &Node) {
+        for (command, expected) in [
+            ("tenant ls", "billing"),
+            ("job ls -a jobs", "report"),
+            ("alert receiver ls", "hook"),
+            ("cert ls", "secure.test"),
+            ("network group ls", "192.0.2.0/24"),
+            ("network ls --tenant billing", "default/shop"),
+            ("key ls", "fixture-key"),
+            ("config show -a shop", "BILLING_API_URL"),
+        ] {
+            let output = server.ok(&command.split(' ').collect::<Vec<_>>());
+            assert!(output.contains(expected), "`{command}` lacks {expected}: {output}");
+        }
+    }
 }

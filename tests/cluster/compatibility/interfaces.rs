@@ -1,6 +1,6 @@
 //! The gRPC API, flags, JSON fields and metrics may only gain entries.
 
-use super::{deploy_shop, fixture};
+use super::{RELEASES, Release, deploy_shop};
 use crate::harness::{BINARY, Node, get, on_own_network, text};
 use prost::Message;
 use prost_types::{DescriptorProto, EnumDescriptorProto, FileDescriptorSet};
@@ -9,9 +9,11 @@ use std::collections::BTreeSet;
 use std::fs;
 
 fn assert_keeps(baseline: &str, current: &BTreeSet<String>) {
-    let released = fs::read_to_string(fixture(baseline)).unwrap();
-    let missing: Vec<&str> = released.lines().filter(|line| !current.contains(*line)).collect();
-    assert!(missing.is_empty(), "in {baseline}, but gone: {missing:#?}");
+    for release in RELEASES {
+        let released = fs::read_to_string(release.fixture(baseline)).unwrap();
+        let missing: Vec<&str> = released.lines().filter(|line| !current.contains(*line)).collect();
+        assert!(missing.is_empty(), "in {baseline} of {}, but gone: {missing:#?}", release.version);
+    }
 }
 
 /// A field, an enum value or a method.
@@ -75,15 +77,18 @@ fn add_types(
 
 #[test]
 fn proto_fields_and_methods_are_only_added() {
-    let released = members(&fs::read(fixture("descriptors.bin")).unwrap());
     let current = members(nodectl::proto::DESCRIPTORS);
-    let missing: Vec<_> = released.difference(&current).collect();
-    assert!(missing.is_empty(), "changed or removed: {missing:#?}");
+    for release in RELEASES {
+        let released = members(&fs::read(release.fixture("descriptors.bin")).unwrap());
+        let missing: Vec<_> = released.difference(&current).collect();
+        assert!(missing.is_empty(), "changed or removed since {}: {missing:#?}", release.version);
+    }
 }
 
 #[test]
 fn commands_and_flags_are_only_added() {
-    for line in fs::read_to_string(fixture("flags.txt")).unwrap().lines() {
+    let released = RELEASES.map(|release| fs::read_to_string(release.fixture("flags.txt")).unwrap());
+    for line in released.iter().flat_map(|flags| flags.lines()).collect::<BTreeSet<_>>() {
         let (command, flags) = line.split_once(':').unwrap();
         let output = std::process::Command::new(BINARY)
             .args(command.split(' ').skip(1))
@@ -125,6 +130,24 @@ fn json_fields_are_only_added() {
         }
     }
     assert_keeps("json-fields.txt", &fields);
+}
+
+/// Checks the JSON of the commands that have no golden file. `server` runs on the data of `release`.
+pub(super) fn assert_keeps_json_output(release: Release, server: &Node) {
+    let released = fs::read_to_string(release.fixture("json-output.txt")).unwrap();
+    let commands: BTreeSet<&str> = released.lines().map(|line| line.rsplit_once(' ').unwrap().0).collect();
+
+    let mut fields = BTreeSet::new();
+    for command in commands {
+        add_fields(
+            &mut fields,
+            &format!("{command} "),
+            &server.json(&command.split(' ').collect::<Vec<_>>()),
+        );
+    }
+
+    let missing: Vec<&str> = released.lines().filter(|line| !fields.contains(*line)).collect();
+    assert!(missing.is_empty(), "in the JSON of {}, but gone: {missing:#?}", release.version);
 }
 
 #[test]

@@ -1,19 +1,52 @@
-//! Holds this version to the interfaces and the stored data of version 0.1.0.
+//! Holds this version to the interfaces and the stored data of each released version.
 
 mod data;
 mod interfaces;
 mod upgrades;
 
+use crate::harness::{Node, wait_for};
+use crate::stage::SOON;
 use std::path::{Path, PathBuf};
 
-fn fixture(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/release-0.1").join(name)
+#[derive(Clone, Copy)]
+struct Release {
+    version: &'static str,
+    feature_level: u32,
+}
+
+const V0_1: Release = Release { version: "0.1", feature_level: 1 };
+const V0_2: Release = Release { version: "0.2", feature_level: 2 };
+const RELEASES: [Release; 2] = [V0_1, V0_2];
+
+impl Release {
+    fn fixture(self, name: &str) -> PathBuf {
+        Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/fixtures/release-{}/{name}", self.version))
+    }
+
+    /// The binary that `tools/build-released` builds. Without it, the calling test is skipped.
+    fn binary(self) -> Option<PathBuf> {
+        let version = self.version;
+        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("target/released/{version}/nodectl"));
+        if !path.exists() {
+            crate::skipped::skipped(&format!("needs version {version}: run tools/build-released"));
+            return None;
+        }
+        Some(path)
+    }
 }
 
 /// Deploys busybox httpd as the app `shop`.
-fn deploy_shop(node: &crate::harness::Node) {
+fn deploy_shop(node: &Node) {
     let httpd = ["httpd", "-f", "-p", "8080", "-h", "/www"];
     let archive = crate::image::busybox(node.data.parent().unwrap(), "shop:1", &httpd);
     node.ok(&["image", "load", archive.to_str().unwrap()]);
     node.ok(&["deploy", "--image", "shop:1", "--name", "shop"]);
+}
+
+fn is_level_raised(node: &Node) -> bool {
+    node.ok(&["events", "-A"]).contains("feature level raised")
+}
+
+fn wait_for_new_level(node: &Node) {
+    wait_for("the new feature level", SOON, || is_level_raised(node).then_some(()).ok_or_else(String::new));
 }

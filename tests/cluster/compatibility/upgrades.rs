@@ -1,6 +1,6 @@
 //! Rolling upgrades under load: no request fails and no container restarts.
 
-use super::deploy_shop;
+use super::{deploy_shop, is_level_raised, wait_for_new_level};
 use crate::harness::{BINARY, Node, on_own_network, text, wait_for};
 use crate::people::People;
 use crate::stage::SOON;
@@ -155,27 +155,59 @@ fn a_binary_that_hangs_is_rolled_back_after_a_minute() {
     });
 }
 
-#[test]
-#[ignore = "long: just test-full"]
-fn three_servers_upgrade_from_the_release_by_restarts_and_then_by_command() {
-    let released = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/target/released/nodectl"));
-    if !released.exists() {
-        return crate::skipped::skipped("needs version 0.1.0: run tools/build-released");
-    }
-    on_own_network(|| {
-        without_disruption(&mut cluster(released, &["server", "server"]), |nodes| {
-            let is_raised = |node: &Node| node.ok(&["events", "-A"]).contains("feature level raised");
-            for node in nodes.iter_mut().rev() {
-                assert!(!is_raised(node));
-                install(Path::new(BINARY), node);
-                assert!(node.end(libc::SIGTERM).success());
-                node.start_by(&RUN);
-                node.ok(&["config", "set", "--set", "mixed", &format!("TAG={}", node.tag())]);
-            }
-            wait_for("the new feature level", SOON, || {
-                is_raised(&nodes[0]).then_some(()).ok_or_else(String::new)
+/// `.ci/run` selects these tests by the module's name, and runs them once their binaries are built.
+mod from_release {
+    use super::super::{V0_1, V0_2};
+    use super::*;
+
+    #[test]
+    #[ignore = "long: just test-full"]
+    fn three_servers_upgrade_from_0_1_by_restarts_and_then_by_command() {
+        let Some(released) = V0_1.binary() else { return };
+        on_own_network(move || {
+            without_disruption(&mut cluster(&released, &["server", "server"]), |nodes| {
+                for node in nodes.iter_mut().rev() {
+                    assert!(!is_level_raised(node));
+                    restart_on_this_version(node);
+                    node.ok(&["config", "set", "--set", "mixed", &format!("TAG={}", node.tag())]);
+                }
+
+                wait_for_new_level(&nodes[0]);
+                assert_eq!(upgrade_to_another_build(nodes).as_array().unwrap().len(), 3);
             });
-            assert_eq!(upgrade_to_another_build(nodes).as_array().unwrap().len(), 3);
         });
-    });
+    }
+
+    #[test]
+    #[ignore = "long: just test-full"]
+    fn servers_and_a_worker_upgrade_from_0_2_by_restart_and_by_its_command() {
+        let Some(released) = V0_2.binary() else { return };
+        on_own_network(move || {
+            let mut nodes = cluster(&released, &["server", "server", "worker"]);
+            without_disruption(&mut nodes, |nodes| {
+                restart_on_this_version(&mut nodes[1]);
+
+                // Each version reads what the other one wrote.
+                for (writer, reader) in [(&nodes[0], &nodes[1]), (&nodes[1], &nodes[2])] {
+                    writer.ok(&["config", "set", "--set", "mixed", &format!("TAG={}", writer.tag())]);
+                    assert_eq!(reader.ok(&["config", "get", "--set", "mixed", "TAG"]).trim(), writer.tag());
+                }
+                assert!(!is_level_raised(&nodes[1]));
+
+                // The client and the server that receives the binary are still the released ones.
+                assert_eq!(upgrade_to_another_build(nodes).as_array().unwrap().len(), 4);
+                wait_for_new_level(&nodes[0]);
+            });
+
+            // Shims of the released version still stop their containers.
+            nodes[0].ok(&["app", "rm", "shop"]);
+            nodes.reverse();
+        });
+    }
+
+    fn restart_on_this_version(node: &mut Node) {
+        install(Path::new(BINARY), node);
+        assert!(node.end(libc::SIGTERM).success());
+        node.start_by(&RUN);
+    }
 }
