@@ -3,9 +3,16 @@
 verify:
     .ci/run
 
-# `cargo test` and the long tests: VM suites, repeated power cuts, soaks and planted bugs.
+# The long tests that CI runs after `cargo test`, or those whose names contain `filter`.
+test-long filter="":
+    cargo test --no-run
+    tools/build-released
+    cargo test --no-fail-fast --lib --test cluster -- --ignored --skip child_process --skip jobs::simulation {{filter}}
+
+# Every test, under full load: also the VM suites, repeated power cuts, soaks and planted bugs.
 test-full:
     .ci/install
+    cargo test --no-run
     tools/build-released
     CI=true RUST_TEST_THREADS=2 NODECTL_FULL_LOAD=1 NODECTL_DAMAGE_ROUNDS=40 \
         NODECTL_POWER_CUTS=6 NODECTL_KILL_ROUNDS=40 NODECTL_SIM_SEEDS=300 \
