@@ -25,6 +25,8 @@ mod source;
 mod store;
 mod streams;
 mod tar;
+#[doc(hidden)]
+pub mod tree;
 mod unpack;
 
 pub use document::{Image, Layer};

@@ -67,6 +67,8 @@ pub struct Entry {
     /// Set when the payload is the data between the holes of a larger file.
     pub sparse: Option<Sparse>,
     pub xattrs: Vec<(Vec<u8>, Vec<u8>)>,
+    /// `tar --acls` stored an ACL that the mode does not express.
+    pub has_text_acl: bool,
 }
 
 impl Entry {
@@ -188,6 +190,7 @@ impl<'a, R: Read> Reader<'a, R> {
             offset: 0,
             sparse: None,
             xattrs: std::mem::take(&mut pax.xattrs),
+            has_text_acl: pax.has_text_acl,
             path,
             link,
         };

@@ -27,7 +27,8 @@ pub(super) fn mode(field: &[u8]) -> Result<u32, Fault> {
 
 pub(super) fn time(field: &[u8]) -> Result<i64, Fault> {
     let number = signed(field, "time")?;
-    match i64::try_from(number) {
+    // The `tar` crate writes a time before 1970 as an unsigned 64-bit number.
+    match i64::try_from(number).or_else(|_| u64::try_from(number).map(u64::cast_signed)) {
         Ok(time) => Ok(time),
         Err(_) => refuse!("a header's time is out of range: {number}"),
     }

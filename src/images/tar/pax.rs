@@ -14,6 +14,7 @@ pub(super) struct Pax {
     pub gid: Option<u32>,
     pub mtime: Option<(i64, u32)>,
     pub xattrs: Vec<(Vec<u8>, Vec<u8>)>,
+    pub has_text_acl: bool,
     pub sparse: PaxSparse,
 }
 
@@ -45,6 +46,9 @@ impl Pax {
             b"uid" => self.uid = Some(id(value, "uid")?),
             b"gid" => self.gid = Some(id(value, "gid")?),
             b"mtime" => self.mtime = Some(time(value)?),
+            // An ACL with named users or groups always has a mask.
+            b"SCHILY.acl.access" => self.has_text_acl |= value.windows(5).any(|word| word == b"mask:"),
+            b"SCHILY.acl.default" => self.has_text_acl |= !value.is_empty(),
             _ => match (key.strip_prefix(b"SCHILY.xattr."), key.strip_prefix(b"GNU.sparse.")) {
                 (Some(xattr), _) => self.xattrs.push((xattr.to_vec(), value.to_vec())),
                 (_, Some(sparse)) => self.sparse.apply(sparse, value)?,

@@ -39,6 +39,14 @@ impl Mount {
     }
 }
 
+/// Whether copies of a volume keep this extended attribute. The others, such as `security.selinux` and
+/// `trusted.*`, belong to the host, and no container can set them.
+#[doc(hidden)]
+pub fn is_copied_attribute(name: &[u8]) -> bool {
+    name.starts_with(b"user.")
+        || matches!(name, b"security.capability" | b"system.posix_acl_access" | b"system.posix_acl_default")
+}
+
 /// A volume's name in the cluster: within an app, a name belongs to one process.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct VolumeKey {

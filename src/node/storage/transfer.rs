@@ -24,7 +24,7 @@ pub(crate) fn export_volume(volumes: &Volumes, record: &VolumeRecord) -> Result<
         .map_err(|error| HostError::Failed(format!("could not open volume {key}: {error}")))?;
     let content = content
         .ok_or_else(|| HostError::NotFound(format!("volume {key} has no data yet: it was never mounted")))?;
-    Ok(pipe::produce(move |out| archive::pack(&content, out)))
+    Ok(pipe::produce(move |out| archive::pack(&content, out).map(drop)))
 }
 
 pub(crate) async fn stage_volume(
@@ -33,7 +33,7 @@ pub(crate) async fn stage_volume(
     tar: Chunks,
 ) -> Result<(), HostError> {
     let key = record.key.clone();
-    let stage = move || volumes.stage(&record, |folder| archive::unpack(pipe::Reader::new(tar), folder));
+    let stage = move || volumes.stage(&record, |folder| images::tree::unpack(pipe::Reader::new(tar), folder));
     let staged = tokio::task::spawn_blocking(stage).await.unwrap_or_else(|panic| Err(panic.into()));
     staged.map_err(|error| {
         HostError::Unable(format!("could not copy volume {key}, so it is unchanged: {error}"))
@@ -82,7 +82,7 @@ pub(crate) fn restore_sections(
             .find(|record| sections::volume_name(record.key.app.tenant.as_str(), &record.key) == name);
         let record = record.with_context(|| format!("the backup has the unknown section {name:?}"))?;
         volumes
-            .stage(record, |folder| archive::unpack(&mut from, folder))
+            .stage(record, |folder| images::tree::unpack(&mut from, folder))
             .with_context(|| format!("could not unpack volume {}", record.key))?;
     }
     let store = images::Store::open(&data_dir.join("images"))?;

@@ -113,7 +113,7 @@ pub async fn run(verb: VolumeDataVerb, client: Client) -> anyhow::Result<()> {
         }
         VolumeDataVerb::Adopt { target, from } => {
             let content = former_content(&from, &target.volume.qualified())?;
-            import(service, target, pipe::produce(move |out| archive::pack(&content, out))).await
+            import(service, target, pipe::produce(move |out| archive::pack(&content, out).map(drop))).await
         }
         VolumeDataVerb::Move { volume, node } => {
             let moved = service
