@@ -155,7 +155,9 @@ fn a_backup_that_breaks_off_leaves_no_file_and_the_one_there_was() {
         let (first, second) = whole.split_at(40);
         (first.to_vec(), second.to_vec())
     };
-    let piece = |data: &[u8]| Step::Send(nodectl::proto::v1::BackupPiece { data: data.to_vec().into() });
+    let piece = |data: &[u8]| {
+        Step::Send(nodectl::proto::v1::BackupPiece { data: data.to_vec().into(), report: None })
+    };
     node.scripts.backup.reply(vec![piece(&first), Step::Fail(tonic::Status::unavailable("it went away"))]);
     node.scripts.backup.reply(vec![piece(&first), piece(&second)]);
     node.run(&["backup", "all"]).matches("backup-broken", &[]);

@@ -1,5 +1,6 @@
 //! Output formatting: aligned tables, JSON, colour on terminals, and notes on standard error.
 
+pub(super) mod partial_file;
 pub(super) mod states;
 pub(super) mod units;
 
@@ -170,6 +171,13 @@ impl Out {
     /// Suggests the next command.
     pub fn next(&self, command: impl AsRef<str>) {
         self.note(format!("next: {}", command.as_ref()));
+    }
+}
+
+/// Prints warnings to standard error, whatever the format.
+pub fn print_warnings(warnings: &[String]) {
+    for warning in warnings {
+        say(Tone::Warn, &format!("warning: {warning}"));
     }
 }
 

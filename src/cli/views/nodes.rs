@@ -286,6 +286,33 @@ pub struct Backup {
     pub incarnation: u64,
     pub nodes: u32,
     pub apps: u32,
+    #[serde(flatten)]
+    pub report: Option<BackupReport>,
+}
+
+#[derive(Serialize)]
+pub struct BackupReport {
+    pub volumes: Vec<BackedUpVolume>,
+    pub missing: Vec<String>,
+    pub warnings: Vec<String>,
+}
+
+#[derive(Serialize)]
+pub struct BackedUpVolume {
+    pub volume: String,
+    pub size_bytes: u64,
+    pub consistent: bool,
+}
+
+impl From<crate::proto::v1::BackupReport> for BackupReport {
+    fn from(report: crate::proto::v1::BackupReport) -> Self {
+        let volumes = report.volumes.into_iter().map(|volume| BackedUpVolume {
+            volume: volume.name,
+            size_bytes: volume.size_bytes,
+            consistent: volume.is_consistent,
+        });
+        Self { volumes: volumes.collect(), missing: report.missing, warnings: report.warnings }
+    }
 }
 
 #[derive(Serialize)]

@@ -8,8 +8,9 @@ use super::settings::Settings;
 use crate::backup::{RecoveryKey, Sealed, sections};
 use crate::clock;
 use crate::model::ClusterState;
-use crate::model::app::volume::VolumeRecord;
+use crate::model::app::volume::{VolumeKey, VolumeRecord};
 use crate::model::cluster::members::Timing;
+use crate::model::ids::NodeId;
 use crate::model::time::Timestamp;
 use crate::pki::{Authority, ClusterKey, Identity, Keyring, Role};
 use crate::raft::{self, After, Seed, View};
@@ -54,13 +55,13 @@ pub fn restore(choice: &Choice, file: &Path, key: &RecoveryKey) -> anyhow::Resul
         keys.cluster_key[..].try_into().ok().context("the backup holds no cluster key")?;
 
     let folder = fresh_folder(&choice.data_dir, None)?;
-    if opened.header.with_volumes {
-        transfer::reassign_volumes(&mut view.state, folder.node);
-    }
     let made = rest
-        .map_or(Ok(()), |rest| transfer::restore_sections(rest, &view.state, &folder.path, folder.node))
+        .map_or(Ok(()), |rest| transfer::restore_sections(rest, &mut view.state, &folder.path, folder.node))
         .with_context(|| format!("could not restore {name}"))
-        .and_then(|()| found_again(choice, &folder, view, &authority, ClusterKey(cluster_key), advertise));
+        .and_then(|()| {
+            warn_of_stranded_volumes(&view.state, folder.node);
+            found_again(choice, &folder, view, &authority, ClusterKey(cluster_key), advertise)
+        });
     if made.is_err() {
         for part in ["raft", "images", "volumes"] {
             let _ = fs::remove_dir_all(folder.path.join(part));
@@ -68,6 +69,18 @@ pub fn restore(choice: &Choice, file: &Path, key: &RecoveryKey) -> anyhow::Resul
         withdraw(folder);
     }
     made
+}
+
+fn warn_of_stranded_volumes(state: &ClusterState, restored_on: NodeId) {
+    for VolumeKey { app, name, slot } in
+        state.volumes.values().filter(|record| record.node != restored_on).map(|record| &record.key)
+    {
+        eprintln!(
+            "warning: the backup lacks volume {}/{name}.{slot}: its instance waits for `nodectl volume adopt`, \
+             `import` or `rm`",
+            app.qualified()
+        );
+    }
 }
 
 fn found_again(

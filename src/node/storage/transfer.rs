@@ -23,7 +23,7 @@ pub(crate) fn export_volume(volumes: &Volumes, record: &VolumeRecord) -> Result<
         .open_content(record)
         .map_err(|error| HostError::Failed(format!("could not open volume {key}: {error}")))?;
     let content = content
-        .ok_or_else(|| HostError::NotFound(format!("volume {key} has no data yet: it was never mounted")))?;
+        .ok_or_else(|| HostError::NotFound(format!("volume {key} has no data: it is missing from its node's disk, or was never mounted")))?;
     Ok(pipe::produce(move |out| archive::pack(&content, out).map(drop)))
 }
 
@@ -62,10 +62,11 @@ pub(crate) fn export_image(store: &images::Store, fetched: &images::Fetched) -> 
     digests.map(|digest| (digest.clone(), content(digest.clone()))).collect()
 }
 
-/// Reads the sections that follow a backup's state into the data directory of `node`.
+/// Reads the sections that follow a backup's state into the data directory of `node`, and assigns the
+/// restored volumes to it. The others are stranded, so that no app starts on an empty one.
 pub(crate) fn restore_sections(
     mut from: sections::Reader<impl Read>,
-    state: &ClusterState,
+    state: &mut ClusterState,
     data_dir: &Path,
     node: NodeId,
 ) -> anyhow::Result<()> {
@@ -84,21 +85,14 @@ pub(crate) fn restore_sections(
         volumes
             .stage(record, |folder| images::tree::unpack(&mut from, folder))
             .with_context(|| format!("could not unpack volume {}", record.key))?;
+        let restored = VolumeRecord { node, ..VolumeRecord::clone(record) };
+        state.volumes.insert(restored.key.clone(), Arc::new(restored));
     }
     let store = images::Store::open(&data_dir.join("images"))?;
     for image in state.needed_images().iter().filter(|image| blobs.path(image).exists()) {
         store.fetch(image, &[blobs.clone() as Arc<dyn Peer>], &Limits::default(), &|_| {})?;
     }
     Ok(())
-}
-
-/// Assigns to `node` every volume that a backup with volumes covers: those on the cluster's nodes.
-pub(crate) fn reassign_volumes(state: &mut ClusterState, node: NodeId) {
-    for (key, record) in state.volumes.clone() {
-        if state.nodes.contains_key(&record.node) {
-            state.volumes.insert(key, Arc::new(VolumeRecord { node, ..VolumeRecord::clone(&record) }));
-        }
-    }
 }
 
 /// Offers a backup's blobs as a peer would, so that they are verified and unpacked the same way.

@@ -1,6 +1,7 @@
 //! Streams an encrypted backup of the latest quorum-confirmed state and this server's keys.
 
 use super::members::Gatekeeper;
+use crate::api::public::workloads::copy_warnings::{self, qualified};
 use crate::api::public::workloads::volume_data::check_readable;
 use crate::api::stream::Reply as Pieces;
 use crate::api::{Api, Fault, HostError, View};
@@ -12,7 +13,7 @@ use crate::model::time::Timestamp;
 use crate::proto::v1;
 use crate::raft::write_view;
 use bytes::Bytes;
-use futures_util::{StreamExt, TryStreamExt};
+use futures_util::{StreamExt, TryStreamExt, stream};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write};
 use tonic::Status;
@@ -76,6 +77,7 @@ impl Api {
             reachable_volumes(&view.state).try_for_each(|record| check_readable(&view.state, record))?;
         }
         let api = self.clone();
+        let (report_sender, report) = tokio::sync::oneshot::channel();
         let pieces = pipe::produce(move |out| {
             let v1::BackupRequest { with_images, with_volumes } = request;
             if !with_images && !with_volumes {
@@ -85,7 +87,7 @@ impl Api {
             let body = |body: &mut dyn Write| {
                 sections::write(body, sections::STATE, |mut section| write_view(&mut section, &view))?;
                 if with_volumes {
-                    api.write_volumes(body, &view.state)?;
+                    let _ = report_sender.send(api.write_volumes(body, &view.state)?);
                 }
                 if with_images {
                     api.write_images(body, &view.state)?;
@@ -96,29 +98,72 @@ impl Api {
         });
         let pieces =
             pieces.map_err(|error| Status::failed_precondition(format!("the backup failed: {error}")));
-        Ok(pieces.map_ok(|data| v1::BackupPiece { data }).boxed())
+        let last = stream::once(report).filter_map(|report| {
+            std::future::ready(
+                report.ok().map(|report| Ok(v1::BackupPiece { data: Bytes::new(), report: Some(report) })),
+            )
+        });
+        Ok(pieces.map_ok(|data| v1::BackupPiece { data, report: None }).chain(last).boxed())
     }
 
-    /// Writes every reachable volume. Blocks the calling thread.
-    fn write_volumes(&self, body: &mut dyn Write, state: &ClusterState) -> io::Result<()> {
-        let runtime = tokio::runtime::Handle::current();
-        for record in reachable_volumes(state) {
-            runtime.block_on(self.wait_for_stop(record));
-            let key = &record.key;
-            match runtime.block_on(self.host.export_volume(record)) {
-                Ok(tar) => write_section(body, &sections::volume_name(key.app.tenant.as_str(), key), tar)?,
-                // It was never mounted.
-                Err(HostError::NotFound(_)) => {}
-                Err(error) => return Err(io::Error::other(format!("volume {key}: {error}"))),
-            }
-            // Its node may have deleted the files while they were being read.
-            if self.store.view().state.volumes.get(key).is_none_or(|now| **now != *record) {
-                return Err(io::Error::other(format!(
-                    "volume {key} was moved or removed meanwhile: try again"
-                )));
-            }
+    /// Writes every volume that has data on a node of the cluster, and reports on all. Blocks the calling
+    /// thread.
+    fn write_volumes(&self, body: &mut dyn Write, state: &ClusterState) -> io::Result<v1::BackupReport> {
+        let mut report = v1::BackupReport::default();
+        for record in state.volumes.values() {
+            let name = qualified(&record.key);
+            let reason = match state.nodes.get(&record.node) {
+                None => "its node left the cluster; see `nodectl help volume adopt`".to_owned(),
+                Some(node) => match self.write_volume(body, record, &mut report) {
+                    Ok(true) => continue,
+                    Ok(false) => {
+                        format!("its data is missing from the disk of {}, or it was never mounted", node.name)
+                    }
+                    Err(error) => return Err(io::Error::other(format!("volume {name}: {error}"))),
+                },
+            };
+            report.warnings.push(format!("the backup lacks volume {name}: {reason}"));
+            report.missing.push(name);
         }
-        Ok(())
+
+        for (app, path) in copy_warnings::host_paths(state) {
+            report
+                .warnings
+                .push(format!("the backup lacks the host path {path} of app {app}: back it up separately"));
+            report.missing.push(format!("{app}:{path}"));
+        }
+        Ok(report)
+    }
+
+    /// Writes a volume and adds it to the report. Returns `false` if its node has no data for it.
+    fn write_volume(
+        &self,
+        body: &mut dyn Write,
+        record: &VolumeRecord,
+        report: &mut v1::BackupReport,
+    ) -> io::Result<bool> {
+        let (runtime, key) = (tokio::runtime::Handle::current(), &record.key);
+        runtime.block_on(self.wait_for_stop(record));
+        let before = self.store.view().state;
+
+        let size_bytes = match runtime.block_on(self.host.export_volume(record)) {
+            Ok(tar) => Some(write_section(body, &sections::volume_name(key.app.tenant.as_str(), key), tar)?),
+            Err(HostError::NotFound(_)) => None,
+            Err(error) => return Err(io::Error::other(error.to_string())),
+        };
+
+        // Its node may have deleted the files while they were being read.
+        let after = self.store.view().state;
+        if after.volumes.get(key).is_none_or(|now| **now != *record) {
+            return Err(io::Error::other("it was moved or removed meanwhile: try again"));
+        }
+        let Some(size_bytes) = size_bytes else { return Ok(false) };
+
+        let live = copy_warnings::live_copy(&before, &after, record);
+        let is_consistent = live.is_none();
+        report.volumes.push(v1::backup_report::Volume { name: qualified(key), size_bytes, is_consistent });
+        report.warnings.extend(live.into_iter().chain(copy_warnings::old_node(&before, record.node, key)));
+        Ok(true)
     }
 
     /// Writes the named images and those of current releases and running instances. Blocks the calling
@@ -163,8 +208,14 @@ fn reachable_volumes(state: &ClusterState) -> impl Iterator<Item = &VolumeRecord
     state.volumes.values().map(|record| &**record).filter(|record| state.nodes.contains_key(&record.node))
 }
 
-fn write_section(body: &mut dyn Write, name: &str, content: pipe::Chunks) -> io::Result<()> {
-    sections::write(body, name, |section| io::copy(&mut pipe::Reader::new(content), section).map(drop))
+/// Returns the size of the content in bytes.
+fn write_section(body: &mut dyn Write, name: &str, content: pipe::Chunks) -> io::Result<u64> {
+    let mut size_bytes = 0;
+    sections::write(body, name, |section| {
+        size_bytes = io::copy(&mut pipe::Reader::new(content), section)?;
+        Ok(())
+    })?;
+    Ok(size_bytes)
 }
 
 fn alone() -> Fault {

@@ -3,6 +3,7 @@
 pub(crate) mod apps;
 pub mod capacity;
 pub(crate) mod config;
+pub(crate) mod copy_warnings;
 pub(crate) mod deploy;
 pub(crate) mod instances;
 pub mod logs;

@@ -1,7 +1,7 @@
 //! Export, import and move of volumes. New content is staged on its node first and then committed
 //! with one command, so a failed copy changes nothing (see `runtime::volumes::staging`).
 
-use super::target;
+use super::{copy_warnings, target};
 use super::volumes::{VolumeSelector, find};
 use crate::api::public::cluster::nodes;
 use crate::api::stream::Reply;
@@ -36,13 +36,16 @@ impl v1::volume_data_server::VolumeData for Api {
         let record = existing(&state, &request.get_ref().tenant, &request.get_ref().volume)?;
         check_readable(&state, &record)?;
         self.wait_for_stop(&record).await;
+        let before = self.store.view().state;
         let tar = to_reply(self.host.export_volume(&record).await.map_err(Fault::from)?);
         let api = self.clone();
         // Its node may have deleted the files while they were being read.
         let verdict = async move {
             match api.view(false).await {
                 Ok(view) if view.state.volumes.get(&record.key).is_some_and(|now| **now == record) => {
-                    Ok(v1::ArchiveChunk::default())
+                    let live = copy_warnings::live_copy(&before, &view.state, &record);
+                    let old = copy_warnings::old_node(&before, record.node, &record.key);
+                    Ok(v1::ArchiveChunk { warnings: live.into_iter().chain(old).collect(), ..Default::default() })
                 }
                 Ok(_) => Err(Status::aborted(format!(
                     "volume {} was moved, replaced or removed during the export, so the archive may be incomplete",
@@ -94,7 +97,9 @@ impl v1::volume_data_server::VolumeData for Api {
         }
         check_readable(&state, &record)?;
         let tar = async { Ok(self.host.export_volume(&record).await?) };
-        Ok(Response::new(self.replace_volume(&state, &record, node, tar).await?))
+        let mut location = self.replace_volume(&state, &record, node, tar).await?;
+        location.warnings.extend(copy_warnings::old_node(&state, record.node, &record.key));
+        Ok(Response::new(location))
     }
 }
 
@@ -123,7 +128,9 @@ impl Api {
         self.store
             .propose(&self.by(), Action::Maintain(Maintenance::BindVolume { record, app_modified }))
             .await?;
-        Ok(location(old, node))
+
+        let warnings = Vec::from_iter(copy_warnings::old_node(&state, node.id, &old.key));
+        Ok(v1::VolumeLocation { warnings, ..location(old, node) })
     }
 
     /// Waits for an instance that uses the volume, if it has been told to stop.
@@ -144,6 +151,7 @@ fn location(record: &VolumeRecord, node: &Node) -> v1::VolumeLocation {
         tenant: record.key.app.tenant.to_string(),
         volume: record.key.to_string(),
         node: node.name.to_string(),
+        warnings: Vec::new(),
     }
 }
 
@@ -174,7 +182,7 @@ pub(crate) fn check_readable(state: &ClusterState, record: &VolumeRecord) -> Res
 }
 
 pub(crate) fn to_reply(tar: Chunks) -> Reply<v1::ArchiveChunk> {
-    tar.map_ok(|data| v1::ArchiveChunk { data }).map_err(|error| Status::internal(error.to_string())).boxed()
+    tar.map_ok(|data| v1::ArchiveChunk { data, warnings: Vec::new() }).map_err(|error| Status::internal(error.to_string())).boxed()
 }
 
 pub(crate) fn to_chunks<M: Send + 'static>(messages: Streaming<M>, data: fn(M) -> Bytes) -> Chunks {

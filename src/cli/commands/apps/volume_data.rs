@@ -4,7 +4,8 @@ use crate::backup::archive;
 use crate::backup::pipe::{self, Chunks};
 use crate::cli::client::Client;
 use crate::cli::failure::{Failure, from_status};
-use crate::cli::output::{Out, OutputArguments, units};
+use crate::cli::output::partial_file::PartialFile;
+use crate::cli::output::{Out, OutputArguments, print_warnings, units};
 use crate::proto::v1;
 use crate::proto::v1::volume_data_client::VolumeDataClient;
 use anyhow::Context;
@@ -117,7 +118,7 @@ pub async fn run(verb: VolumeDataVerb, client: Client) -> anyhow::Result<()> {
         }
         VolumeDataVerb::Move { volume, node } => {
             let moved = service
-                .r#move(v1::VolumeLocation { tenant: String::new(), volume: volume.qualified(), node })
+                .r#move(v1::VolumeLocation { volume: volume.qualified(), node, ..Default::default() })
                 .await;
             print_location(volume.output, moved.map_err(from_status)?.get_ref())
         }
@@ -138,31 +139,43 @@ async fn export(mut service: Service, volume: Volume, file: &Path, force: bool) 
     let request = v1::VolumeRequest { tenant: String::new(), volume: volume.qualified() };
     let chunks = service.export(request).await.map_err(from_status)?.into_inner();
     if is_stdout {
-        return receive(chunks, io::stdout()).await;
+        return receive(chunks, io::stdout()).await.map(drop);
     }
+
     let failed = || format!("could not write {}", file.display());
-    let partial = tempfile::NamedTempFile::new_in(file.parent().unwrap_or(file)).with_context(failed)?;
-    receive(chunks, partial.as_file()).await?;
-    partial.as_file().sync_all().with_context(failed)?;
-    let size_bytes = partial.persist(file).with_context(failed)?.metadata()?.len();
+    let partial = PartialFile::create(file).with_context(failed)?;
+    let warnings = receive(chunks, &partial.file).await?;
+    let size_bytes = partial.persist().with_context(failed)?;
+
     if out.is_json() {
-        return out.json(&serde_json::json!({ "volume": volume.qualified(), "file": file.display().to_string(), "size_bytes": size_bytes }));
+        return out.json(&serde_json::json!({
+            "volume": volume.qualified(),
+            "file": file.display().to_string(),
+            "size_bytes": size_bytes,
+            "warnings": warnings,
+        }));
     }
     out.line(format!("exported {} to {} ({})", volume.qualified(), file.display(), units::bytes(size_bytes)))
 }
 
-async fn receive(mut chunks: tonic::Streaming<v1::ArchiveChunk>, mut to: impl Write) -> anyhow::Result<()> {
+/// Writes the archive to `to`. Prints and returns the server's warnings.
+async fn receive(mut chunks: tonic::Streaming<v1::ArchiveChunk>, mut to: impl Write) -> anyhow::Result<Vec<String>> {
+    let mut warnings = Vec::new();
     while let Some(chunk) = chunks.message().await.map_err(from_status)? {
         to.write_all(&chunk.data)?;
+        warnings.extend(chunk.warnings);
     }
-    Ok(to.flush()?)
+
+    to.flush()?;
+    print_warnings(&warnings);
+    Ok(warnings)
 }
 
 async fn import(mut service: Service, target: Target, tar: Chunks) -> anyhow::Result<()> {
     let location = v1::VolumeLocation {
-        tenant: String::new(),
         volume: target.volume.qualified(),
         node: target.node.unwrap_or_default(),
+        ..Default::default()
     };
     let first = v1::ImportVolumeRequest { target: Some(location), force: target.force, ..Default::default() };
     let (data, failure) = pipe::split_error(tar);
@@ -188,6 +201,7 @@ fn former_content(from: &Path, volume: &str) -> anyhow::Result<File> {
 
 fn print_location(output: OutputArguments, location: &v1::VolumeLocation) -> anyhow::Result<()> {
     let out = Out::new(output);
+    print_warnings(&location.warnings);
     if out.is_json() {
         return out.json(&serde_json::json!({ "volume": location.volume, "node": location.node }));
     }

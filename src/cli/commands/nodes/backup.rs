@@ -5,14 +5,14 @@ use super::enrol::{How, MemberOptions, member};
 use crate::backup::{RecoveryKey, Sealed};
 use crate::cli::client::{Client, request};
 use crate::cli::failure::{Failure, from_status};
-use crate::cli::output::{Out, OutputArguments, units};
+use crate::cli::output::partial_file::PartialFile;
+use crate::cli::output::{Out, OutputArguments, print_warnings, units};
 use crate::cli::views;
 use crate::proto::v1;
 use anyhow::Context;
 use clap::{Args, ValueHint};
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::fs;
+use std::io::{self, Seek, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -108,47 +108,63 @@ async fn backup(
         let what = format!("{} already exists", file.display());
         return Err(Failure::new(what).hint("choose another file, or overwrite it with --force").into());
     }
-    let mut pieces =
-        client.cluster().await?.backup(request(contents)).await.map_err(from_status)?.into_inner();
+
+    let pieces = client.cluster().await?.backup(request(contents)).await.map_err(from_status)?.into_inner();
     if is_stdout {
-        let mut stdout = io::stdout().lock();
-        while let Some(piece) = pieces.message().await.map_err(from_status)? {
-            stdout.write_all(&piece.data)?;
-        }
-        return Ok(stdout.flush()?);
+        let report = receive(pieces, io::stdout(), "could not write the backup").await?;
+        warn_of_gaps(contents, report.as_ref());
+        return Ok(());
     }
-    let mut temporary = file.as_os_str().to_owned();
-    temporary.push(".new");
-    let temporary = PathBuf::from(temporary);
+
     let doing = || format!("could not write {}", file.display());
-    let mut to = OpenOptions::new()
-        .create(true)
-        .truncate(true)
-        .write(true)
-        .mode(0o600)
-        .open(&temporary)
-        .with_context(doing)?;
-    let written = async {
-        while let Some(piece) = pieces.message().await.map_err(from_status)? {
-            to.write_all(&piece.data).with_context(doing)?;
-        }
-        to.sync_all().with_context(doing)?;
-        // Verify that the file is readable, as far as that is possible without the key.
-        let header = Sealed::read(File::open(&temporary).with_context(doing)?)?.header;
-        let has_contents =
-            (header.with_images, header.with_volumes) == (contents.with_images, contents.with_volumes);
-        anyhow::ensure!(has_contents, "the server is too old to include images or volumes: upgrade it");
-        fs::rename(&temporary, file).with_context(doing)?;
-        anyhow::Ok(header)
-    };
-    let header = match written.await {
-        Ok(header) => header,
-        Err(error) => {
-            let _ = fs::remove_file(&temporary);
-            return Err(error);
-        }
-    };
-    let size_bytes = fs::metadata(file).with_context(doing)?.len();
+    let mut partial = PartialFile::create(file).with_context(doing)?;
+    let report = receive(pieces, &partial.file, &doing()).await?;
+
+    // Verify that the file is readable, as far as that is possible without the key.
+    partial.file.rewind().with_context(doing)?;
+    let header = Sealed::read(&partial.file)?.header;
+    let has_contents =
+        (header.with_images, header.with_volumes) == (contents.with_images, contents.with_volumes);
+    anyhow::ensure!(has_contents, "the server is too old to include images or volumes: upgrade it");
+    let size_bytes = partial.persist().with_context(doing)?;
+
+    warn_of_gaps(contents, report.as_ref());
+    print_summary(out, file, size_bytes, header, report)
+}
+
+/// Writes the backup to `to`, and returns the server's report on its volumes.
+async fn receive(
+    mut pieces: tonic::Streaming<v1::BackupPiece>,
+    mut to: impl Write,
+    context: &str,
+) -> anyhow::Result<Option<v1::BackupReport>> {
+    let mut report = None;
+    while let Some(piece) = pieces.message().await.map_err(from_status)? {
+        to.write_all(&piece.data).with_context(|| context.to_owned())?;
+        report = piece.report.or(report);
+    }
+
+    to.flush().with_context(|| context.to_owned())?;
+    Ok(report)
+}
+
+fn warn_of_gaps(contents: v1::BackupRequest, report: Option<&v1::BackupReport>) {
+    match report {
+        Some(report) => print_warnings(&report.warnings),
+        None if contents.with_volumes => print_warnings(&[
+            "the server is too old to report volumes that are missing or were in use: upgrade it".into(),
+        ]),
+        None => {}
+    }
+}
+
+fn print_summary(
+    out: &Out,
+    file: &Path,
+    size_bytes: u64,
+    header: v1::BackupHeader,
+    report: Option<v1::BackupReport>,
+) -> anyhow::Result<()> {
     if out.is_json() {
         return out.json(&views::Backup {
             file: file.display().to_string(),
@@ -158,6 +174,7 @@ async fn backup(
             incarnation: header.incarnation,
             nodes: header.nodes,
             apps: header.apps,
+            report: report.map(Into::into),
         });
     }
     out.line(format!(
@@ -168,7 +185,19 @@ async fn backup(
         counted(header.nodes, "node"),
         header.index
     ))?;
+
+    let report = report.unwrap_or_default();
+    for volume in &report.volumes {
+        let remark = if volume.is_consistent { "" } else { ", copied while in use" };
+        out.line(format!("  {}: {}{remark}", volume.name, units::bytes(volume.size_bytes)))?;
+    }
+    for name in &report.missing {
+        out.line(format!("  {name}: not included"))?;
+    }
+
     out.note(match (header.with_images, header.with_volumes) {
+        (true, true) if !report.missing.is_empty() => "it includes images, but not all data",
+        (false, true) if !report.missing.is_empty() => "it includes neither images nor all data",
         (false, false) => "the backup does not include images or volume data",
         (true, false) => "it includes images, but not the data of volumes",
         (false, true) => "it includes the data of volumes, but not images",
