@@ -20,6 +20,7 @@ use std::os::fd::AsRawFd;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
 use tar::{EntryType, GnuExtSparseHeader, GnuSparseHeader, Header};
 
 const BLOCK_BYTES: u64 = 512;
@@ -29,8 +30,8 @@ const EXTENTS_MAX: usize = 1_000_000;
 const ATTRIBUTE_BYTES_MAX: usize = 64 << 10;
 
 /// Writes the tree under the open directory `root`. Returns the latest time at which an entry changed before
-/// it was read, in seconds since 1970.
-pub fn pack(root: &File, out: &mut dyn Write) -> io::Result<i64> {
+/// it was read.
+pub fn pack(root: &File, out: &mut dyn Write) -> io::Result<SystemTime> {
     // A dropped builder writes the end marker, which would make a failed export look complete.
     let tar = ManuallyDrop::new(tar::Builder::new(out));
     let mut packer = Packer {
@@ -40,16 +41,21 @@ pub fn pack(root: &File, out: &mut dyn Write) -> io::Result<i64> {
         buffer: vec![0; ATTRIBUTE_BYTES_MAX],
     };
 
-    let mut changed_at = 0;
+    let mut changed_at = SystemTime::UNIX_EPOCH;
     while let Some(path) = packer.pending.pop() {
         let context = |error: io::Error| io::Error::new(error.kind(), format!("{path:?}: {error}"));
         let Some(entry) = open_entry(root, &path).map_err(context)? else { continue };
         packer.append(&entry, &path).map_err(context)?;
-        changed_at = changed_at.max(entry.metadata()?.ctime());
+        changed_at = changed_at.max(change_time(&entry.metadata()?));
     }
 
     packer.tar.finish()?;
     Ok(changed_at)
+}
+
+fn change_time(metadata: &Metadata) -> SystemTime {
+    let (seconds, nanos) = (metadata.ctime().try_into(), metadata.ctime_nsec().try_into());
+    SystemTime::UNIX_EPOCH + Duration::new(seconds.unwrap_or(0), nanos.unwrap_or(0))
 }
 
 /// `None` if the entry was removed or replaced since its directory was listed.

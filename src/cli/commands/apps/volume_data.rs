@@ -2,7 +2,7 @@
 
 use crate::backup::archive;
 use crate::backup::pipe::{self, Chunks};
-use crate::cli::client::Client;
+use crate::cli::client::{Client, request};
 use crate::cli::failure::{Failure, from_status};
 use crate::cli::output::partial_file::PartialFile;
 use crate::cli::output::{Out, OutputArguments, print_warnings, units};
@@ -14,6 +14,7 @@ use futures_util::{StreamExt, stream};
 use std::fs::File;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
 #[derive(Subcommand, Debug)]
 pub enum VolumeDataVerb {
@@ -113,8 +114,9 @@ pub async fn run(verb: VolumeDataVerb, client: Client) -> anyhow::Result<()> {
             import(service, target, pipe::produce(move |out| io::copy(&mut from, out).map(drop))).await
         }
         VolumeDataVerb::Adopt { target, from } => {
-            let content = former_content(&from, &target.volume.qualified())?;
-            import(service, target, pipe::produce(move |out| archive::pack(&content, out).map(drop))).await
+            let content =
+                former_content(&from, &selected_tenant(&client).await?, &target.volume.qualified())?;
+            import(service, target, pipe::produce(move |out| pack_former(&content, out))).await
         }
         VolumeDataVerb::Move { volume, node } => {
             let moved = service
@@ -159,7 +161,10 @@ async fn export(mut service: Service, volume: Volume, file: &Path, force: bool) 
 }
 
 /// Writes the archive to `to`. Prints and returns the server's warnings.
-async fn receive(mut chunks: tonic::Streaming<v1::ArchiveChunk>, mut to: impl Write) -> anyhow::Result<Vec<String>> {
+async fn receive(
+    mut chunks: tonic::Streaming<v1::ArchiveChunk>,
+    mut to: impl Write,
+) -> anyhow::Result<Vec<String>> {
     let mut warnings = Vec::new();
     while let Some(chunk) = chunks.message().await.map_err(from_status)? {
         to.write_all(&chunk.data)?;
@@ -187,16 +192,45 @@ async fn import(mut service: Service, target: Target, tar: Chunks) -> anyhow::Re
     }
 }
 
-/// Opens a volume's files under a data directory, or under the volume's own directory.
-fn former_content(from: &Path, volume: &str) -> anyhow::Result<File> {
+/// The tenant in which the server handles this client's requests.
+async fn selected_tenant(client: &Client) -> anyhow::Result<String> {
+    if let Some(tenant) = client.tenant()? {
+        return Ok(tenant);
+    }
+    let mut tenants = v1::tenants_client::TenantsClient::new(client.channel().await?);
+    Ok(tenants.who_am_i(request(v1::WhoAmIRequest {})).await.map_err(from_status)?.into_inner().tenant)
+}
+
+/// Opens a tenant's volume under a data directory, or under the volume's own directory.
+fn former_content(from: &Path, tenant: &str, volume: &str) -> anyhow::Result<File> {
     let slot = if volume.contains('.') { "" } else { ".1" };
-    let folder = if from.join("record").is_file() {
+    let directory = if from.join("record").is_file() {
         from.to_owned()
     } else {
-        from.join(format!("volumes/default/{volume}{slot}"))
+        from.join(format!("volumes/{tenant}/{volume}{slot}"))
     };
-    let content = folder.join("data");
+
+    // A damaged record must not prevent the rescue of the data.
+    let record = std::fs::read(directory.join("record")).unwrap_or_default();
+    let record: serde_json::Value = serde_json::from_slice(&record).unwrap_or_default();
+    if let Some(owner) = record["app"]["tenant"].as_str().filter(|owner| *owner != tenant) {
+        let text = format!("{} holds a volume of tenant {owner}, not of {tenant}", directory.display());
+        return Err(Failure::new(text).hint(format!("adopt it with --tenant {owner}")).into());
+    }
+
+    let content = directory.join("data");
     File::open(&content).with_context(|| format!("could not find volume {volume} at {}", content.display()))
+}
+
+/// The cluster cannot know whether a container of the former node still writes to the files.
+fn pack_former(content: &File, out: &mut dyn Write) -> io::Result<()> {
+    let started_at = SystemTime::now();
+    if archive::pack(content, out)? >= started_at {
+        print_warnings(&["files changed during the copy, so it is not a snapshot: stop the former node's \
+                          containers and adopt the volume again"
+            .into()]);
+    }
+    Ok(())
 }
 
 fn print_location(output: OutputArguments, location: &v1::VolumeLocation) -> anyhow::Result<()> {
