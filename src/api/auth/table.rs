@@ -136,12 +136,13 @@ const INTERNAL: &[(&str, &[(&str, Callers)])] = &[
         ("KeptLogs", SERVERS), ("Log", SERVERS), ("Exec", SERVERS), ("RunUptests", SERVERS),
         ("RunTask", SERVERS), ("TaskLog", SERVERS), ("SweepTasks", SERVERS), ("VolumeUsage", SERVERS),
         ("Metrics", SERVERS), ("AccessLog", SERVERS), ("ProbePort", SERVERS), ("ExportVolume", SERVERS),
-        ("StageVolume", SERVERS),
+        ("StageVolume", SERVERS), ("DiscardStagedVolume", SERVERS),
     ]),
     ("Agents", &[
         ("Heartbeat", NODES), ("Register", NODES), ("Report", NODES), ("Project", NODES),
         ("Confirm", NODES), ("Claim", NODES), ("ReportDuplicate", NODES), ("Membership", NODES),
         ("ReportFindings", NODES), ("ReportUsage", NODES), ("Wake", NODES), ("Ages", SERVERS),
+        ("ConfirmVolumes", NODES),
     ]),
     ("Blobs", &[
         ("Has", NODES), ("Fetch", NODES), ("Keep", SERVERS), ("Collect", SERVERS),

@@ -112,6 +112,11 @@ pub trait Host: Send + Sync + 'static {
         Err(HostError::Unable("this host cannot import volumes".into()))
     }
 
+    /// Deletes the staged content for a record that the cluster rejected.
+    async fn discard_staged_volume(&self, _volume: &VolumeRecord) -> Result<(), HostError> {
+        Ok(())
+    }
+
     /// Every blob of an image, for a backup.
     async fn image_blobs(&self, _image: &Digest) -> Result<Vec<(Digest, Chunks)>, HostError> {
         Err(HostError::Unable("this host cannot back up images".into()))

@@ -213,6 +213,16 @@ impl v1::agents_server::Agents for Api {
         Ok(Response::new(v1::Nothing {}))
     }
 
+    async fn confirm_volumes(
+        &self,
+        request: Request<v1::Nothing>,
+    ) -> Result<Response<v1::ConfirmVolumesReply>, Status> {
+        let node = node_of(&request)?;
+        let state = self.view(false).await?.state;
+        let volumes = state.volumes_on(node).map(|record| v1::VolumeRecord::from(&**record)).collect();
+        Ok(Response::new(v1::ConfirmVolumesReply { volumes }))
+    }
+
     async fn report_findings(
         &self,
         request: Request<v1::ReportFindingsRequest>,

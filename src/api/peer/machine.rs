@@ -80,6 +80,16 @@ impl v1::machine_server::Machine for Machine {
         Ok(Response::new(v1::Nothing {}))
     }
 
+    async fn discard_staged_volume(
+        &self,
+        request: Request<v1::VolumeRecord>,
+    ) -> Result<Response<v1::Nothing>, Status> {
+        let volume = VolumeRecord::try_from(request.into_inner())
+            .map_err(|error| Fault::Invalid(error.to_string()))?;
+        self.host.discard_staged_volume(&volume).await.map_err(Fault::from)?;
+        Ok(Response::new(v1::Nothing {}))
+    }
+
     async fn probe_port(
         &self,
         request: Request<v1::ProbePortRequest>,
@@ -265,6 +275,11 @@ impl Remote {
         let mut client = self.client.clone();
         let chunks = self.within(client.export_volume(v1::VolumeRecord::from(volume))).await?;
         Ok(to_chunks(chunks, |chunk| chunk.data))
+    }
+
+    #[doc(hidden)]
+    pub async fn discard_staged_volume(&self, volume: &VolumeRecord) -> Result<(), HostError> {
+        self.within(self.client.clone().discard_staged_volume(v1::VolumeRecord::from(volume))).await.map(drop)
     }
 
     /// Has no timeout, since the duration depends on the volume's size; keepalive pings detect a dead node.

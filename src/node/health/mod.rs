@@ -5,6 +5,7 @@ pub mod doctor;
 mod journal;
 mod local;
 mod reachability;
+pub(crate) mod staging;
 
 use crate::background::{Policy, Tasks};
 use crate::member::{Cluster, until};

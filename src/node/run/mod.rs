@@ -460,6 +460,7 @@ impl Node {
         let (cluster, listener) = mesh.unzip();
         crate::serve::git::spawn(&mut tasks, &host, vault.as_ref(), cluster.as_ref());
         crate::health::spawn(&mut tasks, &host, &runtime, cluster.as_ref());
+        crate::health::staging::spawn(&mut tasks, &host);
         crate::metrics::usage::spawn(&mut tasks, &host, cluster.as_ref());
         crate::leader::alerts::spawn(&mut tasks, &host, vault.as_ref());
         let mesh = cluster.as_ref().zip(listener);

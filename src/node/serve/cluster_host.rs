@@ -179,6 +179,13 @@ impl Host for ClusterHost {
         }
     }
 
+    async fn discard_staged_volume(&self, volume: &VolumeRecord) -> Result<(), HostError> {
+        match volume.node == self.node {
+            true => self.here.discard_staged_volume(volume).await,
+            false => self.remote(volume.node).discard_staged_volume(volume).await,
+        }
+    }
+
     async fn image_blobs(&self, image: &Digest) -> Result<Vec<(Digest, Chunks)>, HostError> {
         let fetched = self.images.bring(image, &[], Default::default()).await?;
         Ok(crate::storage::transfer::export_image(&self.images.store, &fetched))

@@ -228,6 +228,10 @@ impl Host for LocalHost {
         crate::storage::transfer::stage_volume(self.containers.volumes().clone(), volume.clone(), tar).await
     }
 
+    async fn discard_staged_volume(&self, volume: &VolumeRecord) -> Result<(), HostError> {
+        crate::storage::transfer::discard_staged(self.containers.volumes().clone(), volume).await
+    }
+
     async fn volume_usage(&self, volume: &VolumeRecord) -> Result<Option<VolumeUsage>, HostError> {
         let (volumes, record) = (self.containers.volumes().clone(), volume.clone());
         let measured = tokio::task::spawn_blocking(move || {

@@ -6,6 +6,7 @@ use crate::clock;
 use crate::member::identity::{SessionFiles, WithSession};
 use crate::member::renewal::wait_for_renewal;
 use crate::member::{Cluster, until};
+use crate::model::app::volume::VolumeRecord;
 use crate::model::cluster::condition::Findings;
 use crate::model::command::Report;
 use crate::model::edge::EdgeConfig;
@@ -214,6 +215,12 @@ impl Link {
             async move { client.report_findings(message).await }
         });
         reply.await?.keep_images.iter().map(|digest| Ok(Digest::new(digest)?)).collect()
+    }
+
+    /// This node's volumes, as a quorum confirms them now.
+    pub(crate) async fn confirm_volumes(&self) -> anyhow::Result<Vec<VolumeRecord>> {
+        let reply = self.ask(|mut client| async move { client.confirm_volumes(v1::Nothing {}).await });
+        reply.await?.volumes.into_iter().map(|record| Ok(VolumeRecord::try_from(record)?)).collect()
     }
 
     /// Spawns a worker's background tasks.

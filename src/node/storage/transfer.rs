@@ -22,8 +22,11 @@ pub(crate) fn export_volume(volumes: &Volumes, record: &VolumeRecord) -> Result<
     let content = volumes
         .open_content(record)
         .map_err(|error| HostError::Failed(format!("could not open volume {key}: {error}")))?;
-    let content = content
-        .ok_or_else(|| HostError::NotFound(format!("volume {key} has no data: it is missing from its node's disk, or was never mounted")))?;
+    let content = content.ok_or_else(|| {
+        HostError::NotFound(format!(
+            "volume {key} has no data: it is missing from its node's disk, or was never mounted"
+        ))
+    })?;
     Ok(pipe::produce(move |out| archive::pack(&content, out).map(drop)))
 }
 
@@ -37,6 +40,14 @@ pub(crate) async fn stage_volume(
     let staged = tokio::task::spawn_blocking(stage).await.unwrap_or_else(|panic| Err(panic.into()));
     staged.map_err(|error| {
         HostError::Unable(format!("could not copy volume {key}, so it is unchanged: {error}"))
+    })
+}
+
+pub(crate) async fn discard_staged(volumes: Volumes, record: &VolumeRecord) -> Result<(), HostError> {
+    let copy = volumes.staged(record);
+    let swept = tokio::task::spawn_blocking(move || volumes.sweep_staged(&[copy])).await;
+    swept.unwrap_or_else(|panic| Err(panic.into())).map(drop).map_err(|error| {
+        HostError::Failed(format!("could not delete the copy of volume {}: {error}", record.key))
     })
 }
 

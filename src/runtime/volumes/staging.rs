@@ -3,6 +3,9 @@
 //! It is first made durable in `.staged/TENANT.APP.NAME.SLOT/CREATED_MS`, where it affects nothing.
 //! The cluster then commits a volume record with that creation time, and only such a record installs
 //! it. A crash at any point leaves either the old content or the new.
+//!
+//! A writer locks its copy, so an unlocked partial copy was left by a crash. The lock on `.staged` keeps
+//! a sweep from seeing a copy before its writer has locked it.
 
 use super::{CONTENT, Volumes, folders, remove_all};
 use crate::model::app::volume::{VolumeKey, VolumeRecord};
@@ -11,14 +14,17 @@ use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
+const STAGED: &str = ".staged";
+const PARTIAL: &str = "partial";
+
 impl Volumes {
     fn staging_area(&self, key: &VolumeKey) -> PathBuf {
-        self.root
-            .join(".staged")
-            .join(format!("{}.{}.{}.{}", key.app.tenant, key.app.app, key.name, key.slot))
+        self.root.join(STAGED).join(format!("{}.{}.{}.{}", key.app.tenant, key.app.app, key.name, key.slot))
     }
 
-    fn staged(&self, record: &VolumeRecord) -> PathBuf {
+    /// The directory of the complete copy for `record`.
+    #[doc(hidden)]
+    pub fn staged(&self, record: &VolumeRecord) -> PathBuf {
         self.staging_area(&record.key).join(record.created_at.unix_ms.to_string())
     }
 
@@ -26,9 +32,16 @@ impl Volumes {
     #[doc(hidden)]
     pub fn stage(&self, record: &VolumeRecord, fill: impl FnOnce(&Path) -> io::Result<()>) -> io::Result<()> {
         let (area, staged) = (self.staging_area(&record.key), self.staged(record));
+        let partial = staged.with_extension(PARTIAL);
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(self.root.join(STAGED))?;
+
+        let staging_lock = lock(&self.root.join(STAGED))?;
         fs::DirBuilder::new().recursive(true).mode(0o700).create(&area)?;
-        let (area, partial) = (File::open(area)?, staged.with_extension("partial"));
+        let area = File::open(area)?;
         fs::create_dir(&partial)?;
+        let _copy_lock = lock(&partial)?;
+        drop(staging_lock);
+
         let finish = || {
             fill(&partial)?;
             rustix::fs::syncfs(&area)?;
@@ -36,6 +49,34 @@ impl Volumes {
             area.sync_all()
         };
         finish().inspect_err(|_| drop(remove_all(&partial)))
+    }
+
+    /// Deletes partial copies that have no writer, and the complete ones in `abandoned`, which the cluster
+    /// must never commit. Returns the other complete copies.
+    #[doc(hidden)]
+    pub fn sweep_staged(&self, abandoned: &[PathBuf]) -> io::Result<Vec<PathBuf>> {
+        let root = self.root.join(STAGED);
+        if !root.exists() {
+            return Ok(Vec::new());
+        }
+        let _staging_lock = lock(&root)?;
+
+        let mut complete = Vec::new();
+        for area in folders(&root)?.iter().map(|name| root.join(name)) {
+            for copy in folders(&area)?.iter().map(|name| area.join(name)) {
+                let is_partial = copy.extension().is_some_and(|extension| extension == PARTIAL);
+                let has_no_writer = || File::open(&copy).is_ok_and(|copy| copy.try_lock().is_ok());
+                if abandoned.contains(&copy) || is_partial && has_no_writer() {
+                    remove_all(&copy)?;
+                    tracing::info!(path = %copy.display(), "deleted an abandoned copy of a volume");
+                } else if !is_partial {
+                    complete.push(copy);
+                }
+            }
+            // Fails unless it is empty.
+            let _ = fs::remove_dir(area);
+        }
+        Ok(complete)
     }
 
     #[doc(hidden)]
@@ -71,5 +112,52 @@ impl Volumes {
             }
             staged => Ok(staged),
         }
+    }
+}
+
+/// Locks a directory until the returned file is dropped.
+fn lock(directory: &Path) -> io::Result<File> {
+    let directory = File::open(directory)?;
+    directory.lock()?;
+    Ok(directory)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::ids::{AppKey, AppName, NodeId, ProcessName, TenantName};
+    use crate::model::time::Timestamp;
+
+    fn record(created_ms: u64) -> VolumeRecord {
+        let app = AppKey { tenant: TenantName::default_tenant(), app: AppName::new("shop").unwrap() };
+        VolumeRecord {
+            key: VolumeKey { app, name: "data".into(), slot: 1 },
+            process: ProcessName::new("db").unwrap(),
+            node: NodeId(1),
+            created_at: Timestamp::from_unix_ms(created_ms),
+            modified: 1,
+        }
+    }
+
+    #[test]
+    fn sweep_deletes_crashed_and_abandoned_copies_but_none_in_progress() {
+        let directory = tempfile::tempdir().unwrap();
+        let volumes = Volumes::new(directory.path(), NodeId(1));
+        let crashed = volumes.staged(&record(1)).with_extension(PARTIAL);
+        fs::create_dir_all(crashed.join("private")).unwrap();
+
+        let fill = |copy: &Path| {
+            assert!(volumes.sweep_staged(&[])?.is_empty());
+            fs::write(copy.join("file"), "x")
+        };
+        volumes.stage(&record(2), fill).unwrap();
+        assert!(!crashed.exists());
+
+        let complete = volumes.sweep_staged(&[]).unwrap();
+        assert_eq!(complete, [volumes.staged(&record(2))]);
+        assert!(complete[0].join("file").exists());
+
+        assert!(volumes.sweep_staged(&complete).unwrap().is_empty());
+        assert!(!volumes.staging_area(&record(2).key).exists());
     }
 }

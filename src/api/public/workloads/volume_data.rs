@@ -1,11 +1,11 @@
 //! Export, import and move of volumes. New content is staged on its node first and then committed
 //! with one command, so a failed copy changes nothing (see `runtime::volumes::staging`).
 
-use super::{copy_warnings, target};
 use super::volumes::{VolumeSelector, find};
+use super::{copy_warnings, target};
 use crate::api::public::cluster::nodes;
 use crate::api::stream::Reply;
-use crate::api::{Api, Fault, tenant};
+use crate::api::{Api, Fault, StoreError, tenant};
 use crate::backup::pipe::Chunks;
 use crate::model::ClusterState;
 use crate::model::app::volume::{VolumeKey, VolumeRecord};
@@ -45,7 +45,10 @@ impl v1::volume_data_server::VolumeData for Api {
                 Ok(view) if view.state.volumes.get(&record.key).is_some_and(|now| **now == record) => {
                     let live = copy_warnings::live_copy(&before, &view.state, &record);
                     let old = copy_warnings::old_node(&before, record.node, &record.key);
-                    Ok(v1::ArchiveChunk { warnings: live.into_iter().chain(old).collect(), ..Default::default() })
+                    Ok(v1::ArchiveChunk {
+                        warnings: live.into_iter().chain(old).collect(),
+                        ..Default::default()
+                    })
                 }
                 Ok(_) => Err(Status::aborted(format!(
                     "volume {} was moved, replaced or removed during the export, so the archive may be incomplete",
@@ -125,12 +128,25 @@ impl Api {
         let created_at = self.store.now().max(old.created_at.saturating_add(Duration::from_millis(1)));
         let record = VolumeRecord { node: node.id, created_at, ..old.clone() };
         self.host.stage_volume(&record, tar.await?).await?;
-        self.store
-            .propose(&self.by(), Action::Maintain(Maintenance::BindVolume { record, app_modified }))
-            .await?;
+        self.commit_staged(record, app_modified).await?;
 
         let warnings = Vec::from_iter(copy_warnings::old_node(&state, node.id, &old.key));
         Ok(v1::VolumeLocation { warnings, ..location(old, node) })
+    }
+
+    /// Commits a staged copy, or deletes it if the cluster rejects it. After any other error the command may
+    /// still take effect, so the copy is left to its node's sweep.
+    async fn commit_staged(&self, record: VolumeRecord, app_modified: u64) -> Result<(), Fault> {
+        let action = Action::Maintain(Maintenance::BindVolume { record: record.clone(), app_modified });
+        let proposed = self.store.propose(&self.by(), action).await;
+
+        if matches!(proposed, Err(StoreError::Rejected(_)))
+            && let Err(error) = self.host.discard_staged_volume(&record).await
+        {
+            tracing::warn!(volume = %record.key, %error, "could not delete a rejected copy of a volume");
+        }
+        proposed?;
+        Ok(())
     }
 
     /// Waits for an instance that uses the volume, if it has been told to stop.
@@ -182,7 +198,9 @@ pub(crate) fn check_readable(state: &ClusterState, record: &VolumeRecord) -> Res
 }
 
 pub(crate) fn to_reply(tar: Chunks) -> Reply<v1::ArchiveChunk> {
-    tar.map_ok(|data| v1::ArchiveChunk { data, warnings: Vec::new() }).map_err(|error| Status::internal(error.to_string())).boxed()
+    tar.map_ok(|data| v1::ArchiveChunk { data, warnings: Vec::new() })
+        .map_err(|error| Status::internal(error.to_string()))
+        .boxed()
 }
 
 pub(crate) fn to_chunks<M: Send + 'static>(messages: Streaming<M>, data: fn(M) -> Bytes) -> Chunks {

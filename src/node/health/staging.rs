@@ -1,0 +1,65 @@
+//! Deletes copies of volumes that a crash or a lost connection left in the staging area.
+
+use crate::background::{Policy, Tasks};
+use crate::member::until;
+use crate::model::app::volume::VolumeRecord;
+use crate::runtime::volumes::Volumes;
+use crate::serve::local_host::LocalHost;
+use crate::state::source::StateSource;
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+const SWEEP_INTERVAL: Duration = Duration::from_secs(30);
+/// A server commits a complete copy at once. This is far beyond the time that a proposal can take.
+const ABANDONED_AFTER: Duration = Duration::from_secs(600);
+
+pub(crate) fn spawn(tasks: &mut Tasks, host: &LocalHost) {
+    let (volumes, source) = (host.containers.volumes().clone(), host.ground.clone());
+    let work = async move {
+        let mut first_seen = BTreeMap::new();
+        loop {
+            if let Err(error) = sweep(&volumes, &source, &mut first_seen).await {
+                tracing::warn!("could not delete abandoned copies of volumes: {error:#}");
+            }
+            tokio::time::sleep(SWEEP_INTERVAL).await;
+        }
+    };
+    let stop = tasks.shutdown.clone();
+    tasks.spawn("staged volumes", Policy::Essential, until(stop, work));
+}
+
+async fn sweep(
+    volumes: &Volumes,
+    source: &StateSource,
+    first_seen: &mut BTreeMap<PathBuf, Instant>,
+) -> anyhow::Result<()> {
+    let sweeper = volumes.clone();
+    let complete = tokio::task::spawn_blocking(move || sweeper.sweep_staged(&[])).await??;
+    let since = |copy: &PathBuf| first_seen.get(copy).copied().unwrap_or_else(Instant::now);
+    *first_seen = complete.iter().map(|copy| (copy.clone(), since(copy))).collect();
+
+    let mut abandoned = complete;
+    abandoned.retain(|copy| first_seen[copy].elapsed() >= ABANDONED_AFTER);
+    if abandoned.is_empty() {
+        return Ok(());
+    }
+
+    // A committed copy may be the only one, and this node's own view may not show the commit yet.
+    let committed = confirmed_volumes(volumes, source).await?;
+    abandoned.retain(|copy| committed.iter().all(|record| volumes.staged(record) != *copy));
+    let sweeper = volumes.clone();
+    tokio::task::spawn_blocking(move || sweeper.sweep_staged(&abandoned)).await??;
+    Ok(())
+}
+
+/// This node's volumes, as a quorum confirms them now.
+async fn confirmed_volumes(volumes: &Volumes, source: &StateSource) -> anyhow::Result<Vec<VolumeRecord>> {
+    match source {
+        StateSource::Worker(link) => link.confirm_volumes().await,
+        StateSource::Server(store) => {
+            let state = store.read().await?.state;
+            Ok(state.volumes_on(volumes.node).map(|record| VolumeRecord::clone(record)).collect())
+        }
+    }
+}
