@@ -1,7 +1,9 @@
 //! Plans image replication: each needed image on two live nodes in different zones where possible.
-//! Pure; returns the copies to make and the records to drop.
+//! Pure; returns the copies to make and the records to drop. Images of old releases give way to disk
+//! pressure, and are not copied back afterwards.
 
 use crate::model::ClusterState;
+use crate::model::cluster::condition::Kind;
 use crate::model::cluster::node::{Node, NodeStatus};
 use crate::model::command::HolderChange;
 use crate::model::ids::{Digest, NodeId, Zone};
@@ -34,8 +36,12 @@ pub fn steps(state: &ClusterState, now: Timestamp, avoid: &Avoid) -> Vec<Step> {
     let needed = state.needed_images();
     let mut plan = Plan::new(state, now, avoid);
     let mut steps = Vec::new();
+    let expendable = state.expendable_images();
     for image in &needed {
-        steps.extend(plan.step_for(image));
+        steps.extend(match expendable.contains(image) {
+            true => plan.step_for_expendable(image),
+            false => plan.step_for(image),
+        });
     }
     for (image, nodes) in &state.holders {
         if !needed.contains(image) {
@@ -94,6 +100,26 @@ impl<'a> Plan<'a> {
             return Some(Step::Copy { image: image.clone(), from: sources, to });
         }
         self.surplus(image, &holders).map(Step::Record)
+    }
+
+    /// Forgets the copies that nodes under disk pressure delete, and makes a new one only when the last is
+    /// about to leave the cluster.
+    fn step_for_expendable(&mut self, image: &Digest) -> Option<Step> {
+        let is_low = |node: &Node| node.health.findings.contains_key(&Kind::DiskPressure);
+        let holders: Vec<&Node> = self.state.holders_of(image).map(|node| &**node).collect();
+        let remove: BTreeSet<NodeId> =
+            holders.iter().filter(|node| is_low(node)).map(|node| node.id).collect();
+        if !remove.is_empty() {
+            return Some(Step::Record(HolderChange { image: image.clone(), add: BTreeSet::new(), remove }));
+        }
+        if holders.iter().any(|node| self.counts(node)) {
+            return self.surplus(image, &holders).map(Step::Record);
+        }
+
+        self.step_for(image).filter(|step| match step {
+            Step::Copy { to, .. } => self.state.nodes.get(to).is_some_and(|node| !is_low(node)),
+            Step::Find { .. } | Step::Record(_) => false,
+        })
     }
 
     /// Whether a copy on this node counts toward `COPIES`.

@@ -233,7 +233,7 @@ impl v1::agents_server::Agents for Api {
             .map_err(|error| Fault::Invalid(error.to_string()))?;
         let will_collect = findings.contains_key(&Kind::DiskPressure);
         self.record_findings(node, Observer::Node, findings).await?;
-        let keep = will_collect.then(|| self.store.view().state.images_to_keep_on(node));
+        let keep = will_collect.then(|| self.store.view().state.images_to_keep_under_pressure(node));
         Ok(Response::new(v1::ReportFindingsReply {
             keep_images: keep.iter().flatten().map(ToString::to_string).collect(),
         }))

@@ -266,3 +266,46 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn images_of_old_releases_give_way_to_disk_pressure_and_are_not_copied_back() {
+    use crate::model::app::{AppSpec, ProcessSpec};
+    use crate::model::ids::{AppKey, AppName, ProcessName};
+    use std::sync::Arc;
+
+    let mut world = World::of(&["a", "b"]);
+    let app = AppKey { tenant: TenantName::default_tenant(), app: AppName::new("shop").unwrap() };
+    let processes = [(ProcessName::new("web").unwrap(), ProcessSpec::default())].into();
+    let spec = Arc::new(AppSpec { processes, ..Default::default() });
+    for n in 1..=7 {
+        world.act(Action::Deploy {
+            app: app.clone(),
+            image: image(n),
+            image_name: "shop".into(),
+            spec: spec.clone(),
+            hash: n.to_string(),
+            force: true,
+            reset_scale: false,
+            reads: Default::default(),
+        });
+        let change = HolderChange { image: image(n), add: [NodeId(1), NodeId(2)].into(), remove: [].into() };
+        world.act(Action::SetHolders { changes: vec![change] });
+    }
+    // A name protects an image.
+    world.load(2, &[1, 2]);
+    assert_eq!(world.next(), []);
+    assert_eq!(world.state.images_to_keep_under_pressure(NodeId(1)), (2..=7).map(image).collect());
+
+    let without_pressure = world.state.nodes.clone();
+    let node = Arc::make_mut(world.state.nodes.get_mut(&NodeId(1)).unwrap());
+    node.health.findings.insert(Kind::DiskPressure, "is low on disk space".into());
+    let change = HolderChange { image: image(1), add: [].into(), remove: [NodeId(1)].into() };
+    assert_eq!(world.next(), [Step::Record(change.clone())]);
+
+    world.act(Action::SetHolders { changes: vec![change] });
+    world.state.nodes = without_pressure;
+    assert_eq!(world.next(), []);
+
+    world.drain(2);
+    assert_eq!(world.copies(), [(2, 1)], "the last copy is kept");
+}

@@ -2,7 +2,8 @@
 //! recorded.
 //!
 //! A node never deletes an image that it is recorded as holding. A needed image with no recorded holder (not
-//! recorded yet, or lost with its node) is not deleted on any node.
+//! recorded yet, or lost with its node) is not deleted on any node. Under disk pressure, neither rule
+//! protects the images of old releases.
 
 use super::Effects;
 use crate::model::cluster::node::{Node, NodeStatus};
@@ -63,6 +64,36 @@ impl ClusterState {
         keep.extend(self.images_to_go_back_to(node));
         keep.extend(self.needed_images().into_iter().filter(must_keep));
         keep
+    }
+
+    /// The images that only old releases refer to: those before each app's last five that are not in use
+    /// and not the default of `rollback`.
+    #[doc(hidden)]
+    pub fn expendable_images(&self) -> BTreeSet<Digest> {
+        let mut kept: BTreeSet<&Digest> = self.images.values().map(|image| &image.digest).collect();
+        let mut old = BTreeSet::new();
+        for app in self.apps.values() {
+            let mut in_use: BTreeSet<_> =
+                self.instances_of(&app.key).map(|instance| instance.release).collect();
+            in_use.extend([app.target, app.serving, self.served_before(&app.key)].into_iter().flatten());
+            in_use.extend(
+                app.split.iter().flat_map(|split| split.wanted.keys().chain(split.live.keys())).copied(),
+            );
+
+            let releases: Vec<_> = self.releases_of(&app.key).collect();
+            for (age, release) in releases.into_iter().rev().enumerate() {
+                let is_kept = age < RELEASES_AT_HAND || in_use.contains(&release.number);
+                let images = if is_kept { &mut kept } else { &mut old };
+                images.insert(&release.image);
+            }
+        }
+        old.difference(&kept).copied().cloned().collect()
+    }
+
+    /// The images that the node must not delete even when it is low on disk space.
+    #[doc(hidden)]
+    pub fn images_to_keep_under_pressure(&self, node: NodeId) -> BTreeSet<Digest> {
+        &self.images_to_keep_on(node) - &self.expendable_images()
     }
 
     /// Ignores additions for unneeded images and for removed nodes.

@@ -1,5 +1,5 @@
 //! A node's checks of its own host: kernel support and free disk space. Under disk pressure it
-//! collects the image copies that `nodectl image gc` would.
+//! collects the image copies that `nodectl image gc` would, and the images of old releases.
 
 use crate::images;
 use crate::model::cluster::Maintenance;
@@ -131,13 +131,16 @@ impl Monitor {
                 proposed?;
             }
         }
-        Ok(state.images_to_keep_on(self.node))
+        Ok(state.images_to_keep_under_pressure(self.node))
     }
 
     async fn collect_images(&self, keep: BTreeSet<Digest>) {
-        self.fresh.keep(None);
+        // A worker's pins are only for copies of images that a server has.
+        let expendable = self.ground.store().map(|store| store.view().state.expendable_images());
+        self.fresh.release(|image| expendable.as_ref().is_none_or(|images| images.contains(image)));
+
         let (images, ground, node) = (self.images.clone(), self.ground.clone(), self.node);
-        match blocking(move || images.gc(|| &keep | &ground.images_to_keep(node))).await {
+        match blocking(move || images.gc(|| &keep | &ground.images_to_keep_under_pressure(node))).await {
             Ok(report) if report.bytes_freed == 0 => {}
             Ok(report) => tracing::info!("freed {} of unneeded images", Bytes(report.bytes_freed)),
             Err(error) => tracing::warn!(%error, "could not collect unneeded images"),

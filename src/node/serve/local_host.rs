@@ -49,14 +49,26 @@ pub struct LocalHost {
 /// How long a new image stays pinned, so that its requester can record it in the cluster state.
 const RECORDED_WITHIN: Duration = Duration::from_secs(600);
 
+/// How long the image of an old release stays pinned under disk pressure, in case it is being loaded again.
+const RELOADED_WITHIN: Duration = Duration::from_secs(10);
+
 #[derive(Clone, Default)]
-pub struct RecentImages(Arc<Mutex<Vec<(Instant, images::Pin)>>>);
+pub struct RecentImages(Arc<Mutex<Vec<(Instant, Digest, images::Pin)>>>);
 
 impl RecentImages {
-    pub fn keep(&self, pin: Option<images::Pin>) {
+    /// Drops expired pins, and adds one if given.
+    pub fn keep(&self, pin: Option<(Digest, images::Pin)>) {
         let mut pins = self.0.lock().expect("no panic while it is held");
-        pins.retain(|(since, _)| since.elapsed() < RECORDED_WITHIN);
-        pins.extend(pin.map(|pin| (Instant::now(), pin)));
+        pins.retain(|(since, ..)| since.elapsed() < RECORDED_WITHIN);
+        pins.extend(pin.map(|(image, pin)| (Instant::now(), image, pin)));
+    }
+
+    /// Drops expired pins, and those of expendable images early.
+    pub fn release(&self, is_expendable: impl Fn(&Digest) -> bool) {
+        let mut pins = self.0.lock().expect("no panic while it is held");
+        pins.retain(|(since, image, _)| {
+            since.elapsed() < if is_expendable(image) { RELOADED_WITHIN } else { RECORDED_WITHIN }
+        });
     }
 }
 
@@ -79,7 +91,7 @@ pub async fn blocking<T: Send + 'static>(
 }
 
 fn loaded(imported: images::Imported, fresh: &RecentImages) -> Loaded {
-    fresh.keep(Some(imported.pin));
+    fresh.keep(Some((imported.manifest.clone(), imported.pin)));
     Loaded {
         names: imported.names,
         digest: imported.manifest,

@@ -195,6 +195,18 @@ impl StateSource {
         }
     }
 
+    /// As [`StateSource::images_to_keep`], without the images of old releases.
+    pub(crate) fn images_to_keep_under_pressure(&self, node: NodeId) -> BTreeSet<Digest> {
+        match self {
+            StateSource::Server(raft) => {
+                let state = raft.view().state;
+                &state.images_to_keep_under_pressure(node)
+                    | &crate::registry::catalog::recorded_content(&state)
+            }
+            StateSource::Worker(_) => self.images_needed(),
+        }
+    }
+
     /// Whether an instance assigned to this node is still starting.
     pub fn is_settling(&self, node: NodeId) -> bool {
         use crate::model::instance::{Desired, Phase};

@@ -255,7 +255,7 @@ impl ImageKeeper for Images {
 
     async fn keep(&self, image: &Digest, from: &[NodeId], progress: Keeping) -> Result<(), HostError> {
         let fetched = self.bring(image, from, progress).await?;
-        self.fresh.keep(Some(fetched.pin));
+        self.fresh.keep(Some((image.clone(), fetched.pin)));
         Ok(())
     }
 
