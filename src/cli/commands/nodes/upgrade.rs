@@ -83,7 +83,11 @@ pub async fn run(args: UpgradeArguments, client: Client) -> anyhow::Result<()> {
     }
     drop(server);
 
-    for node in &report.upgraded {
+    for (done, node) in report.upgraded.iter().enumerate() {
+        check_servers(&client, &report.upgraded[done..]).await.map_err(|cause| {
+            Failure::new(format!("upgrade halted before {node}: {cause}"))
+                .hint("see `nodectl cluster status`; running the command again skips the nodes that are done")
+        })?;
         out.note(format!("{node}: restarting"));
         let status = restart(&client, target(node)).await?;
         out.note(format!("{node}: healthy on nodectl {}", status.version));
@@ -144,9 +148,35 @@ fn plan(mut members: Vec<Member>, selection: &[String]) -> Result<Vec<String>, F
     Ok(members.into_iter().filter(is_selected).map(|member| member.name).collect())
 }
 
+/// Checks that the cluster can still spare a server, if one is among the `remaining` nodes.
+async fn check_servers(client: &Client, remaining: &[String]) -> anyhow::Result<()> {
+    let mut servers = members(client).await?;
+    servers.retain(|member| member.role != Role::Worker);
+    if servers.iter().all(|server| !remaining.contains(&server.name)) {
+        return Ok(());
+    }
+
+    // The cluster marks a dead server as down only after a while, so ask each one too.
+    let upgrades = UpgradesClient::new(client.channel().await?);
+    for server in servers {
+        anyhow::ensure!(server.is_up, "server {} is down", server.name);
+        let target = UpgradeRequest { node: server.name.clone(), ..Default::default() };
+        let is_running = match upgrades.clone().status(request(target)).await {
+            Ok(status) => status.get_ref().is_settled,
+            Err(status) => is_from_first_release(&status),
+        };
+        anyhow::ensure!(is_running, "server {} is down or restarting", server.name);
+    }
+    Ok(())
+}
+
+/// Version 0.1 denies every service that it does not know.
+fn is_from_first_release(status: &tonic::Status) -> bool {
+    matches!(status.code(), Code::PermissionDenied | Code::Unimplemented)
+}
+
 fn refused(node: &str, status: &tonic::Status) -> Failure {
-    // Version 0.1 denies every service that it does not know.
-    if matches!(status.code(), Code::PermissionDenied | Code::Unimplemented) {
+    if is_from_first_release(status) {
         return Failure::new(format!("cannot upgrade {node}: nodectl 0.1 does not support this command"))
             .hint("replace the binary and restart the service, one node at a time");
     }
