@@ -28,6 +28,10 @@ use tokio::sync::{Notify, oneshot, watch};
 /// How many election periods a caller waits for a leader. After a caller times out, later callers wait only
 /// one, so they fail fast while the outage lasts.
 const ELECTIONS_WAITED: u32 = 5;
+/// With WAN timing, two election periods would use up too much of a client's 30 s deadline.
+const PROBE_PAUSE_MAX: Duration = Duration::from_secs(2);
+/// A probe that waited this long for a voter needs no second one to rule out a brief delay.
+const CONCLUSIVE_AFTER: Duration = Duration::from_millis(2500);
 /// Minimum interval between polls of Raft's metrics.
 const FIGURES_EVERY: Duration = Duration::from_millis(1);
 
@@ -72,6 +76,14 @@ pub struct Handle {
     pub(super) inner: Arc<Inner>,
 }
 
+/// The result of dialling every voter.
+#[derive(Clone)]
+struct VoterProbe {
+    silent: Vec<u64>,
+    started_at: Instant,
+    ended_at: Instant,
+}
+
 /// A leader and its term.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Leader {
@@ -98,7 +110,7 @@ pub(super) struct Inner {
     pub(super) batches: Batches,
     pub(super) rounds: Rounds,
     /// The time of the last probe and the servers it found unreachable, shared by all waiting callers.
-    silent: tokio::sync::Mutex<Option<(Instant, Vec<u64>)>>,
+    silent: tokio::sync::Mutex<Option<VoterProbe>>,
     /// The last known leader. Receivers are notified only when it changes.
     pub(super) leader: watch::Receiver<Option<Leader>>,
     /// Whether the last caller that waited for a leader timed out.
@@ -345,15 +357,15 @@ impl Handle {
     /// request to a lost leader fails only by timing out.
     pub async fn majority_lost(&self) -> Vec<u64> {
         let Some(dialer) = self.dialer() else { return std::future::pending().await };
-        let pause = self.inner.setting.election * 2;
+        let pause = PROBE_PAUSE_MAX.min(self.inner.setting.election * 2);
         let mut was_lost = false;
         loop {
             // Allow time for an election, and for delays on a busy machine.
             tokio::time::sleep(pause).await;
             let voters = self.metrics().voters;
-            let silent = self.silent_voters(dialer, &voters, pause).await;
+            let VoterProbe { silent, started_at, ended_at } = self.probe_voters(dialer, &voters, pause).await;
             let is_lost = voters.len() - silent.len() <= voters.len() / 2;
-            if is_lost && was_lost {
+            if is_lost && (was_lost || ended_at - started_at >= CONCLUSIVE_AFTER) {
                 return silent;
             }
             was_lost = is_lost;
@@ -369,25 +381,26 @@ impl Handle {
             return None;
         }
         let voters = self.metrics().voters;
-        let silent = self.silent_voters(dialer, &voters, election * 2).await;
+        let silent = self.probe_voters(dialer, &voters, election * 2).await.silent;
         (!silent.is_empty() && silent.len() * 2 >= voters.len()).then_some(silent)
     }
 
     /// The unreachable servers among `voters`. The result is cached for `fresh`, because a busy cluster has
     /// many waiting callers.
-    async fn silent_voters(&self, dialer: &Dialer, voters: &[u64], fresh: Duration) -> Vec<u64> {
+    async fn probe_voters(&self, dialer: &Dialer, voters: &[u64], fresh: Duration) -> VoterProbe {
         let mut last = self.inner.silent.lock().await;
-        if let Some((_, silent)) = last.as_ref().filter(|(at, _)| at.elapsed() < fresh) {
-            return silent.clone();
+        if let Some(probe) = last.as_ref().filter(|probe| probe.ended_at.elapsed() < fresh) {
+            return probe.clone();
         }
+
+        let started_at = Instant::now();
         let others = voters.iter().filter(|id| **id != self.raft_id());
         let asked = others.map(async |id| match self.node_of(*id) {
             Some(node) if dialer.answers(node).await => None,
             _ => Some(*id),
         });
         let silent: Vec<u64> = futures_util::future::join_all(asked).await.into_iter().flatten().collect();
-        *last = Some((Instant::now(), silent.clone()));
-        silent
+        last.insert(VoterProbe { silent, started_at, ended_at: Instant::now() }).clone()
     }
 
     pub(super) fn applied_index(&self) -> u64 {
