@@ -62,6 +62,10 @@ impl Store for Handle {
         self.metrics().voters.into_iter().map(RaftId).collect()
     }
 
+    fn awaits_vote(&self) -> bool {
+        nodectl_controller::membership::awaits_own_vote(self)
+    }
+
     async fn lost_quorum(&self) -> Option<Vec<RaftId>> {
         Some(Handle::lost_quorum(self).await?.into_iter().map(RaftId).collect())
     }

@@ -29,6 +29,10 @@ pub trait Store: Send + Sync + 'static {
     fn leader(&self) -> Leader;
     /// The Raft ids of the voters.
     fn voters(&self) -> Vec<RaftId>;
+    /// Whether this server has yet to get a vote that the cluster needs.
+    fn awaits_vote(&self) -> bool {
+        false
+    }
     /// The unreachable voters, if too few are left for a quorum.
     async fn lost_quorum(&self) -> Option<Vec<RaftId>> {
         None

@@ -57,6 +57,31 @@ pub fn voters_wanted(servers: usize) -> usize {
     }
 }
 
+/// Whether the server `raft_id` has yet to get a vote that the cluster needs, or to become a learner. Until
+/// then the cluster tolerates fewer failures than its size suggests.
+#[doc(hidden)]
+pub fn awaits_vote(raft_id: u64, servers: &BTreeSet<u64>, members: &Members) -> bool {
+    // A removed server keeps its vote for a moment.
+    let has_enough_voters = members.voters.intersection(servers).count() >= voters_wanted(servers.len());
+    let has_role =
+        members.voters.contains(&raft_id) || members.learners.contains(&raft_id) && has_enough_voters;
+    !(members.settled && servers.contains(&raft_id) && has_role)
+}
+
+/// [`awaits_vote`] for the local server.
+#[doc(hidden)]
+pub fn awaits_own_vote(store: &crate::raft::Handle) -> bool {
+    let (metrics, state) = (store.metrics(), store.view().state);
+    let servers = state.servers().filter_map(|node| node.raft_id).map(|id| id.0).collect();
+    let members = Members {
+        voters: metrics.voters.into_iter().collect(),
+        learners: metrics.learners.into_iter().collect(),
+        settled: metrics.membership_settled,
+        ..Members::default()
+    };
+    awaits_vote(metrics.raft_id, &servers, &members)
+}
+
 /// The next change, or none. Pure.
 pub fn next(servers: &[Server], members: &Members) -> Option<Change> {
     if !members.settled {
@@ -194,6 +219,19 @@ mod tests {
             counts.push(now.voters.len());
         }
         assert_eq!(counts, [2, 3, 3, 5, 5, 5]);
+    }
+
+    #[test]
+    fn new_server_awaits_its_vote_unless_enough_others_have_one() {
+        let awaits =
+            |id, servers: &[u64], members| awaits_vote(id, &servers.iter().copied().collect(), &members);
+
+        assert!(awaits(3, &[1, 2, 3], members(1, &[1, 2], &[3])));
+        assert!(awaits(3, &[1, 2, 3], Members { settled: false, ..members(1, &[1, 2, 3], &[]) }));
+        assert!(!awaits(3, &[1, 2, 3], members(1, &[1, 2, 3], &[])));
+        assert!(!awaits(4, &[1, 2, 3, 4], members(1, &[1, 2, 3], &[4])));
+        assert!(awaits(5, &[1, 2, 3, 4, 5], members(1, &[1, 2, 3], &[4, 5])));
+        assert!(awaits(4, &[1, 2, 4], members(1, &[1, 2, 3], &[4])), "it replaces server 3");
     }
 
     #[test]

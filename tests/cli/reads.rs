@@ -175,6 +175,7 @@ fn nodes_are_listed_with_what_is_taken() {
 fn the_cluster_is_shown() {
     let node = Node::start();
     node.scripts.cluster.answer(ClusterStatusReply {
+        awaits_vote: false,
         unconfirmed: String::new(),
         answered_by: "node-1".into(),
         any_node: None,

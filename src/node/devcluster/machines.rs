@@ -91,7 +91,23 @@ impl Machines {
         }
         futures_util::future::try_join_all(known.into_iter().map(|at| self.ready(at))).await?;
         futures_util::future::try_join_all(new.map(|at| self.join(at))).await?;
-        Ok(())
+        tokio::time::timeout(READY_WITHIN, self.wait_for_votes()).await.with_context(|| {
+            format!(
+                "not all servers had a vote within {} s; their logs are in {}",
+                READY_WITHIN.as_secs(),
+                self.options.data_dir.join("logs").display()
+            )
+        })
+    }
+
+    /// Waits until every server has its final role, so that the cluster survives an immediate failure.
+    async fn wait_for_votes(&self) {
+        // A worker has no socket.
+        for socket in self.all.iter().map(Machine::socket).filter(|socket| socket.exists()) {
+            while !ask::status(&socket).await.is_ok_and(|status| !status.awaits_vote) {
+                tokio::time::sleep(LOOK_EVERY).await;
+            }
+        }
     }
 
     async fn join(&self, at: usize) -> anyhow::Result<()> {

@@ -9,6 +9,7 @@ use crate::agent::leases::Leases;
 use crate::agent::{self, containers};
 use crate::background::{Policy, Tasks, waited_for};
 use crate::controller::counts::Ledger;
+use crate::controller::membership;
 use crate::instances::gate::ProxyGate;
 use crate::instances::secrets::Opener;
 use crate::member::Cluster;
@@ -89,6 +90,8 @@ pub struct Up {
 const DRAIN: Duration = Duration::from_secs(10);
 /// How long `ready` waits for apps that ran before to serve again.
 const SETTLE: Duration = Duration::from_secs(10);
+/// How long `ready` waits for a new server to copy the state and get its vote.
+const VOTE_WITHIN: Duration = Duration::from_secs(300);
 /// How long a starting node holds back its proxy until the cluster has received its instance reports. The
 /// proxy lets clients wait twice as long. Without a quorum the reports never arrive.
 const HEARD_WITHIN: Duration = Duration::from_secs(5);
@@ -530,7 +533,7 @@ fn open_folder(options: &Options) -> anyhow::Result<DataDir> {
 }
 
 impl Parts {
-    /// Returns the node's role in its cluster, waiting up to `SETTLE` for it. `None` for a standalone node.
+    /// Returns the node's role in its cluster, once it has one or the wait is over. `None` for a standalone node.
     async fn standing(&self) -> Option<Standing> {
         let cluster = self.cluster.as_ref()?;
         let (role, is_first) = match &self.ground {
@@ -559,19 +562,19 @@ impl Parts {
     }
 
     async fn standing_of_server(&self, raft: &raft::Handle) -> (String, bool) {
-        let settled = async {
-            loop {
-                let figures = raft.metrics();
-                let known = raft.view().state.nodes.contains_key(&self.node);
-                let takes_part = figures.voters.contains(&figures.raft_id)
-                    || figures.learners.contains(&figures.raft_id) && figures.voters.len() >= 3;
-                if known && takes_part && figures.membership_settled {
-                    return;
-                }
-                tokio::time::sleep(Duration::from_millis(20)).await;
+        // A new server that hears a leader may need long to copy the state. Any other wait is brief, since
+        // there may be no quorum.
+        let started_at = std::time::Instant::now();
+        let mut patience = SETTLE;
+        while membership::awaits_own_vote(raft) && started_at.elapsed() < patience {
+            let metrics = raft.metrics();
+            if metrics.leader.is_some() && !metrics.voters.contains(&metrics.raft_id) {
+                patience = VOTE_WITHIN.min(started_at.elapsed() + SETTLE);
             }
-        };
-        let is_known = tokio::time::timeout(SETTLE, settled).await.is_ok();
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+
+        let is_known = !membership::awaits_own_vote(raft);
         let figures = raft.metrics();
         let place = figures.voters.iter().position(|id| *id == figures.raft_id);
         let is_witness = raft.view().state.nodes.get(&self.node).is_some_and(|node| node.witness);
@@ -581,6 +584,7 @@ impl Parts {
             }
             Some(place) => format!("voter {} of {}", place + 1, figures.voters.len()),
             None if is_known => "server (others vote; it does when it is needed)".to_owned(),
+            None if figures.leader.is_some() => "server (still catching up; it does not vote yet)".to_owned(),
             None => "server (not taken in yet: no leader has been heard)".to_owned(),
         };
         (role, figures.voters.len() == 1 && raft.view().state.nodes.len() <= 1)

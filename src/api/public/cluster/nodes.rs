@@ -141,6 +141,7 @@ impl v1::cluster_server::Cluster for Api {
                 .as_ref()
                 .map(|all| self.survival(&state, &all.any_zone, |node| node.zone.to_string())),
             unconfirmed: unconfirmed.unwrap_or_default(),
+            awaits_vote: self.store.awaits_vote(),
             conditions,
         }))
     }

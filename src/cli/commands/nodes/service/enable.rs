@@ -67,6 +67,10 @@ async fn wait_until_up(client: &Client, data_dir: &Path) -> Option<String> {
 async fn own_address(client: &Client) -> Option<String> {
     let status =
         client.cluster().await.ok()?.status(request(v1::ClusterStatusRequest {})).await.ok()?.into_inner();
+    if status.awaits_vote && !status.leader.is_empty() {
+        return None;
+    }
+
     let own =
         status.nodes.into_iter().filter_map(|view| view.node).find(|node| node.name == status.answered_by)?;
     own.addresses.into_iter().next()
