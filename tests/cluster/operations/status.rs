@@ -154,3 +154,29 @@ fn the_dev_cluster_socket_survives_the_loss_of_any_node() {
         wait_for_text("node node-1 is down", || run("cluster status"));
     });
 }
+
+#[test]
+#[ignore = "long: just test-full"]
+fn with_wan_timing_a_dead_server_halts_an_upgrade_and_a_lost_quorum_is_named() {
+    with_lab(|lab| {
+        let first = lab.init("--timing wan");
+        // The node to upgrade runs its own copy of the binary.
+        let second = lab.boot(2);
+        second.shell(&format!(
+            "cp \"$NODECTL\" installed; cp installed new; echo >>new
+             ./installed join 10.77.0.1 --token {} --data-dir d2 >d2.log 2>&1 &",
+            first.token("server")
+        ));
+        super::lab::wait_for_text("ready: ", || second.log());
+        let mut third = lab.boot(3);
+        assert_contains(&third.join(&first, ""), "voter 3 of 3");
+
+        drop(third);
+        let output = first.fails("upgrade new --node m2");
+        assert_contains(&output, "m3 is down");
+        assert!(!output.contains("m2: restarting"), "{output}");
+
+        drop(first);
+        assert_contains(&second.ok("cluster status"), "quorum is lost");
+    });
+}
