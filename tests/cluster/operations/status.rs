@@ -167,7 +167,7 @@ fn with_wan_timing_a_dead_server_halts_an_upgrade_and_a_lost_quorum_is_named() {
              ./installed join 10.77.0.1 --token {} --data-dir d2 >d2.log 2>&1 &",
             first.token("server")
         ));
-        super::lab::wait_for_text("ready: ", || second.log());
+        wait_for_text("ready: ", || second.log());
         let mut third = lab.boot(3);
         assert_contains(&third.join(&first, ""), "voter 3 of 3");
 
