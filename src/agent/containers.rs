@@ -9,11 +9,10 @@ pub use uptests::OnFailure;
 use super::leases::{Confirmed, Leases};
 use super::redact::hide;
 use super::{Adopted, Answer, Containers, Ended};
-use crate::clock;
 use crate::images;
 use crate::model::app::secret::{SECRETS_DIR, SecretRef, SecretValue};
 use crate::model::app::uptest::UptestResult;
-use crate::model::app::volume::{Source, VolumeKey, VolumeRecord};
+use crate::model::app::volume::{Source, VolumeKey};
 use crate::model::app::{Check, ContainerOptions, Health, ProcessSpec, StopPolicy, UserNamespace};
 use crate::model::ids::{Digest, InstanceId, SecretName};
 use crate::model::instance::Exit;
@@ -215,6 +214,9 @@ impl Host {
         let mut guard = MountReservation { folders: Vec::new(), mounting: self.mounting.clone() };
         let mut mounts = Vec::new();
         let process = assignment.process().ok_or("its process is not defined in its release")?;
+        if process.volumes().next().is_some() {
+            super::volumes::check_present(&self.volumes, assignment)?;
+        }
         for mount in &process.mounts {
             let source = match &mount.source {
                 Source::Host { path } => runtime::MountSource::Host { path: path.into() },
@@ -228,25 +230,13 @@ impl Host {
                     let record = record.ok_or_else(|| format!("its volume {name} was removed"))?;
                     let folder = self.volumes.folder(&record.key);
                     guard.add(folder);
-                    let folder = self.prepare_volume(record, assignment.incarnation)?;
+                    let folder = super::volumes::prepare(&self.volumes, record, assignment.incarnation)?;
                     runtime::MountSource::Volume { folder }
                 }
             };
             mounts.push(runtime::Mount { path: mount.path.clone(), read_only: mount.read_only, source });
         }
         Ok((mounts, guard))
-    }
-
-    fn prepare_volume(&self, record: &VolumeRecord, incarnation: u64) -> Result<PathBuf, String> {
-        let fail = |error: std::io::Error| format!("its volume {} cannot be used: {error}", record.key);
-        let there = self.volumes.claim(&record.key).map_err(fail)?;
-        if let Some(old) = there.filter(|old| !old.is_of(record)) {
-            // An older volume with the same name, removed while this node was offline. If it is from another
-            // incarnation, a restored cluster may just not know it, so retain it.
-            let is_held = old.incarnation != incarnation;
-            self.volumes.set_aside(&record.key, is_held, clock::now()).map_err(fail)?;
-        }
-        self.volumes.prepare(record, incarnation).map_err(fail)
     }
 
     /// Current resource usage of each running container.
@@ -554,6 +544,7 @@ impl Containers for Host {
         figures::STARTS.took(began.elapsed());
         let port = assignment.process().and_then(|process| process.port);
         let address = container.address().zip(port).map(|(ip, port)| SocketAddr::new(ip, port));
+        super::volumes::note_started(&self.volumes, assignment).await;
         self.watch(container);
         drop(mounting);
         Ok(address)

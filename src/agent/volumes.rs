@@ -1,31 +1,46 @@
 //! Reconciles this node's volumes: a pure decision and the loop that applies it.
 //!
 //! A node deletes a volume only on evidence of its removal. Each directory records the log index at which its
-//! volume was created. If a view at least that new lacks the volume, it was removed; an older view just
-//! predates it. A cluster restored from a backup is a new incarnation and may lack volumes created after the
-//! backup, so those are retained for a while.
+//! volume was created. If a view at least that new lists the volume neither as live nor as deleted, it was
+//! purged; an older view just predates it. A cluster restored from a backup is a new incarnation and may lack
+//! volumes created after the backup, so those are retained for a while, like deleted ones.
+//!
+//! A volume that held data and is absent is never created again: its instance stops and cannot start.
 
+#[cfg(test)]
+mod disk_tests;
+#[cfg(test)]
+mod tests;
+
+use super::Containers;
 use super::containers::Host;
 use crate::clock;
+use crate::model::app::trash::RETENTION;
+use crate::model::app::volume::{VolumeKey, VolumeRecord, missing_message};
 use crate::model::ids::NodeId;
-use crate::model::project::Assignments;
+use crate::model::project::{Assignment, Assignments};
 use crate::model::time::Timestamp;
-use crate::runtime::volumes::{Claim, Volumes};
+use crate::runtime::volumes::{Claim, Presence, TrashEntry, Volumes};
+use std::collections::BTreeSet;
 use std::io;
-use std::time::Duration;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
-/// How long to retain a volume that a restored cluster does not know. A week: the operator is busy for days
-/// after a restore, and restores are too rare to fill disks.
-pub const HELD_FOR: Duration = Duration::from_secs(7 * 86_400);
+/// How long to retain a volume that was deleted, or that a restored cluster does not know.
+pub const HELD_FOR: Duration = RETENTION;
+
+/// How often to look for missing volumes, check the trash and retry failed work.
+const CHECK_INTERVAL: Duration = Duration::from_secs(3);
 
 /// The action to take on a volume directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fate {
+    /// The cluster has the volume, live or in its trash, or the view is too old to tell.
     Keep,
     /// The restored cluster has the volume: assign it to the current incarnation.
     Vouch,
-    /// The volume was explicitly removed.
+    /// The volume was explicitly removed, and is not in the cluster's trash.
     Delete,
     /// The volume is from another cluster or incarnation and unknown to this one: retain it.
     Hold,
@@ -33,11 +48,12 @@ pub enum Fate {
 
 /// Decides what to do with a volume directory, given a view.
 pub fn fate(claim: &Claim, own: NodeId, view: &Assignments) -> Fate {
-    let known = view.volumes.iter().any(|record| claim.is_of(record));
+    let known = view.live_volumes().any(|record| claim.is_of(record)) || is_deleted(claim, view);
     let (seen, version) = (claim.incarnation, view.version);
     if version.incarnation < seen || version.incarnation == 0 {
         return Fate::Keep;
     }
+
     // A directory copied in manually may be from another cluster, so this view proves nothing about it.
     let is_told_of = version.incarnation == seen && !claim.is_from_elsewhere(own);
     match (known, is_told_of) {
@@ -49,105 +65,215 @@ pub fn fate(claim: &Claim, own: NodeId, view: &Assignments) -> Fate {
     }
 }
 
-/// How often to retry failed work and check the trash.
-const AGAIN: Duration = Duration::from_secs(10);
+fn is_deleted(claim: &Claim, view: &Assignments) -> bool {
+    view.deleted_volumes().any(|record| claim.is_of(&record))
+}
 
 /// Reconciles local volumes with each view. Volumes in use are left for a later pass.
 pub async fn keep(host: Host, mut views: watch::Receiver<Assignments>) {
-    let mut was_failing = false;
+    // A view from before the node's restart may list a volume as deleted that has since been undeleted.
+    let acted = super::acted(&host.volumes().data_dir().join("acted"));
+    if views.wait_for(|view| view.version.incarnation > 0 && view.version >= acted).await.is_err() {
+        return;
+    }
+
+    let (mut was_failing, mut low_since) = (false, None);
     loop {
         let view = views.borrow_and_update().clone();
-        let tidied = {
-            let host = host.clone();
-            tokio::task::spawn_blocking(move || tidy(&host, &view, clock::now())).await
+        // Wait one interval, in which the node collects unneeded images: those can be fetched again.
+        low_since = host.volumes().is_low_on_space(false).then(|| low_since.unwrap_or_else(Instant::now));
+        let needs_space = low_since.is_some_and(|since| since.elapsed() >= CHECK_INTERVAL);
+
+        let pass = {
+            let (host, view) = (host.clone(), view.clone());
+            tokio::task::spawn_blocking(move || {
+                let volumes = host.volumes();
+                let unless_in_use = |key: &VolumeKey, work: Work<'_>| host.unless_in_use(key, work);
+                let pass = Pass { volumes, view: &view, now: clock::now(), unless_in_use: &unless_in_use };
+                pass.run(|| needs_space && volumes.is_low_on_space(true))
+            })
         };
-        let failing = !matches!(tidied, Ok(Ok(())));
-        if failing && !was_failing {
-            let error = tidied.map_or_else(|error| error.to_string(), |tidied| format!("{tidied:?}"));
-            tracing::warn!(error, "could not delete removed volumes; retrying");
+        let Outcome { missing, error } = pass
+            .await
+            .unwrap_or_else(|panic| Outcome { missing: BTreeSet::new(), error: Some(panic.into()) });
+        if let Some(error) = error.as_ref().filter(|_| !was_failing) {
+            tracing::warn!(%error, "could not reconcile the volumes; retrying");
         }
-        was_failing = failing;
-        let changed = tokio::time::timeout(AGAIN, views.changed()).await;
+        was_failing = error.is_some();
+        stop_users(&host, &view, &missing).await;
+
+        let changed = tokio::time::timeout(CHECK_INTERVAL, views.changed()).await;
         if matches!(changed, Ok(Err(_))) {
             return;
         }
     }
 }
 
-fn tidy(host: &Host, view: &Assignments, now: Timestamp) -> io::Result<()> {
-    let volumes: &Volumes = host.volumes();
-    for claim in volumes.list()? {
-        match fate(&claim, volumes.node, view) {
-            Fate::Keep => {}
-            Fate::Vouch => volumes.vouch(&claim, view.version.incarnation)?,
-            fate @ (Fate::Delete | Fate::Hold) => {
-                let key = claim.key();
-                // If the volume is in use, a later pass retries.
-                if host.unless_in_use(&key, || volumes.set_aside(&key, fate == Fate::Hold, now))? {
-                    tracing::info!(volume = %key, ?fate, "a volume was removed");
-                }
-            }
-        }
-    }
-    for record in view.volumes.iter().filter(|record| volumes.is_staged(record)) {
-        host.unless_in_use(&record.key, || match volumes.claim(&record.key)? {
-            // The directory with the replaced content must be removed first.
-            Some(claim) if !claim.is_of(record) => Ok(()),
-            _ => volumes.prepare(record, view.version.incarnation).map(drop),
-        })?;
-    }
-    let held_ms = u64::try_from(HELD_FOR.as_millis()).unwrap_or(u64::MAX);
-    volumes.empty_trash(Timestamp::from_unix_ms(now.unix_ms.saturating_sub(held_ms)))
+/// Stops containers whose volume has vanished, because they may be acknowledging writes to deleted files.
+async fn stop_users(host: &Host, view: &Assignments, missing: &BTreeSet<VolumeKey>) {
+    let stops = view.instances.iter().filter_map(|assignment| {
+        let record = assignment.volumes.iter().find(|record| missing.contains(&record.key))?;
+        let container = host.running(assignment.instance.id)?;
+        tracing::error!(volume = %record.key, "a volume is missing from the disk; stopping its instance");
+        Some(host.stop(container.instance(), container.attempt(), &assignment.process()?.stop))
+    });
+    futures_util::future::join_all(stops.collect::<Vec<_>>()).await;
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::model::app::volume::{VolumeKey, VolumeRecord};
-    use crate::model::ids::{AppKey, AppName, ProcessName, TenantName, ViewVersion};
-    use std::sync::Arc;
-
-    fn record(made_at: u64) -> VolumeRecord {
-        let app = AppKey { tenant: TenantName::default_tenant(), app: AppName::new("shop").expect("a name") };
-        VolumeRecord {
-            key: VolumeKey { app, name: "data".into(), slot: 1 },
-            process: ProcessName::new("db").expect("a name"),
-            node: NodeId(1),
-            created_at: Timestamp::from_unix_ms(1),
-            modified: made_at,
+/// Refuses to start an instance that would find an empty volume in place of its data.
+pub(super) fn check_present(volumes: &Volumes, assignment: &Assignment) -> Result<(), String> {
+    let mut problems = Vec::new();
+    for record in &assignment.volumes {
+        let is_missing = match volumes.presence(record).map_err(|error| unusable(record, &error))? {
+            Presence::Missing => true,
+            Presence::Unrecorded => !record.awaits_first_start(&assignment.instance),
+            Presence::Present(_) | Presence::New => false,
+        };
+        if is_missing {
+            problems.push(missing_message(&record.key));
         }
     }
 
-    fn view(incarnation: u64, index: u64, volumes: &[u64]) -> Assignments {
-        let volumes = volumes.iter().map(|made_at| Arc::new(record(*made_at))).collect();
-        Assignments { version: ViewVersion { incarnation, index, own: 0 }, volumes, ..Assignments::default() }
+    if problems.is_empty() {
+        return Ok(());
+    }
+    Err(format!("{}; bring the data back, or start empty with `nodectl volume reset`", problems.join("; ")))
+}
+
+/// Returns the directory to mount, which is created or taken from the trash if necessary.
+pub(super) fn prepare(volumes: &Volumes, record: &VolumeRecord, incarnation: u64) -> Result<PathBuf, String> {
+    let prepare = || {
+        // Another volume had the name. A later pass deletes it from the trash if it was purged.
+        if volumes.claim(&record.key)?.is_some_and(|other| !other.is_of(record)) {
+            volumes.set_aside(&record.key, true, clock::now())?;
+        }
+        volumes.undelete(record)?;
+        volumes.prepare(record, incarnation)
+    };
+    prepare().map_err(|error| unusable(record, &error))
+}
+
+/// Enters a started instance's volumes in the ledger. The next pass repeats this if it fails.
+pub(super) async fn note_started(volumes: &Volumes, assignment: &Assignment) {
+    if assignment.volumes.is_empty() {
+        return;
+    }
+    let (volumes, records, incarnation) =
+        (volumes.clone(), assignment.volumes.clone(), assignment.incarnation);
+    let note =
+        move || records.iter().try_for_each(|record| volumes.note_presence(record, incarnation).map(drop));
+    if let Ok(Err(error)) = tokio::task::spawn_blocking(note).await {
+        tracing::warn!(%error, "could not record that a volume holds data");
+    }
+}
+
+fn unusable(record: &VolumeRecord, error: &io::Error) -> String {
+    format!("its volume {} cannot be used: {error}", record.key)
+}
+
+type Work<'a> = &'a dyn Fn() -> io::Result<()>;
+
+/// One reconciliation of the disk with a view.
+struct Pass<'a> {
+    volumes: &'a Volumes,
+    view: &'a Assignments,
+    now: Timestamp,
+    /// See [`Host::unless_in_use`].
+    unless_in_use: &'a dyn Fn(&VolumeKey, Work<'_>) -> io::Result<bool>,
+}
+
+struct Outcome {
+    /// Live volumes whose data is absent.
+    missing: BTreeSet<VolumeKey>,
+    /// The first failure. It does not keep the other volumes from being reconciled.
+    error: Option<io::Error>,
+}
+
+impl Pass<'_> {
+    fn run(&self, needs_space: impl Fn() -> bool) -> Outcome {
+        let (volumes, view) = (self.volumes, self.view);
+        let mut results = vec![for_each(volumes.list(), |claim| self.reconcile_directory(claim))];
+
+        let mut missing = BTreeSet::new();
+        for record in view.live_volumes() {
+            results.push(self.install(record));
+            results.push(volumes.note_presence(record, view.version.incarnation).map(|presence| {
+                if matches!(presence, Presence::Missing | Presence::Unrecorded) {
+                    missing.insert(record.key.clone());
+                }
+            }));
+        }
+
+        results.push(for_each(volumes.list_trash(), |entry| self.reconcile_trash(entry, &needs_space)));
+        results.push(volumes.empty_trash(Timestamp::default()));
+        results.push(volumes.prune_ledger(|claim| fate(claim, volumes.node, view) == Fate::Delete));
+        Outcome { missing, error: results.into_iter().find_map(Result::err) }
     }
 
-    #[test]
-    fn nothing_is_deleted_but_what_was_removed_by_name() {
-        let claim = Claim::of(&record(50), 3);
-        let table = [
-            (view(3, 60, &[50]), Fate::Keep),
-            (view(3, 60, &[]), Fate::Delete),
-            // A newer volume with the same name.
-            (view(3, 60, &[55]), Fate::Delete),
-            // The view predates the volume: it is from a snapshot or a worker's cache.
-            (view(3, 49, &[]), Fate::Keep),
-            (view(3, 49, &[20]), Fate::Keep),
-            // No view at all.
-            (Assignments::default(), Fate::Keep),
-            (view(0, 70, &[]), Fate::Keep),
-            // After a restore: known, unknown, and a late view from before the restore.
-            (view(4, 10, &[50]), Fate::Vouch),
-            (view(4, 90, &[]), Fate::Hold),
-            (view(4, 90, &[70]), Fate::Hold),
-            (view(2, 99, &[]), Fate::Keep),
-        ];
-        // Another node's volume with the same incarnation number is never deleted based on this view.
-        assert_eq!(fate(&claim, NodeId(2), &view(3, 60, &[])), Fate::Hold);
-        assert_eq!(fate(&claim, NodeId(2), &view(3, 60, &[50])), Fate::Vouch);
-        for (view, expected) in table {
-            assert_eq!(fate(&claim, NodeId(1), &view), expected, "{view:?}");
+    fn reconcile_directory(&self, claim: &Claim) -> io::Result<()> {
+        let fate = fate(claim, self.volumes.node, self.view);
+        if fate == Fate::Vouch {
+            self.volumes.vouch(claim, self.view.version.incarnation)?;
         }
+
+        let is_held = match fate {
+            Fate::Keep | Fate::Vouch if !is_deleted(claim, self.view) => return Ok(()),
+            Fate::Keep | Fate::Vouch | Fate::Hold => true,
+            Fate::Delete => false,
+        };
+        let key = claim.key();
+        // A start may have put another volume in its place since the directories were listed.
+        let set_aside = || match self.volumes.claim(&key)? {
+            Some(current)
+                if (current.made_at, current.created_at_ms) == (claim.made_at, claim.created_at_ms) =>
+            {
+                self.volumes.set_aside(&key, is_held, self.now)
+            }
+            _ => Ok(()),
+        };
+        if (self.unless_in_use)(&key, &set_aside)? {
+            tracing::info!(volume = %key, is_retained = is_held, "a volume was removed");
+        }
+        Ok(())
     }
+
+    /// Moves an undeleted volume, or staged content, into place.
+    fn install(&self, record: &VolumeRecord) -> io::Result<()> {
+        let volumes = self.volumes;
+        let install = || {
+            volumes.undelete(record)?;
+            // The directory with the replaced content must be removed first.
+            if volumes.is_staged(record)
+                && volumes.claim(&record.key)?.is_none_or(|claim| claim.is_of(record))
+            {
+                volumes.prepare(record, self.view.version.incarnation)?;
+            }
+            Ok(())
+        };
+        (self.unless_in_use)(&record.key, &install).map(drop)
+    }
+
+    fn reconcile_trash(&self, entry: &TrashEntry, needs_space: impl Fn() -> bool) -> io::Result<()> {
+        let (claim, view) = (&entry.claim, self.view);
+        if view.live_volumes().any(|record| claim.is_of(record)) {
+            return Ok(());
+        }
+
+        let reason = match fate(claim, self.volumes.node, view) {
+            Fate::Delete => "it was purged",
+            Fate::Vouch => return self.volumes.vouch_in_trash(entry, view.version.incarnation),
+            _ if entry.held_since.saturating_add(HELD_FOR) < self.now => "it expired",
+            // Nobody deleted a volume that a restored cluster merely does not know, so that one stays.
+            _ if is_deleted(claim, view) && needs_space() => "the disk is low on space",
+            Fate::Keep | Fate::Hold => return Ok(()),
+        };
+        tracing::info!(volume = %claim.key(), reason, "deleting a volume from the trash");
+        self.volumes.purge(entry)
+    }
+}
+
+/// Runs `work` on every item, and returns the first failure.
+fn for_each<T>(items: io::Result<Vec<T>>, work: impl Fn(&T) -> io::Result<()>) -> io::Result<()> {
+    let results: Vec<_> = items?.iter().map(work).collect();
+    results.into_iter().collect()
 }

@@ -234,6 +234,8 @@ pub fn routes_and_authorizer(
         )
         .add_service(bounded!(v1::rebalancer_server::RebalancerServer<Api>))
         .add_service(bounded!(v1::volume_data_server::VolumeDataServer<Api>))
+        .add_service(bounded!(v1::volume_lifecycle_server::VolumeLifecycleServer<Api>))
+        .add_service(bounded!(v1::join_preview_server::JoinPreviewServer<Api>))
         .add_service(bounded!(v1::routing_server::RoutingServer<Api>))
         .add_service(bounded!(v1::tasks_server::TasksServer<Api>))
         .add_service(bounded!(v1::jobs_server::JobsServer<Api>))
@@ -295,6 +297,7 @@ const PUBLIC_SERVICES: &[&str] = &[
     "nodectl.v1.Tokens",
     "nodectl.v1.Volumes",
     "nodectl.v1.VolumeData",
+    "nodectl.v1.VolumeLifecycle",
     "nodectl.v1.Rebalancer",
     "nodectl.v1.Config",
     "nodectl.v1.Secrets",

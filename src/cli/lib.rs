@@ -7,6 +7,7 @@
 mod args;
 mod client;
 mod commands;
+mod confirm;
 mod failure;
 mod help;
 mod output;
@@ -275,7 +276,11 @@ async fn run(verb: Verb, client: client::Client) -> anyhow::Result<ExitCode> {
         Verb::Volume(VolumeVerb::Ls(args)) => commands::apps::volume::list(args, client).await?,
         Verb::Volume(VolumeVerb::Inspect(args)) => commands::apps::volume::inspect(args, client).await?,
         Verb::Volume(VolumeVerb::Data(verb)) => commands::apps::volume_data::run(verb, client).await?,
-        Verb::Volume(VolumeVerb::Rm(args)) => commands::apps::volume::remove(args, client).await?,
+        Verb::Volume(VolumeVerb::Rm(args)) => commands::apps::volume_trash::remove(args, client).await?,
+        Verb::Volume(VolumeVerb::Undelete(args)) => {
+            commands::apps::volume_trash::undelete(args, client).await?
+        }
+        Verb::Volume(VolumeVerb::Reset(args)) => commands::apps::volume_trash::reset(args, client).await?,
         Verb::Route(verb) => commands::routing::route::run(verb, client).await?,
         Verb::Events(args) => commands::apps::events::run(args, client).await?,
         Verb::Node(NodeVerb::Ls(args)) => commands::nodes::node::list(args, client).await?,

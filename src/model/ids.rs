@@ -70,6 +70,19 @@ label!(
 label!(
     /// A node's display name; its identity is the [`NodeId`].
     NodeName, "node");
+
+impl NodeName {
+    /// The default name of a node on the host `name`: a DNS label, or `node-1` if the name is unusable.
+    #[doc(hidden)]
+    pub fn label_of_host(name: &str) -> String {
+        let first = name.split('.').next().unwrap_or_default().to_ascii_lowercase();
+        let label: String =
+            first.chars().map(|c| if c.is_ascii_alphanumeric() { c } else { '-' }).take(40).collect();
+        let label = label.trim_matches('-');
+        if label.is_empty() || label == "localhost" { "node-1".into() } else { label.to_owned() }
+    }
+}
+
 label!(
     /// A failure domain.
     Zone, "zone");

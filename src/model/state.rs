@@ -8,6 +8,7 @@
 
 use super::app::config::{ConfigKey, ConfigRecord};
 use super::app::secret::{DataKey, Secret, SecretId};
+use super::app::trash::DeletedVolume;
 use super::app::volume::{VolumeKey, VolumeRecord};
 use super::app::{App, Deployment, Release};
 use super::audit::AuditLog;
@@ -72,6 +73,9 @@ pub struct ClusterState {
     pub holders: OrdMap<Digest, OrdSet<NodeId>>,
     /// The location of each slot's data.
     pub volumes: OrdMap<VolumeKey, Arc<VolumeRecord>>,
+    /// Deleted volumes, by key and id; see `apply/trash.rs`.
+    #[doc(hidden)]
+    pub trash: OrdMap<(VolumeKey, u64), Arc<DeletedVolume>>,
     /// The time until which a lost copy of an exclusive process may still be running.
     pub fences: OrdMap<ProcessKey, Timestamp>,
     /// Recent callers and their outcomes; see `idempotency.rs`.

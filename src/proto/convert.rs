@@ -33,6 +33,7 @@ pub mod settings;
 pub mod tenant;
 #[cfg(test)]
 mod tests;
+mod trash;
 pub mod trial;
 mod uptest;
 

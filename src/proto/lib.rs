@@ -50,6 +50,10 @@ pub const EXIT_STATUS_KEY: &str = "nodectl-exit-status";
 /// Metadata of an `Exec`'s answer: the instance, where several could have been meant.
 pub const INSTANCE_KEY: &str = "nodectl-instance";
 
+/// Starts each note of a plan, deploy or rollback that names a volume which the app stops mounting.
+#[doc(hidden)]
+pub const UNMOUNT_WARNING: &str = "warning: this release does not mount volume ";
+
 /// The descriptors of every proto file, for server reflection.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
 

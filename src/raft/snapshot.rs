@@ -214,6 +214,9 @@ fn write_records(out: &mut impl Write, applied: &Applied) -> io::Result<()> {
     for volume in state.volumes.values() {
         put(Record::Volume((&**volume).into()))?;
     }
+    for deleted in state.trash.values() {
+        put(Record::DeletedVolume((&**deleted).into()))?;
+    }
     for (process, until) in &state.fences {
         put(Record::Fence(v1::Fence {
             app: Some((&process.app).into()),
@@ -335,6 +338,7 @@ fn restore(
 ) -> Result<(), Fault> {
     use crate::model::app::config::ConfigRecord;
     use crate::model::app::secret::DataKey;
+    use crate::model::app::trash::DeletedVolume;
     use crate::model::app::volume::VolumeRecord;
     use crate::model::app::{App, Deployment, Release};
     use crate::model::cluster::members::{Operator, Token};
@@ -384,6 +388,10 @@ fn restore(
         Record::Volume(volume) => {
             let volume = VolumeRecord::try_from(volume).map_err(sense)?;
             state.volumes.insert(volume.key.clone(), Arc::new(volume));
+        }
+        Record::DeletedVolume(deleted) => {
+            let deleted = DeletedVolume::try_from(deleted).map_err(sense)?;
+            state.trash.insert(deleted.key(), Arc::new(deleted));
         }
         Record::Fence(fence) => {
             let app = AppKey::try_from(fence.app.unwrap_or_default()).map_err(sense)?;

@@ -2,6 +2,7 @@
 
 use crate::fixtures::*;
 use crate::node::Node;
+use crate::terminal::Session;
 use nodectl::proto::v1::*;
 use tonic::Status;
 
@@ -92,4 +93,43 @@ fn an_app_that_is_removed_says_what_of_it_stays() {
     node.run(&["app", "rm", "shop", "--volumes"]);
     let asked: Vec<bool> = node.scripts.remove.requests().into_iter().map(|asked| asked.volumes).collect();
     assert_eq!(asked, [false, true]);
+}
+
+#[test]
+fn deleting_data_at_a_terminal_needs_an_answer_or_yes() {
+    let node = Node::start();
+    node.scripts.releases.answer(ReleasesReply::default());
+    node.scripts.volumes.answer(ListVolumesReply { volumes: vec![volume(1)], index: 9 });
+    node.scripts.inspect_volume.answer(InspectVolumesReply { volumes: vec![volume(1)] });
+    node.scripts.remove.answer(change(true));
+    node.scripts.remove_volume.answer(change(true));
+    let removals = || node.scripts.remove.requests().len() + node.scripts.remove_volume.requests().len();
+
+    for command in [&["volume", "rm", "shop/data"][..], &["app", "rm", "shop", "--volumes", "--detach"]] {
+        let before = removals();
+        for (keys, code, removed) in [("\n", 1, 0), ("y\n", 0, 1)] {
+            let mut session = Session::start(&node, command);
+            let question = session.until("[y/N] ");
+            assert!(question.contains("delete volume shop/data.1"), "{question}");
+            session.press(keys.as_bytes());
+            assert_eq!((session.end(), removals() - before), (Some(code), removed));
+        }
+
+        let mut session = Session::start(&node, &[command, &["--yes"]].concat());
+        assert_eq!((session.end(), removals() - before), (Some(0), 2));
+    }
+}
+
+#[test]
+fn deploy_that_unmounts_a_volume_asks_at_a_terminal() {
+    let node = Node::start();
+    let notes = vec![format!("{}shop/data.1: its data stays", nodectl::proto::UNMOUNT_WARNING)];
+    node.scripts.plan.answer(PlanReply { notes, ..crate::deploy::plan() });
+
+    let mut session = Session::start(&node, &["deploy", "--image", "shop"]);
+    let question = session.until("[y/N] ");
+    session.press(b"n\n");
+
+    assert!(question.contains("removes the mount of volume shop/data.1"), "{question}");
+    assert_eq!((session.end(), node.scripts.deploy.requests().len()), (Some(1), 0));
 }

@@ -44,6 +44,10 @@ const PUBLIC: &[(&str, Rules)] = &[
     ("VolumeData", &[
         ("Export", OPERATE_APP), ("Import", OPERATE_APP), ("Move", ADMINISTER),
     ]),
+    ("VolumeLifecycle", &[
+        ("ListDeleted", VIEW_APP), ("Undelete", OPERATE_APP), ("Purge", OPERATE_APP), ("PurgeApp", OPERATE_APP),
+        ("Reset", OPERATE_APP), ("ListOnNode", VIEW_CLUSTER), ("PreviewRollback", VIEW_APP),
+    ]),
     ("Jobs", &[
         ("List", VIEW_APP), ("History", VIEW_APP), ("Run", OPERATE_APP), ("Stop", OPERATE_APP),
     ]),
@@ -128,6 +132,7 @@ const INTERNAL: &[(&str, &[(&str, Callers)])] = &[
     ("Access", &[
         ("Join", STRANGERS), ("Login", STRANGERS), ("Renew", CERTIFICATE_HOLDERS),
     ]),
+    ("JoinPreview", &[("Replace", STRANGERS)]),
     ("Raft", &[
         ("Append", SERVERS), ("Vote", SERVERS), ("Snapshot", SERVERS), ("TransferLeader", SERVERS),
         ("Propose", SERVERS), ("ReadIndex", SERVERS),

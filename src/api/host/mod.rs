@@ -99,7 +99,8 @@ pub trait Host: Send + Sync + 'static {
     /// the instance is gone. An instance that has not written yet has an empty log.
     async fn log(&self, instance: InstanceId, query: LogQuery) -> Result<LogStream, HostError>;
 
-    /// A volume's disk usage on its node; `None` if it was never mounted.
+    /// A volume's disk usage on its node; `None` if it was never mounted, and [`HostError::NotFound`] if its
+    /// data is missing. The volume may be in the trash.
     async fn volume_usage(&self, volume: &VolumeRecord) -> Result<Option<VolumeUsage>, HostError>;
 
     /// A volume's content as a tar archive; [`HostError::NotFound`] if it was never mounted.

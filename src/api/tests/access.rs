@@ -34,7 +34,8 @@ fn expected(service: &str, method: &str) -> BTreeSet<CallerKind> {
         "Access" if method == "Renew" => {
             [CallerKind::Operator, CallerKind::Server, CallerKind::Worker, CallerKind::Expired].into()
         }
-        "Access" => [CallerKind::Stranger].into(),
+        "VolumeLifecycle" => people,
+        "Access" | "JoinPreview" => [CallerKind::Stranger].into(),
         "Tenants" | "Audit" | "Network" => people,
         "Tasks" if method == "List" => people,
         "Tasks" | "Upgrades" => [CallerKind::Local, CallerKind::Operator, CallerKind::Server].into(),
@@ -257,7 +258,7 @@ async fn every_call_by_every_caller_is_let_through_or_denied_as_the_table_says()
             let denied = matches!(code, Code::PermissionDenied | Code::Unauthenticated);
             let may = expected(&service, &method).contains(who);
             // A join without a token is refused too, but by the handler and not by the table.
-            let own_word = service == "nodectl.v1.Access" && may;
+            let own_word = matches!(service.as_str(), "nodectl.v1.Access" | "nodectl.v1.JoinPreview") && may;
             assert!(own_word || denied != may, "{who:?} {service}/{method}: {code:?}");
             tried += 1;
         }

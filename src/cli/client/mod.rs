@@ -20,6 +20,7 @@ use crate::proto::v1::registry_client::RegistryClient;
 use crate::proto::v1::secrets_client::SecretsClient;
 use crate::proto::v1::ssh_keys_client::SshKeysClient;
 use crate::proto::v1::tokens_client::TokensClient;
+use crate::proto::v1::volume_lifecycle_client::VolumeLifecycleClient;
 use crate::proto::v1::volumes_client::VolumesClient;
 use address::Address;
 pub use channel::Channel;
@@ -128,6 +129,9 @@ impl Client {
     }
     pub async fn volumes(&self) -> anyhow::Result<VolumesClient<Channel>> {
         Ok(VolumesClient::new(self.channel().await?))
+    }
+    pub async fn volume_lifecycle(&self) -> anyhow::Result<VolumeLifecycleClient<Channel>> {
+        Ok(VolumeLifecycleClient::new(self.channel().await?))
     }
     pub async fn config(&self) -> anyhow::Result<ConfigClient<Channel>> {
         Ok(ConfigClient::new(self.channel().await?))

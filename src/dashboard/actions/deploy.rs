@@ -93,6 +93,8 @@ fn describe(plan: &v1::PlanReply) -> Markup {
     }
     let places: Vec<String> =
         by_node.iter().take(20).map(|(node, count)| format!("{count} on {node}")).collect();
+    let (unmounted, notes): (Vec<String>, Vec<String>) =
+        plan.notes.iter().cloned().partition(|note| note.starts_with(crate::proto::UNMOUNT_WARNING));
     html! {
         @if let Some(release) = plan.compared_with {
             p class="banner" {
@@ -111,7 +113,8 @@ fn describe(plan: &v1::PlanReply) -> Markup {
         @if !plan.unplaced.is_empty() {
             div class="banner" { "These cannot be placed yet:" (widgets::list(&plan.unplaced)) }
         }
-        div class="dim" { (widgets::list(&plan.notes)) }
+        @for warning in &unmounted { p class="banner" { (warning) } }
+        div class="dim" { (widgets::list(&notes)) }
     }
 }
 

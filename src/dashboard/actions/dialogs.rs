@@ -108,7 +108,7 @@ pub(super) async fn render(action: &str, context: &Context) -> Result<Markup, St
                     "Type the app's name to confirm" input name="confirm" required autocomplete="off"
                         autocapitalize="off";
                 }
-                (checkbox("volumes", "Also delete its volumes and their data", false))
+                (checkbox("volumes", "Also delete its volumes; `nodectl volume undelete` can bring them back for a week", false))
             };
             (format!("Remove {app}"), format!("app rm {}", quote(app)), body)
         }
@@ -200,7 +200,11 @@ async fn rollback(context: &Context) -> Result<Content, Status> {
     let (app, release) = (context.field("app"), number("the release", context.field("release"))?);
     let request =
         v1::CompareRequest { app: app.to_owned(), to: release.into(), values: true, ..Default::default() };
+    let rollback =
+        v1::RollbackRequest { app: app.to_owned(), release: Some(release.into()), ..Default::default() };
+    let preview = context.read::<v1::VolumeWarnings>("VolumeLifecycle/PreviewRollback", rollback).await;
     let body = html! {
+        @for warning in preview.unwrap_or_default().warnings { p class="banner" { (warning) } }
         @match context.read::<v1::CompareReply>("Apps/Compare", request).await {
             Ok(reply) => { (widgets::differences(&reply.differences)) }
             Err(error) => { (widgets::unavailable(&error)) }

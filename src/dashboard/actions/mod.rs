@@ -179,8 +179,9 @@ async fn remove(context: &Context) -> Result<Outcome, Status> {
     }
     let request =
         v1::AppRequest { app: app.to_owned(), volumes: is_checked(context, "volumes"), ..Default::default() };
-    context.client.write::<()>("Apps/Remove", request).await?;
-    Ok(Outcome::Moved(format!("Removing {app}."), widgets::url("apps", &[])))
+    let reply: v1::ChangeReply = context.client.write("Apps/Remove", request).await?;
+    let message = [vec![format!("Removing {app}.")], reply.notes].concat().join("\n");
+    Ok(Outcome::Moved(message, widgets::url("apps", &[])))
 }
 
 fn config_key(context: &Context) -> Option<v1::ConfigKey> {

@@ -35,7 +35,7 @@ pub(super) async fn ask(action: &str, context: &Context) -> Result<Content, Stat
         }
         "tenant-remove" => {
             let body = html! {
-                p { "Its images, config, secrets, tokens and users are deleted. It must have no apps or volumes." }
+                p { "Its images, config, secrets, tokens, users and the volumes in its trash are deleted. It must have no apps or volumes." }
                 label {
                     "Type the tenant's name to confirm" input name="confirm" required autocomplete="off"
                         autocapitalize="off";

@@ -11,6 +11,8 @@ pub mod job;
 pub mod network;
 pub mod placement;
 pub mod secret;
+#[doc(hidden)]
+pub mod trash;
 pub mod uptest;
 pub mod volume;
 

@@ -3,6 +3,7 @@
 //! removed only by name.
 
 use crate::model::ids::{AppKey, NodeId, ProcessName};
+use crate::model::instance::{Exit, Instance, Phase};
 use crate::model::time::Timestamp;
 use std::fmt;
 
@@ -69,4 +70,35 @@ pub struct VolumeRecord {
     pub node: NodeId,
     pub created_at: Timestamp,
     pub modified: u64,
+}
+
+#[doc(hidden)]
+impl VolumeRecord {
+    /// Whether the volume was created for `instance`, which has not started yet, so that it has no data.
+    pub fn awaits_first_start(&self, instance: &Instance) -> bool {
+        let observed = &instance.observed;
+        instance.created_at == self.created_at
+            && observed.last_exit.is_none()
+            && matches!(observed.phase, Phase::Pending | Phase::Preparing)
+    }
+
+    /// Whether `instance` reports that it cannot start because this volume's data is absent.
+    pub fn is_reported_missing(&self, instance: &Instance) -> bool {
+        start_failure(instance).is_some_and(|why| why.contains(&missing_message(&self.key)))
+    }
+}
+
+/// Part of the start failure of an instance whose volume is missing. Servers derive the `volume-missing`
+/// condition from it, which therefore needs no feature level. Keep the wording.
+#[doc(hidden)]
+pub fn missing_message(key: &VolumeKey) -> String {
+    format!("volume {key} is missing from its node's disk")
+}
+
+/// The reason that an instance is waiting for another attempt, if it could not start.
+pub(crate) fn start_failure(instance: &Instance) -> Option<&str> {
+    match (&instance.observed.last_exit, instance.observed.phase) {
+        (Some(Exit::StartFailed(why)), Phase::Backoff | Phase::Preparing) => Some(why),
+        _ => None,
+    }
 }

@@ -12,6 +12,7 @@ pub(super) mod holders;
 pub(super) mod secrets;
 pub(super) mod stages;
 pub(super) mod traffic;
+pub(super) mod trash;
 pub(super) mod volumes;
 
 use super::app::{App, DeploymentStatus};
@@ -201,7 +202,9 @@ impl ClusterState {
                 Ok(Reply::Done)
             }
             Action::SetHolders { changes } => self.set_holders(fx, changes),
-            Action::RemoveVolume { app, name, slot } => self.remove_volumes(fx, app, name, *slot),
+            Action::RemoveVolume { app, name, slot } => {
+                self.remove_volumes(fx, app, name, *slot, trash::Disposal::Trash)
+            }
             Action::Apply { changes, .. } => {
                 for change in changes {
                     self.apply_change(fx, change);

@@ -1,6 +1,7 @@
 //! Applies volume changes and fences for exclusive processes.
 
 use super::Effects;
+use super::trash::{Disposal, volume_event};
 use crate::model::app::placement::{EXCLUSIVE_DEADLINE, Extent};
 use crate::model::app::volume::{VolumeKey, VolumeRecord};
 use crate::model::app::{App, ProcessSpec};
@@ -24,7 +25,7 @@ impl ClusterState {
         self.volumes.range(first..).take_while(move |(key, _)| key.app == *app).map(|(_, record)| record)
     }
 
-    /// The volumes that a node must keep. It may delete any others.
+    /// The volumes on a node, without those in the trash.
     pub fn volumes_on(&self, node: NodeId) -> impl Iterator<Item = &Arc<VolumeRecord>> {
         self.volumes.values().filter(move |record| record.node == node)
     }
@@ -128,6 +129,7 @@ impl ClusterState {
         app: &AppKey,
         name: &str,
         slot: Option<u32>,
+        disposal: Disposal,
     ) -> Result<Reply, Rejection> {
         let chosen: Vec<_> = self
             .volumes_of(app)
@@ -148,19 +150,18 @@ impl ClusterState {
             )));
         }
         for record in chosen {
-            self.drop_volume(fx, &record);
+            self.drop_volume(fx, &record, disposal);
         }
         // Its slots may be placed anywhere now.
         fx.touch(app);
         Ok(Reply::Done)
     }
 
-    fn drop_volume(&mut self, fx: &mut Effects<'_>, record: &VolumeRecord) {
+    pub(super) fn drop_volume(&mut self, fx: &mut Effects<'_>, record: &VolumeRecord, disposal: Disposal) {
         self.volumes.remove(&record.key);
         fx.touched.nodes.insert(record.node);
-        let app = &record.key.app;
-        let text = format!("volume {} removed", record.key);
-        fx.event(EventKind::VolumeChanged, Some(app), record.key.to_string(), text).node = Some(record.node);
+        let is_in_trash = disposal == Disposal::Trash && self.add_to_trash(fx, record);
+        volume_event(fx, record, if is_in_trash { "removed to the trash" } else { "removed" });
     }
 
     /// Removes a deleted app's expired fences and, if requested, its volumes.
@@ -173,9 +174,10 @@ impl ClusterState {
             }
         }
         if app.discard {
+            let disposal = self.take_disposal(&app.key);
             let records: Vec<_> = self.volumes_of(&app.key).cloned().collect();
             for record in records {
-                self.drop_volume(fx, &record);
+                self.drop_volume(fx, &record, disposal);
             }
         }
     }

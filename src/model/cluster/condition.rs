@@ -5,6 +5,7 @@
 //! A lost quorum cannot be stored, so the server that notices it adds [`Condition::quorum_lost`].
 
 use super::node_event;
+use crate::model::app::volume::start_failure;
 use crate::model::apply::Effects;
 use crate::model::cluster::node::{Node, NodeStatus};
 use crate::model::command::{Rejection, Reply};
@@ -34,6 +35,7 @@ pub enum Kind {
     NodeUnreachable,
     ImageUnavailable,
     VolumeStranded,
+    VolumeMissing,
     LinkBlocked,
     NoUserNamespaces,
     DiskPressure,
@@ -42,6 +44,7 @@ pub enum Kind {
 }
 
 impl Kind {
+    /// The kinds of version 0.2. The length is part of the released type; [`Kind::all`] has every kind.
     pub const ALL: [Kind; 10] = [
         Kind::QuorumLost,
         Kind::NodeDown,
@@ -55,6 +58,11 @@ impl Kind {
         Kind::ClockSkew,
     ];
 
+    #[doc(hidden)]
+    pub fn all() -> impl Iterator<Item = Kind> {
+        Kind::ALL.into_iter().chain([Kind::VolumeMissing])
+    }
+
     pub fn as_str(self) -> &'static str {
         match self {
             Kind::QuorumLost => "quorum-lost",
@@ -62,6 +70,7 @@ impl Kind {
             Kind::NodeUnreachable => "node-unreachable",
             Kind::ImageUnavailable => "image-unavailable",
             Kind::VolumeStranded => "volume-stranded",
+            Kind::VolumeMissing => "volume-missing",
             Kind::LinkBlocked => "link-blocked",
             Kind::NoUserNamespaces => "no-user-namespaces",
             Kind::DiskPressure => "disk-pressure",
@@ -71,7 +80,7 @@ impl Kind {
     }
 
     pub fn from_name(name: &str) -> Option<Kind> {
-        Kind::ALL.into_iter().find(|kind| kind.as_str() == name)
+        Kind::all().find(|kind| kind.as_str() == name)
     }
 
     pub fn severity(self) -> &'static str {
@@ -91,6 +100,9 @@ impl Kind {
             Kind::ImageUnavailable => "start a node that holds the image, or load or deploy it again",
             Kind::VolumeStranded => {
                 "reattach its data with `nodectl volume adopt` or `nodectl volume import`, or start empty with `nodectl volume rm`"
+            }
+            Kind::VolumeMissing => {
+                "mount its disk or put its directory back, then run `nodectl restart`; or stop the app and use `nodectl volume import`; or start empty with `nodectl volume reset`"
             }
             Kind::LinkBlocked => "allow that TCP port between the two nodes",
             Kind::NoUserNamespaces => {
@@ -201,6 +213,7 @@ impl ClusterState {
             let message = format!("volume {} is on a node that left the cluster", record.key);
             all.push(Condition::of_app(Kind::VolumeStranded, &record.key.app, message));
         }
+        all.extend(self.missing_volumes());
         let unavailable = self.unavailable_images();
         for app in self.apps.values().filter(|app| !app.stopped && !unavailable.is_empty()) {
             if let Some(release) =
@@ -216,6 +229,20 @@ impl ClusterState {
         }
         all.sort();
         all
+    }
+
+    fn missing_volumes(&self) -> BTreeSet<Condition> {
+        let mut conditions = BTreeSet::new();
+        for instance in self.instances().filter(|instance| start_failure(instance).is_some()) {
+            let Some(node) = self.nodes.get(&instance.node) else { continue };
+            for record in self.volumes_of(&instance.app).filter(|record| record.is_reported_missing(instance))
+            {
+                let message =
+                    format!("volume {} held data, but is missing from the disk of {}", record.key, node.name);
+                conditions.insert(Condition::of_app(Kind::VolumeMissing, &instance.app, message));
+            }
+        }
+        conditions
     }
 
     /// Images whose recorded holders are all down, and that no live node runs.

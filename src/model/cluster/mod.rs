@@ -14,6 +14,7 @@ pub mod settings;
 
 pub use identity::{Holder, Session};
 
+use super::app::trash::VolumeChange;
 use super::app::volume::VolumeRecord;
 use super::apply::Effects;
 use super::command::{Rejection, Reply};
@@ -49,6 +50,9 @@ pub enum Maintenance {
     /// Points a volume at data that is staged on `record.node`. `record.modified` and `app_modified`
     /// are the versions that the caller read before copying, 0 for an absent one.
     BindVolume { record: VolumeRecord, app_modified: u64 },
+    /// Purges, undeletes or resets volumes.
+    #[doc(hidden)]
+    ChangeVolumes(VolumeChange),
 }
 
 impl ClusterState {
@@ -67,6 +71,7 @@ impl ClusterState {
             }
             Maintenance::MoveInstance { instance, to } => self.move_instance(fx, *instance, *to),
             Maintenance::BindVolume { record, app_modified } => self.bind_volume(fx, record, *app_modified),
+            Maintenance::ChangeVolumes(change) => self.change_volumes(fx, change),
         }
     }
 

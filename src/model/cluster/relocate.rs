@@ -87,7 +87,11 @@ impl ClusterState {
         fx.touch(&key.app);
         let message = format!("volume {key} was copied to {}", node.name);
         fx.event(EventKind::VolumeChanged, Some(&key.app), key.to_string(), message).node = Some(node.id);
-        self.volumes.insert(key.clone(), Arc::new(VolumeRecord { modified: fx.index, ..record.clone() }));
+        let new = Arc::new(VolumeRecord { modified: fx.index, ..record.clone() });
+        // An import overwrites the data. A move, which changes the node, leaves only a duplicate behind.
+        if let Some(old) = self.volumes.insert(key.clone(), new).filter(|old| old.node == node.id) {
+            self.add_to_trash(fx, &old);
+        }
         Ok(Reply::Done)
     }
 }

@@ -55,6 +55,7 @@ impl Changed {
             changed.assigned.extend(new.instances_of(app).filter(is_of).map(|instance| instance.node));
         }
         changed.assigned.extend(differing(&old.volumes, &new.volumes).map(|(_, record)| record.node));
+        changed.assigned.extend(differing(&old.trash, &new.trash).map(|(_, deleted)| deleted.record.node));
         changed
     }
 }

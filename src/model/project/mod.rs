@@ -6,6 +6,7 @@ pub mod shared;
 
 use super::app::canary::Weights;
 use super::app::secret::SecretId;
+use super::app::trash;
 use super::app::volume::VolumeRecord;
 use super::app::{App, AppSpec, ProcessSpec, Release, Stage, Strategy};
 use super::cluster::node::{Node, NodeStatus};
@@ -27,7 +28,8 @@ pub struct Assignments {
     pub version: ViewVersion,
     /// In the order of their ids.
     pub instances: Vec<Assignment>,
-    /// All volumes that the node must keep, including those that no instance has mounted.
+    /// All volumes that the node must keep, including those that no instance has mounted. Those in the trash
+    /// come last, under a marked name.
     pub volumes: Vec<Arc<VolumeRecord>>,
 }
 
@@ -45,6 +47,17 @@ impl Assignments {
     /// The secrets of the processes that the node runs, and no others.
     pub fn secrets(&self) -> BTreeSet<(SecretId, u64)> {
         self.instances.iter().flat_map(Assignment::secrets).collect()
+    }
+
+    #[doc(hidden)]
+    pub fn live_volumes(&self) -> impl Iterator<Item = &Arc<VolumeRecord>> {
+        self.volumes.iter().filter(|record| trash::unmark(record).is_none())
+    }
+
+    /// The node's volumes in the trash, with the records that they had before.
+    #[doc(hidden)]
+    pub fn deleted_volumes(&self) -> impl Iterator<Item = VolumeRecord> {
+        self.volumes.iter().filter_map(|record| trash::unmark(record))
     }
 
     pub fn is_nothing(&self) -> bool {
@@ -100,7 +113,7 @@ pub fn assignments(state: &ClusterState, node: NodeId) -> Assignments {
 pub(super) fn assignments_with(
     state: &ClusterState,
     node: NodeId,
-    volumes: Vec<Arc<VolumeRecord>>,
+    mut volumes: Vec<Arc<VolumeRecord>>,
 ) -> Assignments {
     let instances = state
         .instances_on(node)
@@ -109,6 +122,9 @@ pub(super) fn assignments_with(
             Some(Assignment::new(instance.clone(), release, &volumes, state.incarnation))
         })
         .collect();
+
+    let deleted = state.trash.values().filter(|deleted| deleted.record.node == node);
+    volumes.extend(deleted.map(|deleted| Arc::new(deleted.marked_record())));
     Assignments { version: view_version(state), instances, volumes }
 }
 

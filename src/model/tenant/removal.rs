@@ -42,6 +42,7 @@ impl ClusterState {
         let changes = self.tenant_setting_removals(name);
         self.change_settings(&changes)?;
         self.touch_setting_users(fx, &changes);
+        self.purge_tenant_trash(fx, name);
         remove_where(&mut self.images, |(tenant, _), _| tenant == name);
         remove_where(&mut self.configs, |key, _| key.tenant == *name);
         let newest = self.secrets_of(name).map(|secret| secret.newest()).max();

@@ -1,6 +1,5 @@
 //! `nodectl doctor`: checks whether this machine can run a node, before or after it has joined.
 
-use super::local::DiskSpace;
 use crate::mesh::probe;
 use crate::model::cluster::condition::Kind;
 use crate::model::cluster::members::Timing;
@@ -10,6 +9,7 @@ use crate::network::bridge::chain;
 use crate::runtime::cgroup::{self, Layout};
 use crate::runtime::host::preflight;
 use crate::runtime::network;
+use crate::runtime::volumes::DiskSpace;
 use crate::setup::settings::Settings;
 use std::fs;
 use std::net::{SocketAddr, TcpListener};

@@ -8,39 +8,16 @@ use crate::model::command::Action;
 use crate::model::ids::{Digest, NodeId};
 use crate::model::resources::Bytes;
 use crate::runtime::Runtime;
+use crate::runtime::volumes::DiskSpace;
 use crate::serve::local_host::{LocalHost, RecentImages, blocking};
 use crate::state::source::StateSource;
 use std::collections::BTreeSet;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval between collections while the pressure lasts.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(15);
-/// Pressure begins below the smaller of these: a share suits small disks, an amount large ones.
-const LOW_PERCENT: u64 = 15;
-const LOW_BYTES: u64 = 5_000_000_000;
-
-pub(crate) struct DiskSpace {
-    pub free_bytes: u64,
-    pub low_bytes: u64,
-}
-
-impl DiskSpace {
-    pub fn of(path: &Path) -> std::io::Result<Self> {
-        let stat = rustix::fs::statvfs(path)?;
-        let total_bytes = stat.f_blocks.saturating_mul(stat.f_frsize);
-        Ok(Self {
-            free_bytes: stat.f_bavail.saturating_mul(stat.f_frsize),
-            low_bytes: (total_bytes / 100 * LOW_PERCENT).min(LOW_BYTES),
-        })
-    }
-
-    /// Pressure ends only a fifth above the threshold, so that the condition does not flap.
-    pub fn is_low(&self, was_low: bool) -> bool {
-        self.free_bytes < self.low_bytes + if was_low { self.low_bytes / 5 } else { 0 }
-    }
-}
 
 pub(crate) struct Monitor {
     node: NodeId,

@@ -23,7 +23,6 @@ use crate::network::ingress::{DevHttps, Ingress};
 use crate::pki::Keyring;
 use crate::proxy::Supervisor;
 use crate::runtime::network::{self, Network};
-use crate::runtime::volumes::Volumes;
 use crate::runtime::{self, Runtime, SealedExe};
 use crate::serve::local_host::LocalHost;
 use crate::setup::data_dir::DataDir;
@@ -36,8 +35,8 @@ use crate::vault::Vault;
 use crate::{images, proxy, raft, upgrade};
 use anyhow::Context;
 use serving::{
-    open_network, register, spawn_api, spawn_controller, spawn_firewall, spawn_proxy_weight, spawn_replicas,
-    spawn_served, spawn_volumes, spawn_worker_api, start_proxy,
+    open_network, open_volumes, register, spawn_api, spawn_controller, spawn_firewall, spawn_proxy_weight,
+    spawn_replicas, spawn_served, spawn_volumes, spawn_worker_api, start_proxy,
 };
 use signals::{Stop, StopSignal};
 use std::net::SocketAddr;
@@ -389,7 +388,7 @@ impl Node {
         let runtime = Runtime::open(config).await?;
         let leases = Leases::default();
         let (mut containers, ends) =
-            containers::Host::new(runtime.clone(), images.clone(), Volumes::new(&data, node), leases.clone());
+            containers::Host::new(runtime.clone(), images.clone(), open_volumes(&data, node), leases.clone());
         let shared = mesh.as_ref().map(|(cluster, _)| Images {
             node,
             store: images.clone(),

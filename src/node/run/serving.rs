@@ -10,6 +10,7 @@ use crate::model::command::{Action, NodeFacts};
 use crate::model::ids::{NodeId, NodeName, RaftId, Zone};
 use crate::proxy::Supervisor;
 use crate::runtime::network::{self, Network};
+use crate::runtime::volumes::Volumes;
 use crate::runtime::{Runtime, SealedExe};
 use crate::serve::cluster_host::ClusterHost;
 use crate::serve::local_host::LocalHost;
@@ -181,7 +182,18 @@ pub(super) fn spawn_replicas(tasks: &mut Tasks, images: Images, raft: raft::Hand
     });
 }
 
-/// Removes volumes that the cluster has removed.
+/// Must precede the agent, which advances the `acted` file.
+pub(super) fn open_volumes(data_dir: &Path, node: NodeId) -> Volumes {
+    let volumes = Volumes::new(data_dir, node);
+    let acted = agent::acted(&data_dir.join("acted"));
+    // A node must start on a full disk too.
+    if let Err(error) = volumes.begin_ledger(acted.index, clock::now()) {
+        tracing::warn!(%error, "could not create the volume ledger");
+    }
+    volumes
+}
+
+/// Reconciles the volume directories with the cluster.
 pub(super) fn spawn_volumes(
     tasks: &mut Tasks,
     host: containers::Host,

@@ -247,14 +247,10 @@ impl Host for LocalHost {
     async fn volume_usage(&self, volume: &VolumeRecord) -> Result<Option<VolumeUsage>, HostError> {
         let (volumes, record) = (self.containers.volumes().clone(), volume.clone());
         let measured = tokio::task::spawn_blocking(move || {
-            // The directory may belong to an older volume of the same name that awaits removal.
-            match volumes.claim(&record.key)?.is_some_and(|claim| claim.is_of(&record)) {
-                true => volumes.usage(&record.key),
-                false => Ok(None),
-            }
+            let content = crate::storage::transfer::locate_volume(&volumes, &record)?;
+            Ok(content.map(|content| runtime::volumes::Usage::of(&content)))
         });
-        let usage = measured.await.map_err(|error| HostError::Failed(error.to_string()))?;
-        let usage = usage.map_err(|error| HostError::Failed(format!("volume {}: {error}", volume.key)))?;
+        let usage = measured.await.unwrap_or_else(|error| Err(HostError::Failed(error.to_string())))?;
         Ok(usage.map(|usage| VolumeUsage { bytes: usage.bytes, files: usage.files }))
     }
 

@@ -55,9 +55,5 @@ pub fn platform() -> String {
 /// The host name converted to a DNS label, or `node-1` if it is unusable.
 pub fn host_name() -> String {
     let name = nix::unistd::gethostname().ok().and_then(|name| name.into_string().ok()).unwrap_or_default();
-    let first = name.split('.').next().unwrap_or_default().to_ascii_lowercase();
-    let label: String =
-        first.chars().map(|c| if c.is_ascii_alphanumeric() { c } else { '-' }).take(40).collect();
-    let label = label.trim_matches('-');
-    if label.is_empty() || label == "localhost" { "node-1".into() } else { label.to_owned() }
+    crate::model::ids::NodeName::label_of_host(&name)
 }

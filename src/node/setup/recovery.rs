@@ -63,7 +63,7 @@ pub fn restore(choice: &Choice, file: &Path, key: &RecoveryKey) -> anyhow::Resul
             found_again(choice, &folder, view, &authority, ClusterKey(cluster_key), advertise)
         });
     if made.is_err() {
-        for part in ["raft", "images", "volumes"] {
+        for part in ["raft", "images", "volumes", "volume-ledger"] {
             let _ = fs::remove_dir_all(folder.path.join(part));
         }
         withdraw(folder);

@@ -6,9 +6,9 @@ use crate::backup::pipe::{self, Chunks};
 use crate::backup::{archive, sections};
 use crate::images::{self, Limits, Peer};
 use crate::model::ClusterState;
-use crate::model::app::volume::VolumeRecord;
+use crate::model::app::volume::{VolumeRecord, missing_message};
 use crate::model::ids::{Digest, NodeId};
-use crate::runtime::volumes::Volumes;
+use crate::runtime::volumes::{Presence, Volumes};
 use anyhow::Context;
 use std::fs::File;
 use std::io::{self, Read, Seek};
@@ -17,7 +17,24 @@ use std::sync::Arc;
 
 const READ_BYTES: usize = 256 << 10;
 
+/// The directory with a volume's files; `None` if it never held data, and [`HostError::NotFound`] if it has
+/// lost them.
+pub(crate) fn locate_volume(
+    volumes: &Volumes,
+    record: &VolumeRecord,
+) -> Result<Option<std::path::PathBuf>, HostError> {
+    match volumes.presence(record) {
+        Ok(Presence::Present(content)) => Ok(Some(content)),
+        Ok(Presence::New) => Ok(None),
+        Ok(Presence::Missing | Presence::Unrecorded) => {
+            Err(HostError::NotFound(missing_message(&record.key)))
+        }
+        Err(error) => Err(HostError::Failed(format!("could not read volume {}: {error}", record.key))),
+    }
+}
+
 pub(crate) fn export_volume(volumes: &Volumes, record: &VolumeRecord) -> Result<Chunks, HostError> {
+    locate_volume(volumes, record)?;
     let key = &record.key;
     let content = volumes
         .open_content(record)
@@ -36,7 +53,10 @@ pub(crate) async fn stage_volume(
     tar: Chunks,
 ) -> Result<(), HostError> {
     let key = record.key.clone();
-    let stage = move || volumes.stage(&record, |folder| images::tree::unpack(pipe::Reader::new(tar), folder));
+    let stage = move || {
+        volumes.stage(&record, |folder| images::tree::unpack(pipe::Reader::new(tar), folder))?;
+        volumes.expect_data(&record)
+    };
     let staged = tokio::task::spawn_blocking(stage).await.unwrap_or_else(|panic| Err(panic.into()));
     staged.map_err(|error| {
         HostError::Unable(format!("could not copy volume {key}, so it is unchanged: {error}"))
@@ -99,6 +119,7 @@ pub(crate) fn restore_sections(
         let restored = VolumeRecord { node, ..VolumeRecord::clone(record) };
         state.volumes.insert(restored.key.clone(), Arc::new(restored));
     }
+    state.volumes_on(node).try_for_each(|record| volumes.expect_data(record))?;
     let store = images::Store::open(&data_dir.join("images"))?;
     for image in state.needed_images().iter().filter(|image| blobs.path(image).exists()) {
         store.fetch(image, &[blobs.clone() as Arc<dyn Peer>], &Limits::default(), &|_| {})?;

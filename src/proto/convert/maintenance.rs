@@ -30,6 +30,7 @@ impl From<&Maintenance> for v1::Maintenance {
             Maintenance::BindVolume { record, app_modified } => {
                 Wire::BindVolume(v1::BindVolume { record: Some(record.into()), app_modified: *app_modified })
             }
+            Maintenance::ChangeVolumes(change) => Wire::ChangeVolumes(change.into()),
         };
         Self { kind: Some(kind) }
     }
@@ -60,6 +61,7 @@ impl TryFrom<v1::Maintenance> for Maintenance {
                 record: required(a.record, "bind_volume.record")?,
                 app_modified: a.app_modified,
             },
+            Wire::ChangeVolumes(change) => Self::ChangeVolumes(change.try_into()?),
         })
     }
 }

@@ -23,7 +23,7 @@ use std::path::Path;
 
 /// Names in a volume's directory: the content, and the content while it is being filled.
 pub(crate) const CONTENT: &str = "data";
-const FILLING: &str = "new";
+pub(crate) const FILLING: &str = "new";
 
 /// A configured mount with its source, opened before the host's paths are hidden.
 pub(crate) struct Opened<'a> {

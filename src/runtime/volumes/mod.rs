@@ -3,32 +3,35 @@
 //! ```text
 //!  DATA/volumes/TENANT/APP/NAME.SLOT/record   ownership record (`Claim`)
 //!                                    data/    the content, ids unshifted (`runtime/rootfs/mounts.rs`)
-//!              .trash/KIND-MS-NUMBER/         awaiting deletion
+//!              .trash/KIND-MS-NUMBER/         deleted volumes (`trash.rs`)
+//!  DATA/volume-ledger/                         the volumes that have held data (`ledger.rs`)
 //! ```
 //!
 //! Handles the on-disk layout and the creation and removal of volumes; every step is crash-safe.
 //! `agent::volumes` decides which volumes to create or remove. All operations block.
 
+mod ledger;
+mod space;
 mod staging;
+mod trash;
+
+#[doc(hidden)]
+pub use {ledger::Presence, space::DiskSpace, trash::TrashEntry};
 
 use crate::model::app::volume::{VolumeKey, VolumeRecord};
 use crate::model::ids::{AppKey, AppName, NodeId, ProcessName, TenantName};
-use crate::model::time::Timestamp;
 use crate::runtime::rootfs::mounts::CONTENT;
 use crate::runtime::rootfs::remove::remove_all;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
 
 const RECORD: &str = "record";
-const TRASH: &str = ".trash";
-/// Trash prefix: the cluster removed the volume.
-const GONE: &str = "gone";
-/// Trash prefix: the volume is unknown to a restored cluster.
-const HELD: &str = "held";
 
 /// A volume directory's ownership record. Written at creation, and again when a restored cluster confirms the
 /// volume.
@@ -87,16 +90,32 @@ pub struct Usage {
     pub files: u64,
 }
 
+impl Usage {
+    /// Measures a volume's content.
+    #[doc(hidden)]
+    pub fn of(content: &Path) -> Self {
+        let mut usage = Usage::default();
+        measure(content, &mut usage);
+        usage
+    }
+}
+
 /// The volumes of one data directory. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Volumes {
     root: PathBuf,
+    ledger_lock: Arc<Mutex<()>>,
     pub node: NodeId,
 }
 
 impl Volumes {
     pub fn new(data_dir: &Path, node: NodeId) -> Self {
-        Self { root: data_dir.join("volumes"), node }
+        Self { root: data_dir.join("volumes"), ledger_lock: Arc::default(), node }
+    }
+
+    #[doc(hidden)]
+    pub fn data_dir(&self) -> &Path {
+        self.root.parent().expect("it was joined to the data directory")
     }
 
     pub fn folder(&self, key: &VolumeKey) -> PathBuf {
@@ -119,7 +138,7 @@ impl Volumes {
         // Accessible to root only: the files inside may have any owner and mode.
         let parent = folder.parent().expect("it has an app");
         fs::DirBuilder::new().recursive(true).mode(0o700).create(&folder)?;
-        write_record(&folder, &claim)?;
+        write_json(&folder.join(RECORD), &claim)?;
         for dir in [&folder, parent, parent.parent().expect("it has a tenant"), &self.root] {
             File::open(dir)?.sync_all()?;
         }
@@ -132,11 +151,7 @@ impl Volumes {
     /// # Errors
     /// Disk I/O fails, or the record is unreadable; such a directory is left untouched.
     pub fn claim(&self, key: &VolumeKey) -> io::Result<Option<Claim>> {
-        match fs::read(self.folder(key).join(RECORD)) {
-            Ok(text) => Ok(Some(serde_json::from_slice(&text)?)),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(error),
-        }
+        read_json(&self.folder(key).join(RECORD))
     }
 
     /// Lists all volumes on this node.
@@ -174,55 +189,11 @@ impl Volumes {
     /// # Errors
     /// Disk I/O fails.
     pub fn vouch(&self, claim: &Claim, incarnation: u64) -> io::Result<()> {
-        write_record(
-            &self.folder(&claim.key()),
-            &Claim { incarnation, node: self.node.to_string(), ..claim.clone() },
-        )
+        self.vouch_at(&self.folder(&claim.key()), claim, incarnation)
     }
 
-    /// Atomically moves a volume to the trash; with `is_held` it is retained for a while. The volume must not
-    /// be mounted.
-    ///
-    /// # Errors
-    /// Disk I/O fails.
-    pub fn set_aside(&self, key: &VolumeKey, is_held: bool, now: Timestamp) -> io::Result<()> {
-        let trash = self.root.join(TRASH);
-        fs::DirBuilder::new().recursive(true).mode(0o700).create(&trash)?;
-        let folder = self.folder(key);
-        let kind = if is_held { HELD } else { GONE };
-        // The inode number makes the name unique within the trash.
-        let number = fs::metadata(&folder)?.ino();
-        fs::rename(&folder, trash.join(format!("{kind}-{}-{number}", now.unix_ms)))?;
-        let app = folder.parent().expect("it has an app");
-        File::open(app)?.sync_all()?;
-        File::open(&trash)?.sync_all()?;
-        // Remove the app and tenant directories if they are now empty.
-        if fs::remove_dir(app).is_ok() {
-            let _ = app.parent().map(fs::remove_dir);
-        }
-        Ok(())
-    }
-
-    /// Deletes volumes that the cluster removed, and those held since before `held_until`.
-    ///
-    /// # Errors
-    /// Disk I/O fails; the remaining entries are still attempted.
-    pub fn empty_trash(&self, held_until: Timestamp) -> io::Result<()> {
-        let trash = self.root.join(TRASH);
-        let mut result = Ok(());
-        for name in folders(&trash)? {
-            let mut parts = name.split('-');
-            let (kind, at) = (parts.next(), parts.next().and_then(|at| at.parse::<u64>().ok()));
-            let is_due = match (kind, at) {
-                (Some(GONE), _) => true,
-                (Some(HELD), Some(at)) => at < held_until.unix_ms,
-                _ => false,
-            };
-            if is_due && let Err(error) = remove_all(&trash.join(name)) {
-                result = Err(error);
-            }
-        }
-        result
+    fn vouch_at(&self, folder: &Path, claim: &Claim, incarnation: u64) -> io::Result<()> {
+        write_json(&folder.join(RECORD), &Claim { incarnation, node: self.node.to_string(), ..claim.clone() })
     }
 
     /// The disk usage of a volume's content; `None` if it was never mounted.
@@ -234,22 +205,28 @@ impl Volumes {
         match fs::symlink_metadata(&content) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(error),
-            Ok(_) => {
-                let mut usage = Usage::default();
-                measure(&content, &mut usage);
-                Ok(Some(usage))
-            }
+            Ok(_) => Ok(Some(Usage::of(&content))),
         }
     }
 }
 
-fn write_record(folder: &Path, claim: &Claim) -> io::Result<()> {
-    let temporary = folder.join(format!("{RECORD}.new"));
+/// `None` if the file does not exist.
+fn read_json<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
+    match fs::read(path) {
+        Ok(text) => Ok(Some(serde_json::from_slice(&text)?)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+/// Replaces a file atomically and durably.
+fn write_json(path: &Path, value: &impl Serialize) -> io::Result<()> {
+    let temporary = path.with_extension("new");
     let mut file = File::create(&temporary)?;
-    file.write_all(&serde_json::to_vec(claim)?)?;
+    file.write_all(&serde_json::to_vec(value)?)?;
     file.sync_all()?;
-    fs::rename(temporary, folder.join(RECORD))?;
-    File::open(folder)?.sync_all()
+    fs::rename(temporary, path)?;
+    File::open(path.parent().expect("a file has a directory"))?.sync_all()
 }
 
 /// The names of the subdirectories of `dir`; empty if it does not exist.
@@ -292,6 +269,7 @@ fn measure(dir: &Path, usage: &mut Usage) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::model::time::Timestamp;
 
     fn record(name: &str, modified: u64) -> VolumeRecord {
         let app = AppKey { tenant: TenantName::default_tenant(), app: AppName::new("shop").expect("a name") };

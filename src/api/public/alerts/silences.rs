@@ -198,7 +198,10 @@ fn resolve(
         state.nodes.values().any(|node| node.name.as_str() == text || node.zone.as_str() == text)
             || keys.iter().any(|key| state.setting(key).is_some());
     let is_app_rule = APP_RULES.contains(&rule)
-        || matches!(Kind::from_name(rule), Some(Kind::ImageUnavailable | Kind::VolumeStranded));
+        || matches!(
+            Kind::from_name(rule),
+            Some(Kind::ImageUnavailable | Kind::VolumeStranded | Kind::VolumeMissing)
+        );
     match (app, is_of_cluster) {
         (Some(_), true) if rule.is_empty() => Err(Fault::Invalid(format!(
             "{text} names an app and also a node, zone, certificate or receiver: use --app {text}, or add --rule"

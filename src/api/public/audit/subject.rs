@@ -48,6 +48,7 @@ pub(super) fn of_request(method: &str, message: &Bytes, state: &ClusterState) ->
         "Instances" | "Tasks" | "Jobs" | "Uptests" => of_commands(method, message),
         "Config" | "Secrets" | "Volumes" | "VolumeData" | "Images" | "Registry" => of_data(method, message),
         "Access" | "Tokens" | "SshKeys" | "Tenants" => of_access(method, message, state),
+        "VolumeLifecycle" => of_volume_lifecycle(method, message),
         "Network" => of_network(method, message),
         _ => of_cluster(method, message),
     }
@@ -209,6 +210,21 @@ fn of_data(method: &str, message: &Bytes) -> Option<Subject> {
         "Secrets/RotateKey" => Subject::default(),
         _ => return None,
     })
+}
+
+fn of_volume_lifecycle(method: &str, message: &Bytes) -> Option<Subject> {
+    let id = |id: Option<u64>| id.map(|id| format!("id {id}"));
+    match method {
+        "VolumeLifecycle/Undelete" => decode(message).map(|it: v1::UndeleteVolumeRequest| {
+            in_app(it.tenant, it.volume).with_all(id(it.id)).with(flag("replacing", it.replace))
+        }),
+        "VolumeLifecycle/Purge" => {
+            decode(message).map(|it: v1::PurgeVolumeRequest| in_app(it.tenant, it.volume).with_all(id(it.id)))
+        }
+        "VolumeLifecycle/PurgeApp" => decode(message).map(|it: v1::AppRequest| in_app(it.tenant, it.app)),
+        "VolumeLifecycle/Reset" => decode(message).map(|it: v1::VolumeRequest| in_app(it.tenant, it.volume)),
+        _ => None,
+    }
 }
 
 fn of_location(location: v1::VolumeLocation) -> Subject {

@@ -1,9 +1,11 @@
 //! Handles joins, logins and certificate renewal.
 
+use crate::api::public::workloads::volume_warnings;
 use crate::api::{Api, Fault};
 use crate::clock;
 use crate::mesh::Caller;
 use crate::model::ClusterState;
+use crate::model::cluster::node::NodeStatus;
 use crate::model::command::{Action, NodeFacts, Reply};
 use crate::model::ids::NodeId;
 use crate::pki::{Authority, ClusterKey, Identity, Role, hash_of_secret};
@@ -29,6 +31,30 @@ const STRANGERS_MAX: usize = 64;
 
 pub(crate) fn strangers() -> Arc<Semaphore> {
     Arc::new(Semaphore::new(STRANGERS_MAX))
+}
+
+#[tonic::async_trait]
+impl v1::join_preview_server::JoinPreview for Api {
+    async fn replace(
+        &self,
+        request: Request<v1::JoinRequest>,
+    ) -> Result<Response<v1::VolumeWarnings>, Status> {
+        let message = request.into_inner();
+        let _place = self.strangers.acquire().await.expect("never closed");
+        self.check_token(&message.token_id, &hash_of_secret(&message.secret)).await?;
+
+        // Only a token that could replace the node may learn what it holds. The join explains every refusal.
+        let state = self.view(false).await?.state;
+        let may_join =
+            state.tokens.get(&message.token_id).is_some_and(|token| token.may_join(self.store.now()));
+        let name = message.facts.unwrap_or_default().name;
+        let replaced = state
+            .nodes
+            .values()
+            .find(|node| may_join && node.name.as_str() == name && node.status == NodeStatus::Down);
+        let warnings = replaced.map(|node| volume_warnings::stranded(&state, &node.name)).unwrap_or_default();
+        Ok(Response::new(v1::VolumeWarnings { warnings }))
+    }
 }
 
 impl Api {
@@ -79,6 +105,8 @@ impl Api {
         let state = self.view(false).await?.state;
         facts.name =
             crate::api::peer::identity::joining_name(&state, &facts, message.replace, message.may_rename)?;
+        let is_retry = state.nodes.contains_key(&id);
+        let stranded = if is_retry { Vec::new() } else { volume_warnings::stranded(&state, &facts.name) };
         let action = Action::Join {
             token: message.token_id,
             secret_hash,
@@ -107,7 +135,7 @@ impl Api {
         Ok(v1::JoinReply {
             node_id: node.to_string(),
             name: known.name.to_string(),
-            warnings: warning.into_iter().collect(),
+            warnings: stranded.into_iter().chain(warning).collect(),
             raft_id: raft_id.map(|id| id.0),
             certificate: Bytes::copy_from_slice(&certificate),
             authority: Bytes::copy_from_slice(gate.authority.certificate()),

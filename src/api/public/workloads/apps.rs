@@ -224,7 +224,13 @@ impl v1::apps_server::Apps for Api {
             }));
         }
         let volumes = request.get_ref().volumes;
-        self.change_app(request, |app| Action::RemoveApp { app, volumes }).await
+        let mut reply = self.change_app(request, |app| Action::RemoveApp { app, volumes }).await?;
+        if volumes {
+            let key = AppKey { tenant, app };
+            reply.get_mut().notes =
+                super::volume_warnings::deleted(&view.state, view.state.volumes_of(&key), "volume");
+        }
+        Ok(reply)
     }
 
     async fn why(&self, request: Request<v1::WhyRequest>) -> Result<Response<v1::WhyReply>, Status> {

@@ -146,6 +146,7 @@ impl Api {
         notes.extend(
             manifest::volume_warnings(&spec, &facts.volumes).iter().map(|text| format!("warning: {text}")),
         );
+        notes.extend(super::volume_warnings::unmounted(&state, &app, &spec));
         Ok(Prepared { app, action, spec, hash, image: record.digest.clone(), notes, urls, state })
     }
 }

@@ -16,6 +16,8 @@ pub mod secrets;
 pub(crate) mod show;
 pub(crate) mod target;
 pub(crate) mod volume_data;
+mod volume_lifecycle;
+pub(crate) mod volume_warnings;
 pub mod volumes;
 mod watch;
 pub(crate) mod why;

@@ -58,6 +58,7 @@ impl Api {
                 app.scale.iter().map(|(process, count)| format!("{process}={count}")).collect();
             notes.push(format!("count {} (from `nodectl scale`)", counts.join(" ")));
         }
+        notes.extend(super::volume_warnings::unmounted(&state, &app.key, &release.spec));
         let action = Action::Rollback { app: app.key.clone(), release: number, force: request.force };
         match self.store.propose(&self.by(), action).await? {
             Reply::Deployed { release: number, deployment, reused } => Ok(v1::DeployReply {

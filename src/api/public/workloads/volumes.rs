@@ -1,6 +1,6 @@
 //! The Volumes service: list, inspect and delete.
 
-use super::target;
+use super::{target, volume_warnings};
 use crate::api::host::HostError;
 use crate::api::{Api, Fault, auth, tenant};
 use crate::model::ClusterState;
@@ -73,9 +73,13 @@ impl v1::volumes_server::Volumes for Api {
         let tenant = tenant(&request.tenant)?;
         let wanted = VolumeSelector::read(&request.volume)?;
         let view = self.view(false).await?;
-        find(&view.state, &tenant, &wanted)?;
+        let records = find(&view.state, &tenant, &wanted)?;
+
         let app = AppKey { tenant, app: wanted.app };
-        self.change(Action::RemoveVolume { app, name: wanted.name, slot: wanted.slot }).await
+        let mut reply =
+            self.change(Action::RemoveVolume { app, name: wanted.name, slot: wanted.slot }).await?;
+        reply.get_mut().notes = volume_warnings::deleted(&view.state, &records, "volume");
+        Ok(reply)
     }
 }
 
@@ -139,7 +143,7 @@ pub(crate) fn find(
     Err(Fault::NotFound(format!("app {app} has no volume {}{slot}: {hint}", wanted.name)))
 }
 
-fn shown(state: &ClusterState, record: &VolumeRecord) -> v1::VolumeView {
+pub(super) fn shown(state: &ClusterState, record: &VolumeRecord) -> v1::VolumeView {
     let node = state.nodes.get(&record.node);
     let app = state.app(&record.key.app);
     let spec = app.and_then(|app| {

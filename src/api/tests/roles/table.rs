@@ -15,7 +15,7 @@ const ALLOWED: &[(&str, &str)] = &[
          Config/Show Config/History Secrets/List Volumes/List Volumes/Inspect Jobs/List Jobs/History \
          Uptests/Get Events/Watch Tasks/List Tasks/Logs Images/List Images/Inspect Registry/Save \
          Routing/List Routing/Explain Routing/AccessLog Usage/Current Usage/History Alerts/List \
-         SshKeys/List Network/ExplainConnection",
+         SshKeys/List Network/ExplainConnection VolumeLifecycle/ListDeleted VolumeLifecycle/PreviewRollback",
     ),
     ("viewer deployer owner", "Config/ListSets Registry/List Ingress/ListCertificates Network/GetPolicy"),
     (
@@ -24,7 +24,8 @@ const ALLOWED: &[(&str, &str)] = &[
          Apps/Rollback Apps/Scale Apps/Restart Apps/Stop Apps/Start Apps/Remove Instances/Exec \
          Config/Change Volumes/Remove VolumeData/Export VolumeData/Import Jobs/Run Jobs/Stop Uptests/Run \
          Tasks/Start Tasks/Cancel Tasks/PruneCache Images/Load Images/BuildStatic Images/Remove \
-         Images/Tag Registry/Pull Alerts/Silence Alerts/Unsilence SshKeys/Add SshKeys/Remove",
+         Images/Tag Registry/Pull Alerts/Silence Alerts/Unsilence SshKeys/Add SshKeys/Remove \
+         VolumeLifecycle/Undelete VolumeLifecycle/Purge VolumeLifecycle/PurgeApp VolumeLifecycle/Reset",
     ),
     ("deployer owner", "Config/RemoveSet Secrets/Set Secrets/Remove"),
     (

@@ -3,6 +3,7 @@
 use crate::cli::client::follow::{self, Backoff};
 use crate::cli::client::{Client, request};
 use crate::cli::commands::deployments::deploy_watch::INTERRUPTED;
+use crate::cli::confirm;
 use crate::cli::failure::from_status;
 use crate::cli::output::{Out, OutputArguments, ReadArguments, Tone, say, shows_progress};
 use crate::cli::target::parse_app;
@@ -35,6 +36,12 @@ pub struct AppRmArguments {
     /// Also delete its volumes; otherwise a new app with the same name reuses them
     #[arg(long)]
     pub volumes: bool,
+    /// Delete the volumes at once instead of keeping them in the trash for a week
+    #[arg(long, requires = "volumes")]
+    pub purge: bool,
+    /// Do not ask for confirmation
+    #[arg(short, long)]
+    pub yes: bool,
     /// Return once the removal has started
     #[arg(long)]
     pub detach: bool,
@@ -58,9 +65,24 @@ pub async fn list(args: ReadArguments, client: Client) -> anyhow::Result<()> {
 /// Removes an app. Without `--detach`, waits until it is gone, so that the next command can reuse its name.
 pub async fn remove(args: AppRmArguments, client: Client) -> anyhow::Result<ExitCode> {
     let out = Out::new(args.output);
-    let app = &args.app.or(args.app_flag).expect("clap requires one of them");
-    let message = AppRequest { app: app.clone(), volumes: args.volumes, ..Default::default() };
-    let reply = client.apps().await?.remove(request(message)).await.map_err(from_status)?.into_inner();
+    let app = args.app.as_ref().or(args.app_flag.as_ref()).expect("clap requires one of them");
+    if !args.yes && confirm::is_interactive(&out) {
+        confirm::require(&removal_question(app, &args, &client).await?)?;
+    }
+
+    let message = request(AppRequest { app: app.clone(), volumes: args.volumes, ..Default::default() });
+    let reply = match args.purge {
+        true => client.volume_lifecycle().await?.purge_app(message).await,
+        false => client.apps().await?.remove(message).await,
+    };
+    let reply = reply.map_err(from_status)?.into_inner();
+    confirm::warn(&reply.notes);
+    // Otherwise the kept volumes are named at the end.
+    if !args.volumes && (args.detach || out.is_json()) {
+        let kept = super::volume::names_of(app, &client).await;
+        confirm::warn(&kept.iter().map(|name| format!("volume {name} is kept, unused")).collect::<Vec<_>>());
+    }
+
     let change = views::Change { target: app.clone(), changed: reply.changed, index: reply.index };
     if args.detach {
         if out.is_json() {
@@ -98,6 +120,22 @@ pub async fn remove(args: AppRmArguments, client: Client) -> anyhow::Result<Exit
         }
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Fails for an app that does not exist, so that nobody is asked about one.
+async fn removal_question(app: &str, args: &AppRmArguments, client: &Client) -> anyhow::Result<String> {
+    let message = AppRequest { app: app.to_owned(), ..Default::default() };
+    client.apps().await?.releases(request(message)).await.map_err(from_status)?;
+
+    let names = super::volume::names_of(app, client).await;
+    let volumes = super::volume_trash::volumes_phrase(&names);
+    Ok(match (names.is_empty(), args.volumes, args.purge) {
+        (true, false, _) => format!("remove app {app} and its releases?"),
+        (true, true, _) => format!("remove app {app}, its releases and any volumes?"),
+        (false, false, _) => format!("remove app {app} and its releases, and keep {volumes}?"),
+        (false, true, false) => format!("remove app {app} and its releases, and delete {volumes}?"),
+        (false, true, true) => format!("remove app {app} and its releases, and delete {volumes} for good?"),
+    })
 }
 
 fn progress(out: &Out) -> ProgressBar {

@@ -15,4 +15,5 @@ pub(crate) mod task;
 pub(crate) mod uptest;
 pub(crate) mod volume;
 pub(crate) mod volume_data;
+pub(crate) mod volume_trash;
 pub(crate) mod why;

@@ -1,4 +1,4 @@
-//! `nodectl volume`: lists, inspects and deletes volumes.
+//! `nodectl volume`: lists and inspects volumes. `volume_trash.rs` deletes them.
 
 use crate::cli::client::{Client, request};
 use crate::cli::failure::from_status;
@@ -17,11 +17,17 @@ pub enum VolumeVerb {
     /// Show a volume's details and disk usage
     #[command(after_help = "Example:\n  nodectl volume inspect shop/data.1")]
     Inspect(VolumeArguments),
-    /// Delete an unused volume and its data
+    /// Delete an unused volume; it stays in the trash for a week, space permitting
     #[command(
         after_help = "Examples:\n  nodectl volume rm shop/data.3\n  nodectl volume rm shop/data     for all instances"
     )]
-    Rm(VolumeArguments),
+    Rm(super::volume_trash::VolumeRmArguments),
+    /// Bring a deleted volume back from the trash
+    #[command(after_help = "Example:\n  nodectl volume ls --deleted\n  nodectl volume undelete shop/data.1")]
+    Undelete(super::volume_trash::VolumeUndeleteArguments),
+    /// Start afresh with a volume whose data is missing from its node's disk
+    #[command(after_help = "Example:\n  nodectl volume reset shop/data.1")]
+    Reset(VolumeArguments),
     #[command(flatten)]
     Data(super::volume_data::VolumeDataVerb),
 }
@@ -34,6 +40,9 @@ pub struct VolumeLsArguments {
     /// The app, as a flag
     #[arg(short = 'a', long = "app", value_name = "APP", value_parser = parse_app, conflicts_with = "app")]
     pub app_flag: Option<String>,
+    /// List the volumes in the trash instead
+    #[arg(long)]
+    pub deleted: bool,
     /// Read the node's local state, which may be stale, without contacting the leader
     #[arg(long)]
     pub stale: bool,
@@ -64,6 +73,9 @@ impl VolumeArguments {
 }
 
 pub async fn list(args: VolumeLsArguments, client: Client) -> anyhow::Result<()> {
+    if args.deleted {
+        return super::volume_trash::list(args, client).await;
+    }
     let out = Out::new(args.output);
     let only = args.app.or(args.app_flag);
     let app = only.clone().unwrap_or_default();
@@ -148,20 +160,6 @@ fn show(out: &Out, view: &VolumeView) -> anyhow::Result<()> {
     ] {
         out.line(format!("  {what:<10}{text}"))?;
     }
-    Ok(())
-}
-
-pub async fn remove(args: VolumeArguments, client: Client) -> anyhow::Result<()> {
-    let out = Out::new(args.output);
-    let mut volumes = client.volumes().await?;
-    let message = VolumeRequest { tenant: String::new(), volume: args.qualified() };
-    let reply = volumes.remove(request(message)).await.map_err(from_status)?.into_inner();
-    if out.is_json() {
-        let (changed, index) = (reply.changed, reply.index);
-        return out.json(&views::Change { target: args.qualified(), changed, index });
-    }
-    out.line(format!("removed volume {}; its node deletes the data", args.qualified()))?;
-    out.next("nodectl volume ls");
     Ok(())
 }
 

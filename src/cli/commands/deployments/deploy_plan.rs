@@ -1,11 +1,13 @@
 //! Previews a deploy's changes and asks for confirmation when needed.
 
+use crate::cli::confirm::is_interactive;
 use crate::cli::failure::Failure;
 use crate::cli::output::{Out, Tone, plain, say};
 use crate::cli::views::{DeployLine, Plan};
+use crate::proto::UNMOUNT_WARNING;
 use crate::proto::v1::{PlanDifference, PlanReply};
 use std::collections::BTreeSet;
-use std::io::{self, IsTerminal, Write};
+use std::io::{self, Write};
 
 /// Prints the plan and the notes collected while preparing it.
 pub fn show(out: &Out, plan: &PlanReply, notes: &[String]) -> anyhow::Result<()> {
@@ -19,7 +21,7 @@ pub fn show(out: &Out, plan: &PlanReply, notes: &[String]) -> anyhow::Result<()>
 }
 
 /// Returns if the deploy may proceed. On a terminal, asks for confirmation only for likely mistakes: a
-/// removed process or route, or instances that cannot be placed. A script may remove things without
+/// removed process, route or volume, or instances that cannot be placed. A script may remove things without
 /// confirmation, but needs `--yes` for unplaced instances, since that rollout would wait and fail at its
 /// deadline.
 ///
@@ -30,8 +32,7 @@ pub fn confirm(out: &Out, plan: &PlanReply) -> anyhow::Result<()> {
     if gone.is_empty() && plan.unplaced.is_empty() {
         return Ok(());
     }
-    let is_person = !out.is_json() && io::stdin().is_terminal() && io::stderr().is_terminal();
-    if !is_person {
+    if !is_interactive(out) {
         return match &plan.unplaced[..] {
             [] => Ok(()),
             unplaced => Err(Failure::new(format!("not deployed: {}", plain(&unplaced.join("; "))))
@@ -55,7 +56,7 @@ pub fn confirm(out: &Out, plan: &PlanReply) -> anyhow::Result<()> {
     Err(Failure::new("nothing was changed").into())
 }
 
-/// Processes and routes that the new release does not have any more.
+/// Processes, routes and volume mounts that the new release does not have any more.
 fn taken_away(plan: &PlanReply) -> Vec<String> {
     let lost =
         plan.differences.iter().filter(|change| change.after.is_none()).map(|change| change.key.as_str());
@@ -70,6 +71,9 @@ fn taken_away(plan: &PlanReply) -> Vec<String> {
             gone.insert(format!("the process {process}"));
         }
     }
+    let unmounted =
+        plan.notes.iter().filter_map(|note| note.strip_prefix(UNMOUNT_WARNING)?.split(':').next());
+    gone.extend(unmounted.map(|volume| format!("the mount of volume {volume}")));
     gone.into_iter().collect()
 }
 

@@ -2,6 +2,7 @@
 
 use super::deploy::follow_started;
 use crate::cli::client::{Client, request};
+use crate::cli::confirm;
 use crate::cli::failure::from_status;
 use crate::cli::output::{Cell, Out, OutputArguments, Table, Tone, units};
 use crate::cli::target::{choose_app, parse_app};
@@ -36,6 +37,9 @@ pub struct RollbackArguments {
     /// Supersede a rollout in progress
     #[arg(long)]
     pub force: bool,
+    /// Do not ask if the release does not mount a volume that is in use
+    #[arg(short, long)]
+    pub yes: bool,
     #[command(flatten)]
     pub output: OutputArguments,
 }
@@ -161,9 +165,27 @@ pub async fn rollback(args: RollbackArguments, client: Client) -> anyhow::Result
         force: args.force,
         ..RollbackRequest::default()
     };
+    let confirmed = match !args.yes && confirm::is_interactive(&out) {
+        true => confirm_unmounts(&message, &client).await?,
+        false => Vec::new(),
+    };
+
     let reply = client.apps().await?.rollback(request(message)).await.map_err(from_status)?.into_inner();
-    notes.extend(reply.notes.iter().cloned());
+    notes.extend(reply.notes.iter().filter(|note| !confirmed.contains(note)).cloned());
     follow_started(&out, &client, reply, &notes, "rolling back", args.detach, true).await
+}
+
+/// Asks if the rollback would leave a volume behind, and returns the warnings that were shown.
+async fn confirm_unmounts(message: &RollbackRequest, client: &Client) -> anyhow::Result<Vec<String>> {
+    let warnings = match client.volume_lifecycle().await?.preview_rollback(request(message.clone())).await {
+        Err(status) if status.code() == tonic::Code::Unimplemented => Vec::new(),
+        reply => reply.map_err(from_status)?.into_inner().warnings,
+    };
+    if !warnings.is_empty() {
+        confirm::warn(&warnings);
+        confirm::require("roll back anyway?")?;
+    }
+    Ok(warnings)
 }
 
 #[cfg(test)]

@@ -3,7 +3,9 @@
 use crate::backup::RecoveryKey;
 use crate::cli::client::address::PORT;
 use crate::cli::client::{Client, request};
+use crate::cli::confirm;
 use crate::cli::failure::{Failure, from_status};
+use crate::cli::output::{Out, OutputArguments};
 use crate::model::edge::HttpsListen;
 use crate::pki::Token;
 use crate::proto::v1;
@@ -108,9 +110,12 @@ pub struct JoinArguments {
     /// Join as a witness: a server that votes but runs no instances
     #[arg(long, conflicts_with = "worker")]
     pub witness: bool,
-    /// Remove a node of the same name that is down, and take its name; its volumes are detached
+    /// Remove a node of the same name that is down, and take its name; its volumes are stranded
     #[arg(long)]
     pub replace: bool,
+    /// Do not ask before --replace strands volumes
+    #[arg(short, long)]
+    pub yes: bool,
     #[command(flatten)]
     pub member: MemberArguments,
 }
@@ -200,6 +205,16 @@ pub fn join(args: JoinArguments) -> anyhow::Result<MemberOptions> {
         _ => Role::Any,
     };
     let options = member(args.member, How::Join { address, token: Box::new(token) })?;
+
+    // A node that has joined already just starts, and replaces nothing.
+    let replaces = args.replace && !options.data_dir.join("node.toml").exists();
+    if let How::Join { token, .. } = &options.how
+        && replaces
+        && !args.yes
+        && confirm::is_interactive(&Out::new(OutputArguments::default()))
+    {
+        super::stranding::confirm_replace(address, token, options.name.as_deref())?;
+    }
     Ok(MemberOptions { role, witness: args.witness, replace: args.replace, ..options })
 }
 

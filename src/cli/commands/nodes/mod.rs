@@ -12,5 +12,6 @@ pub(crate) mod login;
 pub(crate) mod node;
 pub(crate) mod rebalance;
 pub(crate) mod service;
+mod stranding;
 pub(crate) mod token;
 pub(crate) mod upgrade;

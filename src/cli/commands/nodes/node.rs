@@ -2,7 +2,9 @@
 
 use super::addresses::AddressArguments;
 use super::enrol::RunArguments;
+use super::stranding::NodeVolumes;
 use crate::cli::client::{Client, request};
+use crate::cli::confirm;
 use crate::cli::failure::{Failure, from_status};
 use crate::cli::output::{Cell, Out, OutputArguments, ReadArguments, Table, Tone, plain, states, units};
 use crate::cli::views;
@@ -32,7 +34,7 @@ pub enum NodeVerb {
     Label(NodeLabelArguments),
     /// Remove a node that is permanently down
     #[command(after_help = "Example:\n  nodectl node rm node-3")]
-    Rm(NodeArguments),
+    Rm(NodeRmArguments),
     /// Show the local node's addresses, or change them while it is stopped
     #[command(after_help = "Example, after a move to another network, on each node:\n  \
         nodectl node address --advertise 10.2.0.1 --server 10.2.0.2")]
@@ -72,6 +74,23 @@ pub struct LeaveArguments {
     /// Node to remove [default: the local node]
     #[arg(long, value_name = "NODE")]
     pub node: Option<String>,
+    /// Leave even if the node has the only copy of a volume; the instances that use one are stopped
+    #[arg(long)]
+    pub force: bool,
+    /// Do not ask for confirmation
+    #[arg(short, long)]
+    pub yes: bool,
+    #[command(flatten)]
+    pub output: OutputArguments,
+}
+
+#[derive(Args, Debug)]
+pub struct NodeRmArguments {
+    /// Node name or ID
+    pub node: String,
+    /// Do not ask before stranding the node's volumes
+    #[arg(short, long)]
+    pub yes: bool,
     #[command(flatten)]
     pub output: OutputArguments,
 }
@@ -232,10 +251,17 @@ pub async fn label(args: NodeLabelArguments, client: Client) -> anyhow::Result<(
     out.line(format!("{node}: {}", if labels.is_empty() { "no labels".to_owned() } else { labels.join(" ") }))
 }
 
-pub async fn remove(args: NodeArguments, client: Client) -> anyhow::Result<()> {
+pub async fn remove(args: NodeRmArguments, client: Client) -> anyhow::Result<()> {
     let out = Out::new(args.output);
+    let volumes = NodeVolumes::fetch(&args.node, &client).await?;
+    // The server refuses to remove a node that is up.
+    if !volumes.is_empty() && !volumes.is_node_up() && !args.yes && confirm::is_interactive(&out) {
+        volumes.confirm(&format!("remove {} anyway?", args.node))?;
+    }
+
     let message = RemoveNodeRequest { node: args.node.clone(), leaving: false };
     client.nodes().await?.remove(request(message)).await.map_err(from_status)?;
+    volumes.warn_stranded();
     if out.is_json() {
         return out.json(&views::NodeMode { node: args.node, changed: true, staying: None });
     }
@@ -263,38 +289,72 @@ pub async fn leave(args: LeaveArguments, client: Client) -> anyhow::Result<ExitC
             .hint("stop it with Ctrl-C; delete its data directory to start over")
             .into());
     }
+
+    let volumes = NodeVolumes::fetch(&node, &client).await?;
+    let asks = !volumes.is_empty() && !args.yes && confirm::is_interactive(&out);
+    if asks {
+        volumes.confirm("leave anyway, and strand the data on that machine?")?;
+    }
+    let may_strand = asks || args.force;
+    if !volumes.is_empty() && !may_strand {
+        return Err(volumes.refusal());
+    }
+
+    let volumes = empty_node(&node, may_strand, &client, &out).await?;
+    let message = RemoveNodeRequest { node: node.clone(), leaving: true };
+    client.nodes().await?.remove(request(message)).await.map_err(from_status)?;
+
+    volumes.warn_stranded();
+    if out.is_json() {
+        out.json(&views::NodeMode { node, changed: true, staying: None })?;
+    } else if volumes.is_empty() {
+        out.line(format!("{node} has left the cluster; you can delete its data directory"))?;
+    } else {
+        out.line(format!(
+            "{node} has left the cluster; keep its data directory for as long as you need its volumes"
+        ))?;
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Drains the node and waits until it has no instances. Returns the volumes that remain on it.
+async fn empty_node(node: &str, may_strand: bool, client: &Client, out: &Out) -> anyhow::Result<NodeVolumes> {
     let mut nodes = client.nodes().await?;
-    let message = SetNodeModeRequest {
-        node: node.clone(),
+    let drain = |drain_deadline_s| SetNodeModeRequest {
+        node: node.to_owned(),
         cordoned: Some(true),
         draining: Some(true),
+        drain_deadline_s,
         ..Default::default()
     };
-    let reply = nodes.set_mode(request(message)).await.map_err(from_status)?.into_inner();
+    let reply = nodes.set_mode(request(drain(None))).await.map_err(from_status)?.into_inner();
     for sentence in &reply.staying {
         out.note(plain(sentence));
     }
-    let mut told = None;
+
+    let mut reported = None;
     loop {
         let reply = nodes.list(request(ListNodesRequest::default())).await.map_err(from_status)?.into_inner();
         let find = |view: &&NodeView| view.node.as_ref().is_some_and(|it| it.name == node || it.id == node);
         let left = reply.nodes.iter().find(find).map_or(0, |view| view.instances);
-        if left == 0 {
-            break;
-        }
-        if told != Some(left) {
+
+        if reported.replace(left) != Some(left) {
+            // A volume may have been created just before the cordon.
+            let volumes = NodeVolumes::fetch(node, client).await?;
+            if !volumes.is_empty() && !may_strand {
+                return Err(volumes.refusal());
+            }
+            if left == 0 {
+                return Ok(volumes);
+            }
+
+            // Instances with volumes cannot move. A deadline stops them, once all others have moved.
+            if left as usize <= volumes.pinned_instances() {
+                nodes.set_mode(request(drain(Some(1)))).await.map_err(from_status)?;
+            }
             let are = if left == 1 { "instance is" } else { "instances are" };
             out.note(format!("{left} {are} still on {node}; Ctrl-C leaves it draining"));
-            told = Some(left);
         }
         tokio::time::sleep(Duration::from_millis(300)).await;
     }
-    let message = RemoveNodeRequest { node: node.clone(), leaving: true };
-    nodes.remove(request(message)).await.map_err(from_status)?;
-    if out.is_json() {
-        out.json(&views::NodeMode { node, changed: true, staying: None })?;
-    } else {
-        out.line(format!("{node} has left the cluster; you can delete its data directory"))?;
-    }
-    Ok(ExitCode::SUCCESS)
 }

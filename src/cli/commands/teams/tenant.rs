@@ -2,7 +2,9 @@
 
 use super::user::RoleArgument;
 use crate::cli::client::{Client, request};
+use crate::cli::commands::apps::volume_trash;
 use crate::cli::commands::nodes::{enrol, token};
+use crate::cli::confirm;
 use crate::cli::failure::{Failure, from_status};
 use crate::cli::output::{Cell, Out, OutputArguments, OutputOnly, Table, Tone, units};
 use crate::cli::views;
@@ -34,6 +36,9 @@ pub enum TenantVerb {
 pub struct TenantArguments {
     /// Tenant name
     name: String,
+    /// Do not ask before deleting the volumes in its trash
+    #[arg(short, long)]
+    yes: bool,
     #[command(flatten)]
     output: OutputArguments,
 }
@@ -136,8 +141,19 @@ async fn list(args: OutputOnly, client: &Client) -> anyhow::Result<()> {
 
 async fn remove(args: TenantArguments, client: &Client) -> anyhow::Result<()> {
     let out = Out::new(args.output);
+    let deleted = volume_trash::deleted_names(&args.name, client).await?;
+    if !deleted.is_empty() && !args.yes && confirm::is_interactive(&out) {
+        let volumes = volume_trash::volumes_phrase(&deleted);
+        confirm::require(&format!(
+            "remove tenant {}, and delete {volumes} from its trash for good?",
+            args.name
+        ))?;
+    }
+
     let message = v1::RemoveTenantRequest { name: args.name.clone() };
     TenantsClient::new(client.channel().await?).remove(request(message)).await.map_err(from_status)?;
+    let warning = |name: &String| format!("volume {name} is deleted from the trash for good");
+    confirm::warn(&deleted.iter().map(warning).collect::<Vec<_>>());
     if out.is_json() {
         return out.json(&views::RemovedTenant { name: args.name });
     }

@@ -84,7 +84,7 @@ fn spec_of<'a>(state: &'a ClusterState, key: &AppKey) -> Option<&'a AlertSpec> {
 /// The name of every rule.
 pub fn rule_names() -> impl Iterator<Item = &'static str> {
     let others = [ZONE_DOWN, CERTIFICATE_EXPIRY, RECEIVER_FAILING];
-    APP_RULES.into_iter().chain(others).chain(Kind::ALL.map(Kind::as_str))
+    APP_RULES.into_iter().chain(others).chain(Kind::all().map(Kind::as_str))
 }
 
 /// The next step for the person who gets the alert.

@@ -61,6 +61,16 @@ pub struct Token {
     pub grant: Option<Grant>,
 }
 
+impl Token {
+    /// Whether a node can join with this token at `now`.
+    #[doc(hidden)]
+    pub fn may_join(&self, now: Timestamp) -> bool {
+        matches!(self.kind, TokenKind::Server | TokenKind::Worker)
+            && self.expires_at.is_none_or(|at| now < at)
+            && self.uses_left != Some(0)
+    }
+}
+
 /// A logged-in user or program.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Operator {

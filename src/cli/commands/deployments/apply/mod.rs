@@ -40,7 +40,7 @@ pub struct ApplyArguments {
     /// Supersede rollouts in progress
     #[arg(long)]
     force: bool,
-    /// Deploy even if it removes a process or route, or instances cannot be placed yet
+    /// Deploy even if it removes a process, route or volume, or instances cannot be placed yet
     #[arg(short, long)]
     yes: bool,
     #[command(flatten)]

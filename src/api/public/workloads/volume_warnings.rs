@@ -1,0 +1,84 @@
+//! The warnings of changes that delete a volume or leave its data behind. Each names one volume.
+
+use crate::model::ClusterState;
+use crate::model::app::AppSpec;
+use crate::model::app::volume::VolumeRecord;
+use crate::model::ids::{AppKey, NodeName};
+use crate::proto::UNMOUNT_WARNING;
+use std::sync::Arc;
+
+/// For deploying `spec`: the volumes that the app mounts now and would no longer. A new app is compared with
+/// the volumes that an earlier app of its name left.
+pub(crate) fn unmounted(state: &ClusterState, app: &AppKey, spec: &AppSpec) -> Vec<String> {
+    let current: Vec<_> = state.app(app).into_iter().flat_map(|app| state.current_releases(app)).collect();
+    let is_unmounted = |record: &&Arc<VolumeRecord>| {
+        let was_mounted = current.is_empty() || current.iter().any(|release| mounts(&release.spec, record));
+        was_mounted && !mounts(spec, record)
+    };
+
+    let warning = |record: &Arc<VolumeRecord>| {
+        let key = &record.key;
+        format!(
+            "{UNMOUNT_WARNING}{key}: its data stays on disk, unused, until a release mounts {:?} again or you run `nodectl volume rm {key}`",
+            key.name
+        )
+    };
+    state.volumes_of(app).filter(is_unmounted).map(warning).collect()
+}
+
+fn mounts(spec: &AppSpec, record: &VolumeRecord) -> bool {
+    spec.processes.values().any(|process| process.volumes().any(|name| name == record.key.name))
+}
+
+/// For removing volumes without `--purge`. `noun` precedes each name.
+pub(crate) fn deleted<'a>(
+    state: &ClusterState,
+    records: impl IntoIterator<Item = &'a Arc<VolumeRecord>>,
+    noun: &str,
+) -> Vec<String> {
+    let warning = |record: &Arc<VolumeRecord>| {
+        let key = &record.key;
+        let outcome = if state.can_trash(record) {
+            format!(
+                "goes to the trash for a week, space permitting: `nodectl volume undelete {key}` brings it back"
+            )
+        } else if state.nodes.contains_key(&record.node) {
+            "is deleted for good: the trash needs nodectl 0.3 on every node".to_owned()
+        } else {
+            "is forgotten: its data remains only on a node that left the cluster".to_owned()
+        };
+        format!("warning: {noun} {key} {outcome}")
+    };
+    records.into_iter().map(warning).collect()
+}
+
+pub(crate) fn purged<'a>(records: impl IntoIterator<Item = &'a Arc<VolumeRecord>>) -> Vec<String> {
+    records.into_iter().map(|record| format!("warning: volume {} is deleted for good", record.key)).collect()
+}
+
+/// For `join --replace`, which removes the node `name`.
+pub(crate) fn stranded(state: &ClusterState, name: &NodeName) -> Vec<String> {
+    let replaced = state.nodes.values().filter(|node| node.name == *name);
+    let warning = |record: &Arc<VolumeRecord>| {
+        let key = &record.key;
+        format!(
+            "replacing {name} strands volume {}/{}.{}: its only copy is in the old node's data directory; see `nodectl help volume adopt`",
+            key.app.qualified(),
+            key.name,
+            key.slot
+        )
+    };
+    replaced.flat_map(|node| state.volumes_on(node.id)).map(warning).collect()
+}
+
+/// For a volume that came back on another node than its instance's other volumes.
+pub(crate) fn split_slot(state: &ClusterState, record: &VolumeRecord) -> Option<String> {
+    let key = &record.key;
+    let sibling = state.volumes_of(&key.app).find(|other| {
+        other.process == record.process && other.key.slot == key.slot && other.node != record.node
+    })?;
+    Some(format!(
+        "warning: volumes {key} and {} are on different nodes, so no instance can mount both: see `nodectl help volume move`",
+        sibling.key
+    ))
+}

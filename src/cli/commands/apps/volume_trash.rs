@@ -1,0 +1,225 @@
+//! `nodectl volume rm`, `undelete`, `reset` and `ls --deleted`.
+
+use super::volume::{VolumeArguments, VolumeLsArguments};
+use crate::cli::client::{Client, request, request_within};
+use crate::cli::confirm;
+use crate::cli::failure::from_status;
+use crate::cli::output::{Cell, Out, Table, Tone, units};
+use crate::cli::views;
+use crate::proto::v1;
+use clap::Args;
+use serde::Serialize;
+use std::time::Duration;
+use tonic::Code;
+
+/// The server waits up to a minute for an instance that is stopping.
+const UNDELETE_WITHIN: Duration = Duration::from_secs(120);
+
+#[derive(Args, Debug)]
+pub struct VolumeRmArguments {
+    #[command(flatten)]
+    target: VolumeArguments,
+    /// Delete the data at once; if no volume has the name, delete it from the trash
+    #[arg(long)]
+    purge: bool,
+    /// Purge only this volume from the trash (see `volume ls --deleted`)
+    #[arg(long, requires = "purge")]
+    id: Option<u64>,
+    /// Do not ask for confirmation
+    #[arg(short, long)]
+    yes: bool,
+}
+
+#[derive(Args, Debug)]
+pub struct VolumeUndeleteArguments {
+    #[command(flatten)]
+    target: VolumeArguments,
+    /// The ID in `volume ls --deleted` [default: the most recently deleted]
+    #[arg(long)]
+    id: Option<u64>,
+    /// Move an unused volume that has taken the name to the trash
+    #[arg(long)]
+    replace: bool,
+}
+
+pub async fn remove(args: VolumeRmArguments, client: Client) -> anyhow::Result<()> {
+    let out = Out::new(args.target.output);
+    let volume = args.target.qualified();
+    if !args.yes && confirm::is_interactive(&out) {
+        confirm::require(&removal_question(&args, &client).await?)?;
+    }
+
+    let reply = if args.purge {
+        let message = v1::PurgeVolumeRequest { tenant: String::new(), volume: volume.clone(), id: args.id };
+        client.volume_lifecycle().await?.purge(request(message)).await
+    } else {
+        let message = v1::VolumeRequest { tenant: String::new(), volume: volume.clone() };
+        client.volumes().await?.remove(request(message)).await
+    };
+    let reply = reply.map_err(from_status)?.into_inner();
+
+    // A server before 0.3 has no trash and sends no notes.
+    let fate = if reply.notes.is_empty() { "; its node deletes the data" } else { "" };
+    report(&out, &volume, &reply, &format!("removed volume {volume}{fate}"))?;
+    out.next("nodectl volume ls");
+    Ok(())
+}
+
+/// Names the volumes that the arguments select, with their sizes.
+async fn removal_question(args: &VolumeRmArguments, client: &Client) -> anyhow::Result<String> {
+    let volume = args.target.qualified();
+    if let Some(id) = args.id {
+        return Ok(format!("delete volume {volume} with ID {id} from the trash for good?"));
+    }
+
+    let message = v1::VolumeRequest { tenant: String::new(), volume: volume.clone() };
+    let views = match client.volumes().await?.inspect(request(message)).await {
+        Err(status) if args.purge && status.code() == Code::NotFound => {
+            return Ok(format!("delete every volume {volume} from the trash for good?"));
+        }
+        reply => reply.map_err(from_status)?.into_inner().volumes,
+    };
+    let describe = |view: &v1::VolumeView| {
+        let size = view.usage.as_ref().map(|usage| format!(" ({})", units::bytes(usage.bytes)));
+        format!("{}{}", views::Volume::new(view).volume, size.unwrap_or_default())
+    };
+    let names: Vec<String> = views.iter().map(describe).collect();
+    Ok(format!("delete {}{}?", volumes_phrase(&names), if args.purge { " for good" } else { "" }))
+}
+
+/// `volume a` or `volumes a, b`.
+pub fn volumes_phrase(names: &[String]) -> String {
+    format!("volume{} {}", if names.len() == 1 { "" } else { "s" }, names.join(", "))
+}
+
+pub async fn undelete(args: VolumeUndeleteArguments, client: Client) -> anyhow::Result<()> {
+    let out = Out::new(args.target.output);
+    let volume = args.target.qualified();
+    let message = v1::UndeleteVolumeRequest {
+        tenant: String::new(),
+        volume: volume.clone(),
+        id: args.id,
+        replace: args.replace,
+    };
+    let reply = client.volume_lifecycle().await?.undelete(request_within(message, UNDELETE_WITHIN)).await;
+
+    report(&out, &volume, reply.map_err(from_status)?.get_ref(), &format!("undeleted volume {volume}"))?;
+    out.next(format!("nodectl start {}, or deploy it again if it was removed", app_of(&volume)));
+    Ok(())
+}
+
+pub async fn reset(args: VolumeArguments, client: Client) -> anyhow::Result<()> {
+    let out = Out::new(args.output);
+    let volume = args.qualified();
+    let message = v1::VolumeRequest { tenant: String::new(), volume: volume.clone() };
+    let reply = client.volume_lifecycle().await?.reset(request(message)).await;
+
+    let line = format!("reset volume {volume}: its instance starts without the earlier data");
+    report(&out, &volume, reply.map_err(from_status)?.get_ref(), &line)?;
+    out.next(format!("nodectl status {}", app_of(&volume)));
+    Ok(())
+}
+
+fn app_of(volume: &str) -> &str {
+    volume.split('/').next().unwrap_or_default()
+}
+
+fn report(out: &Out, volume: &str, reply: &v1::ChangeReply, line: &str) -> anyhow::Result<()> {
+    confirm::warn(&reply.notes);
+    if out.is_json() {
+        return out.json(&views::Change {
+            target: volume.to_owned(),
+            changed: reply.changed,
+            index: reply.index,
+        });
+    }
+    out.line(line)
+}
+
+/// The `-o json` output of `volume ls --deleted`.
+#[derive(Serialize)]
+struct DeletedVolumes {
+    volumes: Vec<DeletedVolume>,
+}
+
+#[derive(Serialize)]
+struct DeletedVolume {
+    /// `shop/data.1`.
+    volume: String,
+    id: u64,
+    node: String,
+    /// Null if its node could not be asked, or no longer has the data.
+    used_bytes: Option<u64>,
+    usage_unknown: Option<String>,
+    deleted_at: String,
+    expires_at: String,
+}
+
+impl DeletedVolume {
+    fn new(view: &v1::DeletedVolumeView) -> Self {
+        Self {
+            volume: name_of(view),
+            id: view.id,
+            node: view.node.clone(),
+            used_bytes: view.usage.as_ref().map(|usage| usage.bytes),
+            usage_unknown: view.usage.is_none().then(|| view.usage_unknown.clone()),
+            deleted_at: units::rfc3339(view.deleted_at_ms),
+            expires_at: units::rfc3339(view.expires_at_ms),
+        }
+    }
+}
+
+fn name_of(view: &v1::DeletedVolumeView) -> String {
+    let record = view.record.clone().unwrap_or_default();
+    format!("{}/{}.{}", record.app.unwrap_or_default().app, record.name, record.slot)
+}
+
+pub async fn list(args: VolumeLsArguments, client: Client) -> anyhow::Result<()> {
+    let out = Out::new(args.output);
+    out.note_age(args.stale);
+    let app = args.app.or(args.app_flag).unwrap_or_default();
+    let message = v1::ListVolumesRequest { tenant: String::new(), app, stale: args.stale };
+    let reply = client.volume_lifecycle().await?.list_deleted(request(message)).await;
+    let deleted = reply.map_err(from_status)?.into_inner().volumes;
+
+    if out.is_json() {
+        return out.json(&DeletedVolumes { volumes: deleted.iter().map(DeletedVolume::new).collect() });
+    }
+    if deleted.is_empty() {
+        return out.line("no deleted volumes");
+    }
+
+    let mut table = Table::new(&["VOLUME", "ID", "NODE", "DELETED", "EXPIRES", "SIZE"]);
+    for view in &deleted {
+        let size = match &view.usage {
+            Some(usage) => units::bytes(usage.bytes).into(),
+            None => Cell::toned(view.usage_unknown.clone(), Tone::Bad),
+        };
+        table.row(vec![
+            Cell::toned(name_of(view), Tone::Bold),
+            view.id.to_string().into(),
+            view.node.clone().into(),
+            format!("{} ago", units::age(view.deleted_at_ms)).into(),
+            units::rfc3339(view.expires_at_ms).into(),
+            size,
+        ]);
+    }
+    out.table(&table)?;
+    out.next("nodectl volume undelete VOLUME");
+    Ok(())
+}
+
+/// The names of the volumes in a tenant's trash. Empty on a server that has no trash.
+pub async fn deleted_names(tenant: &str, client: &Client) -> anyhow::Result<Vec<String>> {
+    let message = v1::ListVolumesRequest { tenant: tenant.to_owned(), ..Default::default() };
+    match client.volume_lifecycle().await?.list_deleted(request(message)).await {
+        Ok(reply) => Ok(reply.get_ref().volumes.iter().map(name_of).collect()),
+        // The caller's own request explains a tenant that is unknown or not the caller's.
+        Err(status)
+            if matches!(status.code(), Code::Unimplemented | Code::NotFound | Code::PermissionDenied) =>
+        {
+            Ok(Vec::new())
+        }
+        Err(status) => Err(from_status(status)),
+    }
+}

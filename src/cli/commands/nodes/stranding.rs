@@ -1,0 +1,156 @@
+//! Guards the commands that take a node out of the cluster, and with it the only copy of its volumes:
+//! `leave`, `node rm` and `join --replace`.
+
+use crate::cli::client::{Client, request};
+use crate::cli::commands::apps::volume_trash::volumes_phrase;
+use crate::cli::confirm;
+use crate::cli::failure::{Failure, from_status};
+use crate::cli::views;
+use crate::mesh::dial_pinned;
+use crate::model::ids::NodeName;
+use crate::pki::Token;
+use crate::proto::v1;
+use crate::proto::v1::join_preview_client::JoinPreviewClient;
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use tonic::Code;
+
+/// The volumes on one node.
+pub struct NodeVolumes {
+    node: String,
+    views: Vec<v1::VolumeView>,
+}
+
+impl NodeVolumes {
+    /// `node` is a name or an id.
+    pub async fn fetch(node: &str, client: &Client) -> anyhow::Result<Self> {
+        let message = v1::NodeVolumesRequest { node: node.to_owned() };
+        let views = match client.volume_lifecycle().await?.list_on_node(request(message)).await {
+            Ok(reply) => reply.into_inner().volumes,
+            Err(status) if status.code() == Code::Unimplemented => from_older_server(node, client).await?,
+            Err(status) => return Err(from_status(status)),
+        };
+        Ok(Self { node: node.to_owned(), views })
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.views.is_empty()
+    }
+
+    pub fn is_node_up(&self) -> bool {
+        self.views.iter().any(|view| view.node_is_up)
+    }
+
+    /// The number of instances that these volumes pin to the node.
+    pub fn pinned_instances(&self) -> usize {
+        let used = self.views.iter().filter(|view| !view.used_by.is_empty());
+        used.map(|view| (tenant_of(view), &view.used_by)).collect::<BTreeSet<_>>().len()
+    }
+
+    /// # Errors
+    /// The operator declined.
+    pub fn confirm(&self, question: &str) -> anyhow::Result<()> {
+        confirm::warn(&[self.summary()]);
+        confirm::require(question)
+    }
+
+    /// The error of a `leave` that would strand these volumes.
+    pub fn refusal(&self) -> anyhow::Error {
+        Failure::new(format!("not removed: {}", self.summary()))
+            .hint(
+                "stop each app, then keep its data with `nodectl volume move` or delete it with `nodectl volume rm`\n\
+                 --force leaves anyway, and strands the data on that machine",
+            )
+            .into()
+    }
+
+    /// Call after the node was removed.
+    pub fn warn_stranded(&self) {
+        let warning = |name: &String| {
+            format!(
+                "volume {name} is stranded: its only copy is in the data directory of {}; see `nodectl help volume adopt`",
+                self.node
+            )
+        };
+        confirm::warn(&self.names().iter().map(warning).collect::<Vec<_>>());
+    }
+
+    fn summary(&self) -> String {
+        format!("{} has the only copy of {}", self.node, volumes_phrase(&self.names()))
+    }
+
+    fn names(&self) -> Vec<String> {
+        let name = |view: &v1::VolumeView| match (tenant_of(view), views::Volume::new(view).volume) {
+            ("" | "default", volume) => volume,
+            (tenant, volume) => format!("{tenant}/{volume}"),
+        };
+        self.views.iter().map(name).collect()
+    }
+}
+
+fn tenant_of(view: &v1::VolumeView) -> &str {
+    view.record.as_ref().and_then(|record| record.app.as_ref()).map_or("", |app| app.tenant.as_str())
+}
+
+/// A server before 0.3 lists volumes only by tenant, and 0.1 has no tenants.
+async fn from_older_server(node: &str, client: &Client) -> anyhow::Result<Vec<v1::VolumeView>> {
+    let mut service = v1::tenants_client::TenantsClient::new(client.channel().await?);
+    let tenants = match service.list(request(v1::ListTenantsRequest::default())).await {
+        Ok(reply) => reply.into_inner().tenants.into_iter().map(|tenant| tenant.name).collect(),
+        Err(status) if status.code() == Code::Unimplemented => vec![String::new()],
+        Err(status) => return Err(from_status(status)),
+    };
+
+    let mut views = Vec::new();
+    for tenant in tenants {
+        let message = v1::ListVolumesRequest { tenant, ..Default::default() };
+        match client.volumes().await?.list(request(message)).await {
+            Ok(reply) => views.extend(reply.into_inner().volumes),
+            Err(status) if status.code() == Code::Unimplemented => {}
+            Err(status) => return Err(from_status(status)),
+        }
+    }
+    views.retain(|view| {
+        view.node == node || view.record.as_ref().is_some_and(|record| record.node_id == node)
+    });
+    Ok(views)
+}
+
+/// Asks before `join --replace` strands volumes. `name` defaults to this machine's.
+///
+/// # Errors
+/// The server refuses the join or cannot be reached, or the operator declined.
+pub fn confirm_replace(address: SocketAddr, token: &Token, name: Option<&str>) -> anyhow::Result<()> {
+    let host_name = || std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+    let name = name.map_or_else(|| NodeName::label_of_host(host_name().trim()), str::to_owned);
+    let message = v1::JoinRequest {
+        token_id: token.id.clone(),
+        secret: bytes::Bytes::copy_from_slice(token.secret()),
+        facts: Some(v1::NodeFacts { name: name.clone(), ..Default::default() }),
+        ..Default::default()
+    };
+
+    let preview = async {
+        let (channel, _) = dial_pinned(&address.to_string(), token.pin).await?;
+        match JoinPreviewClient::new(channel).replace(request(message)).await {
+            Ok(reply) => Ok(reply.into_inner().warnings),
+            // A server before 0.3 refuses every method that it does not know.
+            Err(status)
+                if matches!(
+                    status.code(),
+                    Code::Unimplemented | Code::PermissionDenied | Code::Unauthenticated
+                ) =>
+            {
+                Ok(vec![format!("could not check {name} for volumes; any that it has will be stranded")])
+            }
+            Err(status) => Err(from_status(status)),
+        }
+    };
+    let warnings = tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(preview)?;
+
+    if warnings.is_empty() {
+        return Ok(());
+    }
+    confirm::warn(&warnings);
+    confirm::require(&format!("replace {name} anyway?"))
+}

@@ -1,0 +1,30 @@
+//! Questions before a command deletes or abandons data. A script is never asked; it gets the warnings.
+
+use super::commands::deployments::deploy_plan::ask;
+use super::failure::Failure;
+use super::output::{Out, Tone, plain, say};
+use std::io::{self, IsTerminal};
+
+/// Whether a person can be asked.
+pub fn is_interactive(out: &Out) -> bool {
+    !out.is_json() && io::stdin().is_terminal() && io::stderr().is_terminal()
+}
+
+/// Asks a yes-or-no question whose default is no.
+///
+/// # Errors
+/// The answer is no.
+pub fn require(question: &str) -> anyhow::Result<()> {
+    match ask(&format!("{} [y/N] ", plain(question)))? {
+        true => Ok(()),
+        false => Err(Failure::new("nothing was changed").into()),
+    }
+}
+
+/// Prints warnings to standard error, also when the output is JSON.
+pub fn warn(warnings: &[String]) {
+    for warning in warnings {
+        let text = warning.strip_prefix("warning: ").unwrap_or(warning);
+        say(Tone::Warn, &format!("warning: {}", plain(text)));
+    }
+}

@@ -1,0 +1,88 @@
+//! Deleted volumes, which their nodes keep for a week, and the commands that act on them.
+//! `apply/trash.rs` has the rules.
+
+use super::volume::{VolumeKey, VolumeRecord};
+use crate::model::ids::AppKey;
+use crate::model::time::Timestamp;
+use std::fmt;
+use std::time::Duration;
+
+/// A week: a mistake made before a long weekend is still found in time.
+pub const RETENTION: Duration = Duration::from_secs(7 * 86_400);
+
+/// Marks a deleted volume in a node's list of volumes to keep. No volume's name can contain `~`, so no
+/// instance mounts such a volume.
+const DELETED_SUFFIX: &str = "~deleted";
+
+/// A volume in the trash. Its record is unchanged, so its node recognizes the directory if it is undeleted.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DeletedVolume {
+    pub record: VolumeRecord,
+    /// Tells apart deleted volumes of the same name; a later deletion has a higher id.
+    pub id: u64,
+    pub deleted_at: Timestamp,
+}
+
+impl DeletedVolume {
+    pub fn key(&self) -> (VolumeKey, u64) {
+        (self.record.key.clone(), self.id)
+    }
+
+    pub fn expires_at(&self) -> Timestamp {
+        self.deleted_at.saturating_add(RETENTION)
+    }
+
+    /// The form in which it is sent to its node; [`unmark`] is the inverse.
+    pub(crate) fn marked_record(&self) -> VolumeRecord {
+        let mut record = self.record.clone();
+        record.key.name.push_str(DELETED_SUFFIX);
+        record
+    }
+}
+
+/// The original record, if `record` stands for a deleted volume.
+pub(crate) fn unmark(record: &VolumeRecord) -> Option<VolumeRecord> {
+    let name = record.key.name.strip_suffix(DELETED_SUFFIX)?;
+    let mut original = record.clone();
+    original.key.name = name.to_owned();
+    Some(original)
+}
+
+/// The volumes of one name.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Selection {
+    pub app: AppKey,
+    pub name: String,
+    /// `None` selects every slot.
+    pub slot: Option<u32>,
+    /// Selects one [`DeletedVolume::id`].
+    pub id: Option<u64>,
+}
+
+impl Selection {
+    pub fn contains(&self, key: &VolumeKey) -> bool {
+        key.app == self.app && key.name == self.name && self.slot.is_none_or(|slot| slot == key.slot)
+    }
+}
+
+impl fmt::Display for Selection {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.app, self.name)?;
+        self.slot.map_or(Ok(()), |slot| write!(f, ".{slot}"))
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum VolumeChange {
+    /// Deletes unused volumes without moving them to the trash.
+    Purge(Selection),
+    /// Deletes volumes from the trash.
+    PurgeDeleted(Selection),
+    /// Removes an app, and then its volumes without moving them to the trash.
+    PurgeApp(AppKey),
+    /// Brings back each slot's most recently deleted volume. With `replace`, an unused volume that has taken
+    /// the name moves to the trash.
+    Undelete { selection: Selection, replace: bool },
+    /// Replaces volumes whose data is missing with new ones, and restarts their instances.
+    Reset(Selection),
+}

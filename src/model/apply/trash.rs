@@ -1,0 +1,227 @@
+//! Moves volumes into and out of the trash. A node keeps the data of every volume that is listed here or in
+//! `ClusterState::volumes`, so removing an entry is what deletes data.
+
+#[cfg(test)]
+mod tests;
+
+use super::Effects;
+use crate::model::app::trash::{DeletedVolume, Selection, VolumeChange};
+use crate::model::app::volume::VolumeRecord;
+use crate::model::cluster::features::LEVEL_3;
+use crate::model::cluster::settings::SettingChange;
+use crate::model::command::{Rejection, Reply};
+use crate::model::event::EventKind;
+use crate::model::ids::{AppKey, TenantName};
+use crate::model::state::ClusterState;
+use crate::model::time::Timestamp;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// What happens to the data of a removed volume.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Disposal {
+    Trash,
+    Purge,
+}
+
+impl ClusterState {
+    /// Whether removing the volume moves it to the trash.
+    #[doc(hidden)]
+    pub fn can_trash(&self, record: &VolumeRecord) -> bool {
+        self.feature_level >= LEVEL_3 && self.nodes.contains_key(&record.node)
+    }
+
+    /// The volumes that can still be undeleted, by key and then oldest first.
+    #[doc(hidden)]
+    pub fn deleted_volumes(&self, now: Timestamp) -> impl Iterator<Item = &Arc<DeletedVolume>> {
+        self.trash.values().filter(move |deleted| self.is_retained(deleted, now))
+    }
+
+    /// # Errors
+    /// The trash has no such volume.
+    #[doc(hidden)]
+    pub fn find_deleted(
+        &self,
+        selection: &Selection,
+        now: Timestamp,
+    ) -> Result<Vec<Arc<DeletedVolume>>, Rejection> {
+        let is_selected = |deleted: &&Arc<DeletedVolume>| {
+            selection.contains(&deleted.record.key) && selection.id.is_none_or(|id| id == deleted.id)
+        };
+        let found: Vec<_> = self.deleted_volumes(now).filter(is_selected).cloned().collect();
+        if found.is_empty() {
+            let id = selection.id.map(|id| format!(" with id {id}")).unwrap_or_default();
+            return Err(Rejection::NotFound(format!(
+                "the trash has no volume {selection}{id}: see `nodectl volume ls --deleted`"
+            )));
+        }
+        Ok(found)
+    }
+
+    /// The most recently deleted volume of each selected slot.
+    ///
+    /// # Errors
+    /// The trash has no such volume.
+    #[doc(hidden)]
+    pub fn newest_deleted(
+        &self,
+        selection: &Selection,
+        now: Timestamp,
+    ) -> Result<Vec<Arc<DeletedVolume>>, Rejection> {
+        let found = self.find_deleted(selection, now)?.into_iter();
+        let by_slot: BTreeMap<_, _> = found.map(|deleted| (deleted.record.key.slot, deleted)).collect();
+        Ok(by_slot.into_values().collect())
+    }
+
+    pub(crate) fn change_volumes(
+        &mut self,
+        fx: &mut Effects<'_>,
+        change: &VolumeChange,
+    ) -> Result<Reply, Rejection> {
+        match change {
+            VolumeChange::Purge(Selection { app, name, slot, .. }) => {
+                self.remove_volumes(fx, app, name, *slot, Disposal::Purge)
+            }
+            VolumeChange::PurgeDeleted(selection) => self.purge_deleted(fx, selection),
+            VolumeChange::PurgeApp(app) => self.purge_app(fx, app),
+            VolumeChange::Undelete { selection, replace } => self.undelete(fx, selection, *replace),
+            VolumeChange::Reset(selection) => self.reset_volumes(fx, selection),
+        }
+    }
+
+    /// Adds a volume that is being removed or replaced to the trash. Returns whether that was possible.
+    pub(crate) fn add_to_trash(&mut self, fx: &mut Effects<'_>, record: &VolumeRecord) -> bool {
+        if !self.can_trash(record) {
+            return false;
+        }
+
+        // Nodes expire the data by themselves; this only bounds the size of the state.
+        self.retain_trash(fx, |state, deleted| state.is_retained(deleted, state.now));
+
+        let deleted = DeletedVolume { record: record.clone(), id: fx.index, deleted_at: self.now };
+        self.trash.insert(deleted.key(), Arc::new(deleted));
+        fx.touched.nodes.insert(record.node);
+        true
+    }
+
+    /// Empties a tenant's trash, so that a later tenant of the same name cannot undelete its data.
+    pub(crate) fn purge_tenant_trash(&mut self, fx: &mut Effects<'_>, tenant: &TenantName) {
+        self.retain_trash(fx, |_, deleted| deleted.record.key.app.tenant != *tenant);
+    }
+
+    /// Returns what `app rm --volumes` asked for, and forgets the request.
+    pub(super) fn take_disposal(&mut self, app: &AppKey) -> Disposal {
+        match self.settings.remove(&purge_setting(app)) {
+            Some(_) => Disposal::Purge,
+            None => Disposal::Trash,
+        }
+    }
+
+    fn is_retained(&self, deleted: &DeletedVolume, now: Timestamp) -> bool {
+        now < deleted.expires_at() && self.nodes.contains_key(&deleted.record.node)
+    }
+
+    fn retain_trash(&mut self, fx: &mut Effects<'_>, stays: impl Fn(&Self, &DeletedVolume) -> bool) {
+        let removed: Vec<_> = self.trash.values().filter(|deleted| !stays(self, deleted)).cloned().collect();
+        for deleted in removed {
+            self.remove_from_trash(fx, &deleted);
+        }
+    }
+
+    fn remove_from_trash(&mut self, fx: &mut Effects<'_>, deleted: &DeletedVolume) {
+        self.trash.remove(&deleted.key());
+        fx.touched.nodes.insert(deleted.record.node);
+    }
+
+    fn purge_deleted(&mut self, fx: &mut Effects<'_>, selection: &Selection) -> Result<Reply, Rejection> {
+        for deleted in self.find_deleted(selection, self.now)? {
+            self.remove_from_trash(fx, &deleted);
+            volume_event(fx, &deleted.record, "purged from the trash");
+        }
+        Ok(Reply::Done)
+    }
+
+    /// The volumes are removed with the app's last instance, so the request is stored until then.
+    fn purge_app(&mut self, fx: &mut Effects<'_>, app: &AppKey) -> Result<Reply, Rejection> {
+        self.living_app(app)?;
+        self.check_no_dependents(app)?;
+
+        self.change_settings(&[SettingChange::set(purge_setting(app), "")])?;
+        self.remove_app(fx, app, true)
+    }
+
+    fn undelete(
+        &mut self,
+        fx: &mut Effects<'_>,
+        selection: &Selection,
+        replace: bool,
+    ) -> Result<Reply, Rejection> {
+        let app = &selection.app;
+        let chosen = self.newest_deleted(selection, self.now)?;
+        if self.app(app).is_some_and(|app| app.removing) {
+            return Err(Rejection::Conflict(format!(
+                "app {app} is being removed: try again when it is gone"
+            )));
+        }
+        for deleted in &chosen {
+            let key = &deleted.record.key;
+            if self.volumes.contains_key(key) && !replace {
+                return Err(Rejection::Conflict(format!(
+                    "another volume is now named {key}: stop its app, then add --replace to move that volume to the trash"
+                )));
+            }
+            self.check_volume_unused(&deleted.record)?;
+        }
+
+        for deleted in chosen {
+            self.remove_from_trash(fx, &deleted);
+            let record = &deleted.record;
+            if let Some(current) = self.volumes.get(&record.key).cloned() {
+                self.drop_volume(fx, &current, Disposal::Trash);
+            }
+            self.volumes.insert(record.key.clone(), Arc::new(record.clone()));
+            volume_event(fx, record, "undeleted");
+        }
+        fx.touch(app);
+        Ok(Reply::Done)
+    }
+
+    fn reset_volumes(&mut self, fx: &mut Effects<'_>, selection: &Selection) -> Result<Reply, Rejection> {
+        let app = &selection.app;
+        let chosen: Vec<_> =
+            self.volumes_of(app).filter(|old| selection.contains(&old.key)).cloned().collect();
+        if chosen.is_empty() {
+            return Err(Rejection::NotFound(format!(
+                "there is no volume {selection}: see `nodectl volume ls`"
+            )));
+        }
+
+        for old in chosen {
+            // The old data may still reappear, when its disk is mounted again.
+            self.add_to_trash(fx, &old);
+            let created_at = self.now.max(old.created_at.saturating_add(Duration::from_millis(1)));
+            let record = VolumeRecord { created_at, modified: fx.index, ..VolumeRecord::clone(&old) };
+            self.volumes.insert(old.key.clone(), Arc::new(record));
+            fx.touched.nodes.insert(old.node);
+            volume_event(fx, &old, "reset: it starts empty");
+
+            // This only skips the instance's backoff. If it is refused, the next attempt uses the new volume.
+            if let Some(process) = self.user_of(&old).map(|user| user.process.clone()) {
+                let _ = self.restart(fx, app, Some(&process), Some(old.key.slot));
+            }
+        }
+        fx.touch(app);
+        Ok(Reply::Done)
+    }
+}
+
+fn purge_setting(app: &AppKey) -> String {
+    format!("volume/purge/{}/{}", app.tenant, app.app)
+}
+
+pub(super) fn volume_event(fx: &mut Effects<'_>, record: &VolumeRecord, outcome: &str) {
+    let key = &record.key;
+    let text = format!("volume {key} {outcome}");
+    fx.event(EventKind::VolumeChanged, Some(&key.app), key.to_string(), text).node = Some(record.node);
+}

@@ -1,0 +1,167 @@
+//! Deleting, undeleting, purging and resetting volumes.
+
+use super::*;
+use crate::model::app::trash::RETENTION;
+use crate::model::app::volume::VolumeKey;
+use crate::model::cluster::Maintenance;
+use crate::model::command::{Action, Command, NodeFacts};
+use crate::model::ids::{AppName, NodeId, ProcessName};
+use crate::model::project::assignments;
+use crate::model::project::shared::Shared;
+
+const NODE: NodeId = NodeId(1);
+
+struct Cluster {
+    state: ClusterState,
+    shared: Shared,
+}
+
+impl Cluster {
+    fn at_level(level: u32) -> Self {
+        let mut cluster = Self { state: ClusterState::default(), shared: Shared::default() };
+        cluster.apply(Action::InitCluster { cluster_id: 1, timing: Default::default() }).unwrap();
+        cluster.apply(Action::RegisterNode(NodeFacts::plain(NODE, "node-1"))).unwrap();
+        cluster.state.feature_level = level;
+        cluster
+    }
+
+    /// Also checks that workers, whose projection is incremental, are told the same as servers.
+    fn apply(&mut self, action: Action) -> Result<Reply, String> {
+        let command = Command::new(self.state.now, "test", action);
+        let (outcome, _) = self.state.apply(self.state.index + 1, &command);
+
+        self.shared.follow(&self.state);
+        let incremental = self.shared.assigned(NODE).map(|assigned| assigned.volumes.clone());
+        assert_eq!(incremental.unwrap_or_default(), assignments(&self.state, NODE).volumes);
+        outcome.into_result().map_err(|rejection| rejection.to_string())
+    }
+
+    fn change(&mut self, change: VolumeChange) -> Result<Reply, String> {
+        self.apply(Action::Maintain(Maintenance::ChangeVolumes(change)))
+    }
+
+    fn undelete(&mut self, id: Option<u64>, replace: bool) -> Result<Reply, String> {
+        self.change(VolumeChange::Undelete { selection: Selection { id, ..selection() }, replace })
+    }
+
+    /// Creates or overwrites `shop/data.1`, as an import does.
+    fn create(&mut self) -> VolumeRecord {
+        let key = VolumeKey { app: selection().app, name: "data".into(), slot: 1 };
+        let record = VolumeRecord {
+            modified: self.state.volumes.get(&key).map_or(0, |old| old.modified),
+            key,
+            process: ProcessName::new("db").unwrap(),
+            node: NODE,
+            created_at: Timestamp::from_unix_ms(self.state.index),
+        };
+        self.apply(Action::Maintain(Maintenance::BindVolume { record, app_modified: 0 })).unwrap();
+        self.live().remove(0)
+    }
+
+    fn remove(&mut self) {
+        self.apply(Action::RemoveVolume { app: selection().app, name: "data".into(), slot: None }).unwrap();
+    }
+
+    fn live(&self) -> Vec<VolumeRecord> {
+        assignments(&self.state, NODE).live_volumes().map(|record| VolumeRecord::clone(record)).collect()
+    }
+
+    fn deleted(&self) -> Vec<VolumeRecord> {
+        assignments(&self.state, NODE).deleted_volumes().collect()
+    }
+}
+
+fn selection() -> Selection {
+    let app = AppKey { tenant: TenantName::default_tenant(), app: AppName::new("shop").unwrap() };
+    Selection { app, name: "data".into(), slot: None, id: None }
+}
+
+#[test]
+fn removed_volume_is_undeleted_with_its_original_record() {
+    let mut cluster = Cluster::at_level(LEVEL_3);
+    let record = cluster.create();
+
+    cluster.remove();
+    assert_eq!((cluster.live(), cluster.deleted()), (vec![], vec![record.clone()]));
+
+    cluster.undelete(None, false).unwrap();
+    assert_eq!((cluster.live(), cluster.deleted()), (vec![record], vec![]));
+}
+
+#[test]
+fn older_feature_level_has_no_trash() {
+    let mut cluster = Cluster::at_level(2);
+    cluster.create();
+    cluster.create();
+    cluster.remove();
+    assert!(cluster.state.trash.is_empty());
+}
+
+#[test]
+fn undelete_replaces_a_namesake_only_on_request_and_keeps_it() {
+    let mut cluster = Cluster::at_level(LEVEL_3);
+    let first = cluster.create();
+    cluster.remove();
+    let first_id = cluster.state.index;
+    let second = cluster.create();
+    cluster.remove();
+    let third = cluster.create();
+
+    assert!(cluster.undelete(None, false).unwrap_err().contains("--replace"));
+    cluster.undelete(None, true).unwrap();
+    assert_eq!(
+        (cluster.live(), cluster.deleted()),
+        (vec![second.clone()], vec![first.clone(), third.clone()])
+    );
+
+    cluster.undelete(Some(first_id), true).unwrap();
+    assert_eq!((cluster.live(), cluster.deleted()), (vec![first], vec![third, second]));
+}
+
+#[test]
+fn overwritten_volume_moves_to_the_trash() {
+    let mut cluster = Cluster::at_level(LEVEL_3);
+    let old = cluster.create();
+    cluster.create();
+    assert_eq!(cluster.deleted(), [old]);
+}
+
+#[test]
+fn purge_bypasses_or_empties_the_trash() {
+    let mut cluster = Cluster::at_level(LEVEL_3);
+    let deleted = cluster.create();
+    cluster.remove();
+    cluster.create();
+
+    cluster.change(VolumeChange::Purge(selection())).unwrap();
+    assert_eq!((cluster.live(), cluster.deleted()), (vec![], vec![deleted]));
+
+    cluster.change(VolumeChange::PurgeDeleted(selection())).unwrap();
+    assert_eq!(cluster.deleted(), []);
+}
+
+#[test]
+fn deleted_volume_expires_after_a_week() {
+    let mut cluster = Cluster::at_level(LEVEL_3);
+    cluster.create();
+    cluster.remove();
+
+    cluster.state.now = cluster.state.now.saturating_add(RETENTION);
+    assert!(cluster.undelete(None, false).unwrap_err().contains("the trash has no volume shop/data"));
+
+    let later = cluster.create();
+    cluster.remove();
+    assert_eq!(cluster.deleted(), [later]);
+}
+
+#[test]
+fn reset_creates_a_new_volume_and_keeps_the_old_one_in_the_trash() {
+    let mut cluster = Cluster::at_level(LEVEL_3);
+    let old = cluster.create();
+
+    cluster.change(VolumeChange::Reset(selection())).unwrap();
+
+    let new = cluster.live().remove(0);
+    assert!(new.created_at > old.created_at && new.modified > old.modified, "{new:?}");
+    assert_eq!(cluster.deleted(), [old]);
+}

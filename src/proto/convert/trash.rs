@@ -1,0 +1,63 @@
+//! Deleted volumes and the commands that act on them.
+
+use super::{Error, ms, required, timestamp};
+use crate::model::app::trash::{DeletedVolume, Selection, VolumeChange};
+use crate::proto::v1;
+use crate::proto::v1::volume_change::Kind as Wire;
+
+impl From<&DeletedVolume> for v1::DeletedVolume {
+    fn from(deleted: &DeletedVolume) -> Self {
+        Self { record: Some((&deleted.record).into()), id: deleted.id, deleted_at_ms: ms(deleted.deleted_at) }
+    }
+}
+
+impl TryFrom<v1::DeletedVolume> for DeletedVolume {
+    type Error = Error;
+    fn try_from(deleted: v1::DeletedVolume) -> Result<Self, Error> {
+        let record = required(deleted.record, "record")?;
+        Ok(Self { record, id: deleted.id, deleted_at: timestamp(deleted.deleted_at_ms) })
+    }
+}
+
+impl From<&Selection> for v1::VolumeSelection {
+    fn from(Selection { app, name, slot, id }: &Selection) -> Self {
+        Self { app: Some(app.into()), name: name.clone(), slot: *slot, id: *id }
+    }
+}
+
+impl TryFrom<v1::VolumeSelection> for Selection {
+    type Error = Error;
+    fn try_from(v1::VolumeSelection { app, name, slot, id }: v1::VolumeSelection) -> Result<Self, Error> {
+        Ok(Self { app: required(app, "app")?, name, slot, id })
+    }
+}
+
+impl From<&VolumeChange> for v1::VolumeChange {
+    fn from(change: &VolumeChange) -> Self {
+        let kind = match change {
+            VolumeChange::Purge(selection) => Wire::Purge(selection.into()),
+            VolumeChange::PurgeDeleted(selection) => Wire::PurgeDeleted(selection.into()),
+            VolumeChange::PurgeApp(app) => Wire::PurgeApp(app.into()),
+            VolumeChange::Undelete { selection, replace: false } => Wire::Undelete(selection.into()),
+            VolumeChange::Undelete { selection, replace: true } => Wire::UndeleteReplacing(selection.into()),
+            VolumeChange::Reset(selection) => Wire::Reset(selection.into()),
+        };
+        Self { kind: Some(kind) }
+    }
+}
+
+impl TryFrom<v1::VolumeChange> for VolumeChange {
+    type Error = Error;
+    fn try_from(change: v1::VolumeChange) -> Result<Self, Error> {
+        Ok(match change.kind.ok_or_else(|| Error::unknown("kind", "is unknown to this version"))? {
+            Wire::Purge(selection) => Self::Purge(selection.try_into()?),
+            Wire::PurgeDeleted(selection) => Self::PurgeDeleted(selection.try_into()?),
+            Wire::PurgeApp(app) => Self::PurgeApp(app.try_into()?),
+            Wire::Undelete(selection) => Self::Undelete { selection: selection.try_into()?, replace: false },
+            Wire::UndeleteReplacing(selection) => {
+                Self::Undelete { selection: selection.try_into()?, replace: true }
+            }
+            Wire::Reset(selection) => Self::Reset(selection.try_into()?),
+        })
+    }
+}

@@ -1,0 +1,145 @@
+//! The directories in `DATA/volumes/.trash`. A volume enters and leaves it by one rename.
+//!
+//! `held-MS-NUMBER` is a whole volume with its ownership record, retained since that time. `gone-…` is being
+//! deleted and may be partial, so it is never brought back.
+
+use super::{Claim, RECORD, Volumes, folders, read_json, remove_all};
+use crate::model::app::volume::{VolumeKey, VolumeRecord};
+use crate::model::time::Timestamp;
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::path::PathBuf;
+
+const TRASH: &str = ".trash";
+const GONE: &str = "gone";
+const HELD: &str = "held";
+
+/// A volume that is retained in the trash.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct TrashEntry {
+    pub claim: Claim,
+    pub held_since: Timestamp,
+    pub(super) folder: PathBuf,
+}
+
+impl Volumes {
+    /// Atomically moves a volume to the trash; with `is_held` it is retained for a while. The volume must not
+    /// be mounted.
+    ///
+    /// # Errors
+    /// Disk I/O fails.
+    pub fn set_aside(&self, key: &VolumeKey, is_held: bool, now: Timestamp) -> io::Result<()> {
+        let trash = self.root.join(TRASH);
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(&trash)?;
+
+        let folder = self.folder(key);
+        let kind = if is_held { HELD } else { GONE };
+        // The inode number makes the name unique within the trash.
+        let number = fs::metadata(&folder)?.ino();
+        fs::rename(&folder, trash.join(format!("{kind}-{}-{number}", now.unix_ms)))?;
+        let app = folder.parent().expect("it has an app");
+        File::open(app)?.sync_all()?;
+        File::open(&trash)?.sync_all()?;
+
+        // Remove the app and tenant directories if they are now empty.
+        if fs::remove_dir(app).is_ok() {
+            let _ = app.parent().map(fs::remove_dir);
+        }
+        Ok(())
+    }
+
+    /// Deletes volumes that are not retained, and those held since before `held_until`.
+    ///
+    /// # Errors
+    /// Disk I/O fails; the remaining entries are still attempted.
+    pub fn empty_trash(&self, held_until: Timestamp) -> io::Result<()> {
+        let trash = self.root.join(TRASH);
+        let mut result = Ok(());
+        for name in folders(&trash)? {
+            let deleted = match parse_name(&name) {
+                Some((GONE, _)) => remove_all(&trash.join(name)),
+                Some((HELD, since)) if since < held_until => self.delete_held(&name),
+                _ => Ok(()),
+            };
+            result = result.and(deleted);
+        }
+        result
+    }
+}
+
+#[doc(hidden)]
+impl Volumes {
+    /// The retained volumes that have a readable ownership record, oldest first.
+    ///
+    /// # Errors
+    /// Disk I/O fails.
+    pub fn list_trash(&self) -> io::Result<Vec<TrashEntry>> {
+        let trash = self.root.join(TRASH);
+        let read = |name: &String| {
+            let (HELD, held_since) = parse_name(name)? else { return None };
+            let folder = trash.join(name);
+            Some(TrashEntry { claim: read_json(&folder.join(RECORD)).ok()??, held_since, folder })
+        };
+
+        let mut entries: Vec<_> = folders(&trash)?.iter().filter_map(read).collect();
+        entries.sort_by_key(|entry| entry.held_since);
+        Ok(entries)
+    }
+
+    /// Moves the volume back from the trash, if it is there. No other volume may be in its place.
+    ///
+    /// # Errors
+    /// Disk I/O fails.
+    pub fn undelete(&self, record: &VolumeRecord) -> io::Result<()> {
+        let folder = self.folder(&record.key);
+        if self.claim(&record.key)?.is_some() {
+            return Ok(());
+        }
+        let Some(entry) = self.find_in_trash(record)? else { return Ok(()) };
+
+        let app = folder.parent().expect("it has an app");
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(app)?;
+        fs::rename(&entry.folder, &folder)?;
+        for dir in [app, app.parent().expect("it has a tenant"), &self.root, &self.root.join(TRASH)] {
+            File::open(dir)?.sync_all()?;
+        }
+        Ok(())
+    }
+
+    /// Like [`Volumes::vouch`], for a volume in the trash.
+    ///
+    /// # Errors
+    /// Disk I/O fails.
+    pub fn vouch_in_trash(&self, entry: &TrashEntry, incarnation: u64) -> io::Result<()> {
+        self.vouch_at(&entry.folder, &entry.claim, incarnation)
+    }
+
+    /// Deletes a retained volume.
+    ///
+    /// # Errors
+    /// Disk I/O fails.
+    pub fn purge(&self, entry: &TrashEntry) -> io::Result<()> {
+        self.delete_held(&entry.folder.file_name().unwrap_or_default().to_string_lossy())
+    }
+
+    pub(super) fn find_in_trash(&self, record: &VolumeRecord) -> io::Result<Option<TrashEntry>> {
+        Ok(self.list_trash()?.into_iter().rfind(|entry| entry.claim.is_of(record)))
+    }
+
+    /// Renames the directory first, so that a half-deleted volume cannot be undeleted.
+    fn delete_held(&self, name: &str) -> io::Result<()> {
+        let trash = self.root.join(TRASH);
+        let gone = trash.join(name.replacen(HELD, GONE, 1));
+        fs::rename(trash.join(name), &gone)?;
+        File::open(trash)?.sync_all()?;
+        remove_all(&gone)
+    }
+}
+
+/// The kind and time in the name of a trash directory.
+fn parse_name(name: &str) -> Option<(&str, Timestamp)> {
+    let mut parts = name.split('-');
+    Some((parts.next()?, Timestamp::from_unix_ms(parts.next()?.parse().ok()?)))
+}
