@@ -42,7 +42,7 @@ pub struct Tasks {
 }
 
 impl Tasks {
-    /// The tasks, and where the failure of an essential one is told.
+    /// The tasks, and a channel for the failure of an essential one. If that is dropped, failures are logged.
     pub fn new() -> (Tasks, mpsc::Receiver<String>) {
         // One: the first failure ends the node, later ones say nothing new.
         let (failed, failures) = mpsc::channel(1);
@@ -56,6 +56,17 @@ impl Tasks {
         work: impl Future<Output = anyhow::Result<()>> + Send + 'static,
     ) {
         self.spawn_boxed(name, policy, Box::pin(work));
+    }
+
+    /// As [`Tasks::spawn`], for work that does not watch for the shutdown itself: it is dropped then.
+    pub fn spawn_until_shutdown(
+        &mut self,
+        name: &'static str,
+        policy: Policy,
+        work: impl Future<Output = anyhow::Result<()>> + Send + 'static,
+    ) {
+        let work = self.shutdown.clone().run_until_cancelled_owned(Box::pin(work));
+        self.spawn(name, policy, async move { work.await.unwrap_or(Ok(())) });
     }
 
     /// Not generic, so that tokio's task machinery is compiled once instead of once per task.
@@ -77,12 +88,17 @@ impl Tasks {
             };
             if shutdown.is_cancelled() {
                 tracing::debug!(failure, "while shutting down");
-            } else if policy == Policy::Essential {
+            } else if policy == Policy::Essential && !failed.is_closed() {
                 let _ = failed.try_send(failure);
             } else {
                 tracing::warn!(failure);
             }
         });
+    }
+
+    /// Leaves the tasks running, and supervised, until the shutdown token is cancelled.
+    pub fn detach(mut self) {
+        self.set.detach_all();
     }
 
     /// Asks all tasks to end and waits for them, up to `limit`.

@@ -1,7 +1,6 @@
 //! Deletes copies of volumes that a crash or a lost connection left in the staging area.
 
 use crate::background::{Policy, Tasks};
-use crate::member::until;
 use crate::model::app::volume::VolumeRecord;
 use crate::runtime::volumes::Volumes;
 use crate::serve::local_host::LocalHost;
@@ -25,8 +24,7 @@ pub(crate) fn spawn(tasks: &mut Tasks, host: &LocalHost) {
             tokio::time::sleep(SWEEP_INTERVAL).await;
         }
     };
-    let stop = tasks.shutdown.clone();
-    tasks.spawn("staged volumes", Policy::Essential, until(stop, work));
+    tasks.spawn_until_shutdown("staged volumes", Policy::Essential, work);
 }
 
 async fn sweep(

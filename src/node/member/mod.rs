@@ -344,42 +344,53 @@ impl Cluster {
 
     /// Spawns a server's background tasks.
     pub fn spawn_server(&self, tasks: &mut Tasks, raft: &raft::Handle) {
-        let (cluster, store, stop) = (self.clone(), raft.clone(), tasks.shutdown.clone());
-        tasks.spawn(
+        let (cluster, store) = (self.clone(), raft.clone());
+        tasks.spawn_until_shutdown(
             "registration",
             Policy::Finite,
-            until(stop, async move { cluster.register(&store).await }),
+            async move { cluster.register(&store).await },
         );
+
         let (cluster, store) = (self.clone(), raft.clone());
         tasks.spawn("members", Policy::Essential, async move { cluster.follow_members(&store).await });
-        let (cluster, store, stop) = (self.clone(), raft.clone(), tasks.shutdown.clone());
-        tasks.spawn("heartbeats", Policy::Essential, until(stop, async move { cluster.beat(&store).await }));
-        let (cluster, store, stop) = (self.clone(), raft.clone(), tasks.shutdown.clone());
-        tasks.spawn(
-            "liveness",
+
+        let (cluster, store) = (self.clone(), raft.clone());
+        tasks.spawn_until_shutdown(
+            "heartbeats",
             Policy::Essential,
-            until(stop, async move { cluster.watch_nodes(&store).await }),
+            async move { cluster.beat(&store).await },
         );
-        let (cluster, store, stop) = (self.clone(), raft.clone(), tasks.shutdown.clone());
-        tasks.spawn(
+
+        let (cluster, store) = (self.clone(), raft.clone());
+        tasks.spawn_until_shutdown("liveness", Policy::Essential, async move {
+            cluster.watch_nodes(&store).await
+        });
+        let (cluster, store) = (self.clone(), raft.clone());
+        tasks.spawn_until_shutdown(
             "voters",
             Policy::Essential,
-            until(stop, async move { cluster.keep_voters(&store).await }),
+            async move { cluster.keep_voters(&store).await },
         );
-        let (cluster, stop) = (self.clone(), tasks.shutdown.clone());
-        tasks.spawn("certificate", Policy::Essential, until(stop, async move { cluster.renew_own().await }));
-        let (cluster, store, stop) = (self.clone(), raft.clone(), tasks.shutdown.clone());
-        let backups = async move {
-            let (folder, node) = (cluster.folder.join(backups::FOLDER), cluster.settings().name);
-            backups::keep(folder, store, cluster.gatekeeper()?, node).await
-        };
-        tasks.spawn("backups", Policy::Essential, until(stop, backups));
-        let (cluster, store, stop) = (self.clone(), raft.clone(), tasks.shutdown.clone());
-        let membership =
-            async move { cluster.watch_membership(|| Some(store.view().state.incarnation)).await };
-        tasks.spawn("membership", Policy::Essential, until(stop, membership));
         let rebalancing = futures_util::FutureExt::map(crate::controller::rebalance::run(raft.clone()), Ok);
-        tasks.spawn("rebalancing", Policy::Essential, until(tasks.shutdown.clone(), rebalancing));
+        tasks.spawn_until_shutdown("rebalancing", Policy::Essential, rebalancing);
+
+        let cluster = self.clone();
+        tasks.spawn_until_shutdown(
+            "certificate",
+            Policy::Essential,
+            async move { cluster.renew_own().await },
+        );
+
+        let (cluster, store) = (self.clone(), raft.clone());
+        tasks.spawn_until_shutdown("backups", Policy::Essential, async move {
+            let (directory, node) = (cluster.folder.join(backups::FOLDER), cluster.settings().name);
+            backups::keep(directory, store, cluster.gatekeeper()?, node).await
+        });
+
+        let (cluster, store) = (self.clone(), raft.clone());
+        tasks.spawn_until_shutdown("membership", Policy::Essential, async move {
+            cluster.watch_membership(|| Some(store.view().state.incarnation)).await
+        });
     }
 
     /// The keys and certificate lifetimes that a server needs to admit nodes and operators.
@@ -559,16 +570,6 @@ impl Cluster {
                 Err(_) => {}
             }
         }
-    }
-}
-
-pub(crate) async fn until(
-    stop: CancellationToken,
-    work: impl Future<Output = anyhow::Result<()>>,
-) -> anyhow::Result<()> {
-    tokio::select! {
-        () = stop.cancelled() => Ok(()),
-        done = work => done,
     }
 }
 

@@ -1,6 +1,6 @@
 //! Certificates are short-lived: a node renews its own and its proxy's while it runs.
 
-use super::{Cluster, RETRY_EVERY, until};
+use super::{Cluster, RETRY_EVERY};
 use crate::background::{Policy, Tasks};
 use crate::clock;
 use crate::pki::{Credentials, Request, Role};
@@ -45,7 +45,7 @@ impl Cluster {
 
     /// Keeps the proxy's certificate renewed; connections between proxies need it.
     pub fn spawn_proxy_identity(&self, tasks: &mut Tasks, supervisor: Arc<Supervisor>) {
-        let (cluster, stop) = (self.clone(), tasks.shutdown.clone());
+        let cluster = self.clone();
         let work = async move {
             loop {
                 match cluster.proxy_credentials().await {
@@ -60,7 +60,7 @@ impl Cluster {
                 }
             }
         };
-        tasks.spawn("proxy certificate", Policy::Essential, until(stop, work));
+        tasks.spawn_until_shutdown("proxy certificate", Policy::Essential, work);
     }
 
     pub async fn renew_at_a_server(&self, request: &[u8], proxy: bool) -> anyhow::Result<v1::RenewReply> {

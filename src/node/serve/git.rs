@@ -4,7 +4,7 @@ use super::local_host::LocalHost;
 use crate::api::IngressStatus;
 use crate::background::{Policy, Tasks};
 use crate::git::{Receiver, SSH_PORT, ssh};
-use crate::member::{Cluster, until};
+use crate::member::Cluster;
 use crate::vault::Vault;
 use crate::{mesh, raft};
 use std::net::SocketAddr;
@@ -28,23 +28,18 @@ enum Backend {
 /// Listens beside the API port, or on loopback for a `dev` node, which has none.
 pub(crate) fn spawn(tasks: &mut Tasks, host: &LocalHost, vault: Option<&Vault>, cluster: Option<&Cluster>) {
     let ip = cluster.map_or([127, 0, 0, 1].into(), |cluster| cluster.settings().listen.ip());
-    let stop = tasks.shutdown.clone();
     let backend = match (host.ground.store().zip(vault), cluster.cloned()) {
         (Some((raft, vault)), _) => {
-            tasks.spawn(
-                "git cache",
-                Policy::Finite,
-                until(stop.clone(), prune(host.git.clone(), raft.clone())),
-            );
+            tasks.spawn_until_shutdown("git cache", Policy::Finite, prune(host.git.clone(), raft.clone()));
             Backend::Local(ssh::Server::new(vault, host.git.clone()))
         }
         (None, Some(cluster)) => Backend::Relay(Arc::new(move || ssh_addresses(&cluster))),
         (None, None) => return,
     };
-    tasks.spawn(
+    tasks.spawn_until_shutdown(
         "git ssh",
         Policy::Finite,
-        until(stop, run(SocketAddr::new(ip, SSH_PORT), backend, host.ingress.clone())),
+        run(SocketAddr::new(ip, SSH_PORT), backend, host.ingress.clone()),
     );
 }
 

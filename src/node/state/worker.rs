@@ -3,9 +3,9 @@
 
 use crate::background::{Policy, Tasks};
 use crate::clock;
+use crate::member::Cluster;
 use crate::member::identity::{SessionFiles, WithSession};
 use crate::member::renewal::wait_for_renewal;
-use crate::member::{Cluster, until};
 use crate::model::app::volume::VolumeRecord;
 use crate::model::cluster::condition::Findings;
 use crate::model::command::Report;
@@ -225,24 +225,23 @@ impl Link {
 
     /// Spawns a worker's background tasks.
     pub fn spawn(self: &Arc<Self>, tasks: &mut Tasks) {
-        let stop = tasks.shutdown.clone();
         let link = self.clone();
-        tasks.spawn("projection", Policy::Essential, until(stop.clone(), async move { link.follow().await }));
+        tasks.spawn_until_shutdown("projection", Policy::Essential, async move { link.follow().await });
         let link = self.clone();
-        tasks.spawn(
+        tasks.spawn_until_shutdown(
             "registration",
             Policy::Essential,
-            until(stop.clone(), async move { link.hold_identity().await }),
+            async move { link.hold_identity().await },
         );
         let link = self.clone();
-        tasks.spawn("heartbeats", Policy::Essential, until(stop.clone(), async move { link.beat().await }));
+        tasks.spawn_until_shutdown("heartbeats", Policy::Essential, async move { link.beat().await });
         let link = self.clone();
-        tasks.spawn("certificate", Policy::Essential, until(stop.clone(), async move { link.renew().await }));
+        tasks.spawn_until_shutdown("certificate", Policy::Essential, async move { link.renew().await });
         let link = self.clone();
-        tasks.spawn(
+        tasks.spawn_until_shutdown(
             "membership",
             Policy::Essential,
-            until(stop.clone(), async move { link.watch_membership().await }),
+            async move { link.watch_membership().await },
         );
     }
 

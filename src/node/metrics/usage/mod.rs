@@ -6,7 +6,7 @@ mod wake;
 
 use crate::background::{Policy, Tasks};
 use crate::controller::autoscale::{Autoscaler, Measurements};
-use crate::member::{Cluster, until};
+use crate::member::Cluster;
 use crate::model::ClusterState;
 use crate::model::cluster::features::LEVEL_2;
 use crate::model::command::Action;
@@ -30,19 +30,18 @@ const STEP_GAP_MAX: Duration = Duration::from_secs(4);
 
 pub(crate) fn spawn(tasks: &mut Tasks, host: &LocalHost, cluster: Option<&Cluster>) {
     let servers = Servers { node: host.node, raft: host.ground.store().cloned(), cluster: cluster.cloned() };
-    let stop = tasks.shutdown.clone();
     let sampler = Sampler::new(host.containers.clone(), host.supervisor.clone());
     let reports = report(sampler, servers.clone(), host.usage.clone());
-    tasks.spawn("usage-reports", Policy::Essential, until(stop.clone(), reports));
+    tasks.spawn_until_shutdown("usage-reports", Policy::Essential, reports);
     let wakes = wake::run(host.supervisor.events(), servers);
-    tasks.spawn("wake", Policy::Finite, until(stop.clone(), wakes));
+    tasks.spawn_until_shutdown("wake", Policy::Finite, wakes);
     if let Some(raft) = host.ground.store() {
         let history = keep_history(raft.clone(), host.usage.clone());
-        tasks.spawn("usage-history", Policy::Essential, until(stop.clone(), history));
-        tasks.spawn(
+        tasks.spawn_until_shutdown("usage-history", Policy::Essential, history);
+        tasks.spawn_until_shutdown(
             "autoscaler",
             Policy::Essential,
-            until(stop, autoscale(raft.clone(), host.usage.clone())),
+            autoscale(raft.clone(), host.usage.clone()),
         );
     }
 }
