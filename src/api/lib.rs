@@ -20,13 +20,11 @@ mod listen;
 mod middleware;
 mod peer;
 mod public;
-mod raft_store;
 mod settings;
 #[cfg(test)]
 #[path = "../../tests/support/skipped.rs"]
 mod skipped;
 mod status;
-mod store;
 mod stream;
 #[cfg(test)]
 mod tests;
@@ -39,7 +37,12 @@ pub use host::{
     LogLine, LogQuery, LogSource, LogStream, Progress, Secured, Step, TerminalSize, VolumeUsage,
 };
 pub use middleware::access::is_to_a_stranger;
-pub use peer::agents::{Heartbeat, Heartbeats};
+#[doc(inline)]
+pub use nodectl_controller::nodes::{Heartbeat, Heartbeats};
+#[doc(inline)]
+pub use nodectl_controller::settings::write_settings;
+#[doc(inline)]
+pub use nodectl_controller::store::{Leader, Store, StoreError, Watch};
 pub use peer::blobs::{Blobs, ImageKeeper, Keeping};
 pub use peer::blobs_remote::RemoteBlobs;
 #[doc(hidden)]
@@ -49,9 +52,7 @@ pub use public::cluster::backup::write_backup;
 pub use public::cluster::members::{Gatekeeper, is_member};
 pub use public::ingress::IngressStatus;
 pub use public::workloads::deploy::content_hash;
-pub use settings::write_settings;
 pub use status::Fault;
-pub use store::{Leader, Store, StoreError, Watch};
 
 use crate::mesh::{Accepted, Caller, Dialer};
 use crate::model::ids::NodeId;

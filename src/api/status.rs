@@ -1,7 +1,7 @@
 //! Converts errors to `tonic::Status`, in one place. The code is for programs, the message for users.
 
+use super::StoreError;
 use super::host::HostError;
-use super::store::StoreError;
 use crate::model::command::Rejection;
 use crate::model::manifest::ManifestError;
 use crate::proto::EXIT_STATUS_KEY;

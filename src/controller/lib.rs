@@ -20,9 +20,15 @@ pub mod counts;
 pub mod detector;
 pub mod membership;
 #[doc(hidden)]
+pub mod nodes;
+#[doc(hidden)]
 pub mod rebalance;
 pub mod replicas;
+#[doc(hidden)]
+pub mod settings;
 pub mod step;
+#[doc(hidden)]
+pub mod store;
 #[cfg(test)]
 mod tests;
 pub mod usage;

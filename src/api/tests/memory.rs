@@ -1,12 +1,12 @@
 //! An in-memory store with one voter, which is the leader unless `is_leaderless` is set.
 
-use crate::api::public::audit;
 use crate::api::{Leader, Store, StoreError, Watch};
 use crate::model::ClusterState;
 use crate::model::command::{Action, Command, Rejection, Reply};
 use crate::model::ids::RaftId;
 use crate::model::time::Timestamp;
 use crate::raft::View;
+use nodectl_controller::store::audit;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::watch;
 

@@ -2,12 +2,11 @@
 //!
 //! ```text
 //!   call ─► recorder ─► subject (allowed request fields)
-//!              ├─ change ─► attach ─► the call's own command ──────────┐
+//!              ├─ change ─► store::audit ─► the call's own command ────┐
 //!              ├─ other outcome ───────► writer ─► Action::Audit ─► model::audit ─► Audit/List
 //!              └─ refusal ─► refusals ─────┘
 //! ```
 
-mod attach;
 mod entry;
 mod recorder;
 mod refusals;
@@ -16,7 +15,6 @@ mod subject;
 mod tests;
 mod writer;
 
-pub(crate) use attach::with_entry;
 pub(crate) use recorder::Recorder;
 
 use crate::api::auth::{self, Requirement, Rule, Rules};

@@ -3,7 +3,6 @@
 //! A change's entry is part of the change's own command. A call that commits no command gets a
 //! separate one. An entry starts as successful, and is amended if the call fails later.
 
-use super::attach;
 use super::entry::{self, with_error};
 use super::subject::{self, Subject};
 use super::writer::{Receipt, Writer};
@@ -115,7 +114,7 @@ impl Recorder {
     /// Returns the response, and whether the call stored `entry` with a command of its own.
     async fn offer(&self, entry: &AuditEntry, response: Pending) -> (Response<Body>, bool) {
         if self.has_audit_log() {
-            attach::offer(entry.clone(), response).await
+            nodectl_controller::store::audit::offer(entry.clone(), response).await
         } else {
             (response.await, false)
         }

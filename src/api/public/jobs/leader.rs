@@ -2,7 +2,7 @@
 //! its node. Tasks do not depend on it, so a new leader simply follows them again.
 
 use crate::api::Api;
-use crate::api::store::StoreError;
+use crate::api::StoreError;
 use crate::model::ClusterState;
 use crate::model::app::job::schedule::format_time;
 use crate::model::cluster::features::LEVEL_2;

@@ -1,5 +1,8 @@
-//! The API's interface to the replicated state. Nodes use `raft::Handle`; tests use an in-memory
-//! store with the same `ClusterState::apply`.
+//! The interface through which the API and the leader's loops use the replicated state. Nodes use
+//! `raft::Handle`; tests use an in-memory store with the same `ClusterState::apply`.
+
+pub mod audit;
+mod handle;
 
 use crate::model::command::{Action, Rejection, Reply};
 use crate::model::ids::RaftId;

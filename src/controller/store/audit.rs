@@ -17,14 +17,14 @@ struct Pending {
 
 /// Runs `handler`, and also returns whether one of its commands stored `entry`. Commands of the tasks
 /// that it spawns do not.
-pub(super) async fn offer<F: Future>(entry: AuditEntry, handler: F) -> (F::Output, bool) {
+pub async fn offer<F: Future>(entry: AuditEntry, handler: F) -> (F::Output, bool) {
     let pending = Arc::new(Pending { entry, is_stored: AtomicBool::new(false) });
     let output = PENDING.scope(pending.clone(), handler).await;
     (output, pending.is_stored.load(Relaxed))
 }
 
 /// Calls `propose` with `command`, which carries the current call's entry if that is not stored yet.
-pub(crate) async fn with_entry<T, E, F>(command: Command, propose: impl FnOnce(Command) -> F) -> Result<T, E>
+pub async fn with_entry<T, E, F>(command: Command, propose: impl FnOnce(Command) -> F) -> Result<T, E>
 where
     F: Future<Output = Result<T, E>>,
 {

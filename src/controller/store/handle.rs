@@ -1,7 +1,6 @@
-//! Implements the API's store for `raft::Handle` and translates its errors for API clients.
+//! Implements [`Store`] for `raft::Handle` and translates its errors for API clients.
 
-use super::public::audit;
-use super::store::{Leader, Store, StoreError, Watch};
+use super::{Leader, Store, StoreError, Watch, audit};
 use crate::model::cluster::condition::Condition;
 use crate::model::command::{Action, Command, Reply};
 use crate::model::ids::RaftId;
@@ -63,7 +62,7 @@ impl Store for Handle {
     }
 
     fn awaits_vote(&self) -> bool {
-        nodectl_controller::membership::awaits_own_vote(self)
+        crate::membership::awaits_own_vote(self)
     }
 
     async fn lost_quorum(&self) -> Option<Vec<RaftId>> {
