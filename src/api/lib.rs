@@ -62,6 +62,8 @@ use crate::vault::Vault;
 use auth::tenant;
 use futures_util::TryStreamExt;
 use middleware::access::AccessLayer;
+use nodectl_base::background::Tasks;
+use nodectl_controller::leader;
 use public::tasks::machine::NodeTasks;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -138,6 +140,14 @@ struct Api {
 }
 
 impl Api {
+    fn spawn_loops(&self, tasks: &mut Tasks) {
+        self.spawn_task_recovery();
+        if self.tasks.is_some() {
+            leader::spawn_job_loops(tasks, self.store.clone(), Arc::new(self.clone()));
+        }
+        leader::spawn_uptest_loop(tasks, self.store.clone(), Arc::new(self.clone()));
+    }
+
     /// The caller's name in events.
     fn by(&self) -> String {
         auth::current().map_or_else(|| OPERATOR.to_owned(), |call| call.name.clone())
@@ -168,24 +178,37 @@ pub fn routes(deps: Deps, stopping: CancellationToken) -> Result<Routes, ServeEr
     Ok(routes_and_authorizer(deps, stopping)?.0)
 }
 
-/// As [`routes`], with the authorizer for [`serve_with`].
-#[doc(hidden)]
-pub fn routes_and_authorizer(
+/// For a program that embeds the API. It has no node to stop, so the failure of a loop is only logged.
+fn routes_and_authorizer(
     deps: Deps,
     stopping: CancellationToken,
+) -> Result<(Routes, Authorizer), ServeError> {
+    let (mut tasks, _) = Tasks::new();
+    tasks.shutdown = stopping.clone();
+    let routes = supervised_routes(deps, stopping, &mut tasks);
+    tasks.detach();
+    routes
+}
+
+/// As [`routes`], with the authorizer for [`serve_with`]. The loops for jobs and uptests run in `tasks`.
+#[doc(hidden)]
+pub fn supervised_routes(
+    deps: Deps,
+    stopping: CancellationToken,
+    tasks: &mut Tasks,
 ) -> Result<(Routes, Authorizer), ServeError> {
     let uploads = public::upload::Uploads::open(deps.upload_dir.clone())
         .map_err(|source| ServeError::UploadDir { path: deps.upload_dir, source })?;
     let deps_host = deps.machine;
-    let tasks = deps_host.create_task_runner().map(Arc::new);
+    let runner = deps_host.create_task_runner().map(Arc::new);
     let api = Api {
         audit: public::audit::Recorder::spawn(deps.store.clone(), &stopping),
         store: deps.store,
         host: deps.host,
         uploads: Arc::new(uploads),
         naming: Arc::default(),
-        node_tasks: NodeTasks::new(tasks.clone(), &stopping),
-        tasks,
+        node_tasks: NodeTasks::new(runner.clone(), &stopping),
+        tasks: runner,
         pull_locks: public::registry::PullLocks::default(),
         vault: deps.vault,
         gatekeeper: deps.gatekeeper,
@@ -196,9 +219,9 @@ pub fn routes_and_authorizer(
         strangers: public::cluster::members::strangers(),
         stopping,
     };
-    api.spawn_task_recovery();
-    api.spawn_jobs();
-    api.spawn_uptests();
+
+    api.spawn_loops(tasks);
+
     macro_rules! bounded {
         ($server:ty) => {
             <$server>::new(api.clone())

@@ -1,6 +1,8 @@
-//! Leader-only loops that watch the state, run the scheduler and propose its changes. They are
-//! level-triggered, so startup, failover and normal operation share one path. All decisions are
-//! made by `scheduler`, including the cleanup of finished instances and removed apps.
+//! The leader's loops. They are level-triggered, so startup, failover and normal operation share one path.
+//! `leader/mod.rs` lists and starts them all.
+//!
+//! This file has the main one, which watches the state, runs the scheduler and proposes its changes. All its
+//! decisions are made by `scheduler`, including the cleanup of finished instances and removed apps.
 //!
 //! ```text
 //!  store.changed() --+                                   +--> store.apply(term, changes)
@@ -11,6 +13,7 @@
 //! Start with [`run`]. Its decisions are in `step.rs`, which is public so that the simulator can drive the
 //! same steps under virtual time.
 
+mod acme;
 #[doc(hidden)]
 pub mod alert;
 #[doc(hidden)]
@@ -18,11 +21,14 @@ pub mod autoscale;
 pub mod canary_analysis;
 pub mod counts;
 pub mod detector;
+#[doc(hidden)]
+pub mod jobs;
+#[doc(hidden)]
+pub mod leader;
 pub mod membership;
 #[doc(hidden)]
 pub mod nodes;
-#[doc(hidden)]
-pub mod rebalance;
+mod rebalance;
 pub mod replicas;
 #[doc(hidden)]
 pub mod settings;
@@ -31,6 +37,8 @@ pub mod step;
 pub mod store;
 #[cfg(test)]
 mod tests;
+#[doc(hidden)]
+pub mod uptests;
 pub mod usage;
 pub mod vault;
 mod waits;
@@ -45,6 +53,10 @@ use std::sync::Arc;
 use std::time::Duration;
 use step::{Controller, Next};
 use tokio_util::sync::CancellationToken;
+
+/// The failure of an effect that the API or the node supplies. Loops only log it and retry.
+#[doc(hidden)]
+pub type EffectError = Box<dyn std::error::Error + Send + Sync>;
 
 /// Whether this node is the leader, and the current term.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -177,10 +189,12 @@ async fn sleep(wait: Option<Duration>) {
 pub use canary_analysis as judge;
 
 // Crate aliases.
+use nodectl_base::background;
 use nodectl_base::clock;
 use nodectl_base::telemetry;
 use nodectl_model as model;
 use nodectl_pki as pki;
+use nodectl_pki::mesh;
 use nodectl_proto as proto;
 use nodectl_raft as raft;
 use nodectl_scheduler as scheduler;

@@ -1,7 +1,6 @@
 //! On the leader: rebalances once the set of available nodes has grown and then settled.
 //! The moves are chosen by `scheduler::rebalance`.
 
-use crate::model::cluster::features::LEVEL_2;
 use crate::model::ids::NodeId;
 use crate::raft::Handle;
 use crate::scheduler::rebalance::{self, Policy};
@@ -14,17 +13,14 @@ const ATTEMPTS: u32 = 20;
 const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Runs for as long as it is polled.
-pub async fn run(store: Handle) {
+pub(crate) async fn run(store: Handle) {
     // A new leader starts from the empty set, and so finishes the work of its predecessor.
     let mut available: BTreeSet<NodeId> = BTreeSet::new();
     let (mut changed_at, mut retry_at, mut attempts_left) = (Instant::now(), Instant::now(), 0);
     loop {
         tokio::time::sleep(INTERVAL).await;
         let state = store.view().state;
-        if !store.leadership().borrow().is_leader || state.feature_level < LEVEL_2 {
-            available.clear();
-            continue;
-        }
+
         // A joiner is up from its admission, but has no capacity until it runs.
         let now: BTreeSet<NodeId> = state
             .nodes

@@ -1,6 +1,12 @@
 //! Plans image replication: each needed image on two live nodes in different zones where possible.
 //! Pure; returns the copies to make and the records to drop. Images of old releases give way to disk
 //! pressure, and are not copied back afterwards.
+//! `repair` carries the plan out.
+
+pub(crate) mod repair;
+
+#[doc(hidden)]
+pub use repair::ImageStores;
 
 use crate::model::ClusterState;
 use crate::model::cluster::condition::Kind;

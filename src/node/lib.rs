@@ -1,11 +1,9 @@
 //! The composition root: opens the stores, starts the loops, orders the shutdown. No logic
 //! of its own. Start with `run/mod.rs`.
 
-mod acme;
 pub mod devcluster;
 mod health;
 mod instances;
-mod leader;
 mod member;
 mod metrics;
 mod network;
@@ -166,7 +164,6 @@ use nodectl_base::clock;
 use nodectl_base::telemetry;
 use nodectl_build as build;
 use nodectl_controller as controller;
-use nodectl_controller::alert;
 use nodectl_controller::usage;
 use nodectl_controller::vault;
 use nodectl_images as images;

@@ -8,20 +8,19 @@ use tracing_subscriber::EnvFilter;
 
 /// Warnings, and the transitions of the node. It reports the errors of openraft and sled itself.
 const DEFAULT_FILTER: &str = "warn,nodectl_node=info,nodectl_node::upgrade=warn,nodectl_node::devcluster=warn,\
-    nodectl_node::acme=warn,nodectl_base::background=info,nodectl_raft=info,openraft=off,sled=off";
+    nodectl_controller::nodes=info,nodectl_controller::replicas=info,\
+    nodectl_base::background=info,nodectl_raft=info,openraft=off,sled=off";
 
 /// The modules that a filter may name as `nodectl::MODULE`, and the crates that contain them.
-const NESTED_TARGETS: [(&str, &str); 17] = [
-    ("acme", "node"),
+const NESTED_TARGETS: [(&str, &str); 15] = [
+    ("acme", "controller"),
     ("alert", "controller"),
     ("background", "base"),
     ("backup", "proto"),
     ("clock", "base"),
-    ("cluster", "node"),
     ("devcluster", "node"),
     ("discovery", "proxy"),
     ("git", "api"),
-    ("host", "node"),
     ("mesh", "pki"),
     ("registry", "images"),
     ("task", "agent"),
@@ -50,7 +49,9 @@ pub fn filter_from_env() -> Option<EnvFilter> {
 
 /// Translates the library's paths in a filter to log targets, which start with a crate's name.
 fn with_crate_targets(filter: &str) -> String {
-    let nested = NESTED_TARGETS.iter().fold(filter.to_owned(), |filter, (module, parent)| {
+    // These two name the node's wiring, which no single module holds.
+    let filter = filter.replace("nodectl::cluster", "nodectl_node").replace("nodectl::host", "nodectl_node");
+    let nested = NESTED_TARGETS.iter().fold(filter, |filter, (module, parent)| {
         filter.replace(&format!("nodectl::{module}"), &format!("nodectl_{parent}::{module}"))
     });
     nested.replace("nodectl::", "nodectl_")
@@ -65,6 +66,10 @@ mod tests {
         assert_eq!(
             with_crate_targets("warn,nodectl=info,nodectl::raft::wal=debug,nodectl::mesh=trace,h2=off"),
             "warn,nodectl=info,nodectl_raft::wal=debug,nodectl_pki::mesh=trace,h2=off"
+        );
+        assert_eq!(
+            with_crate_targets("nodectl::acme=debug,nodectl::cluster=debug"),
+            "nodectl_controller::acme=debug,nodectl_node=debug"
         );
     }
 }

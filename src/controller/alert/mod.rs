@@ -20,6 +20,7 @@ mod send;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use quorum::watch as watch_quorum;
 pub use rules::{RECEIVER_FAILING, fix, rule_names};
 pub use send::send_test;
 
@@ -45,24 +46,14 @@ const INTERVAL_PER_APP: Duration = Duration::from_millis(1);
 const COMMANDS_PER_TICK_MAX: usize = 20;
 const AUTHOR: &str = "alerts";
 
-/// Never returns; dropping it cancels the deliveries in progress.
-pub async fn run(raft: Handle, vault: Vault, usage: History) {
-    tokio::join!(lead(&raft, &vault, &usage), quorum::watch(&raft, &vault));
-}
-
-async fn lead(raft: &Handle, vault: &Vault, usage: &History) {
-    let mut leader: Option<Leader> = None;
+/// Handles alerts during `term`. Never returns; dropping it cancels the deliveries in progress.
+pub(crate) async fn run(raft: Handle, vault: Vault, usage: History, term: u64) {
+    let mut leader = Leader { term, since: raft.now(), ..Leader::default() };
     loop {
         tokio::time::sleep(TICK).await;
-        let term = active_term(raft);
-        if leader.as_ref().map(|leader| leader.term) != term {
-            leader = term.map(|term| Leader { term, since: raft.now(), ..Leader::default() });
-        }
-        if let Some(leader) = &mut leader {
-            leader.sender.collect(&mut leader.outbox, raft.now()).await;
-            leader.record_transitions(raft, usage).await;
-            leader.start_deliveries(raft, vault).await;
-        }
+        leader.sender.collect(&mut leader.outbox, raft.now()).await;
+        leader.record_transitions(&raft, &usage).await;
+        leader.start_deliveries(&raft, &vault).await;
     }
 }
 

@@ -23,7 +23,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Outlasts an election, and servers that start a few seconds apart.
 const DELAY: Duration = Duration::from_secs(15);
 
-pub(super) async fn watch(raft: &Handle, vault: &Vault) {
+pub(crate) async fn watch(raft: &Handle, vault: &Vault) {
     let mut lost_since: Option<Timestamp> = None;
     let mut outage: Option<Outage> = None;
     loop {

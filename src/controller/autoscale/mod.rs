@@ -5,8 +5,12 @@
 //! count, and so does the time before this leader's term. Waking is not decided here, because it
 //! must not wait for a step: see `ClusterState::plan_wake`.
 
+mod run;
 #[cfg(test)]
 mod tests;
+
+pub use run::AUTHOR;
+pub(crate) use run::run;
 
 use crate::model::ClusterState;
 use crate::model::app::autoscale::{AutoscaledProcess, Demand, Load, ScalingDecision};

@@ -1,5 +1,49 @@
-//! The leader's view of the nodes.
+//! The leader's loops about nodes: which are up, which vote, and which can be reached. They carry out the
+//! decisions of `detector` and `membership`.
 
 mod heartbeats;
+pub(crate) mod liveness;
+pub(crate) mod reachability;
+pub(crate) mod voters;
 
 pub use heartbeats::{Heartbeat, Heartbeats};
+
+use crate::counts::Ledger;
+use crate::mesh::Dialer;
+use crate::model::ids::NodeId;
+use crate::model::routes::counted::Sums;
+use crate::raft::Handle;
+use std::time::Duration;
+
+/// Below the shortest heartbeat interval, so that polling adds little to a failover.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// A server's contact with the other nodes.
+#[derive(Clone)]
+pub struct Peers {
+    /// This server.
+    pub node: NodeId,
+    pub dialer: Dialer,
+    pub heartbeats: Heartbeats,
+    pub heartbeat_interval: Duration,
+}
+
+impl Peers {
+    /// Whether the heartbeat is one of the last three that were due.
+    fn is_recent(&self, heartbeat: &Heartbeat) -> bool {
+        heartbeat.at.elapsed() < self.heartbeat_interval * 3
+    }
+}
+
+/// On the leader, adds the request counts from recent heartbeats and those of its own proxy to the ledger.
+/// Other servers discard them.
+pub fn record_counts(raft: &Handle, heartbeats: &Heartbeats, ledger: &Ledger, node: NodeId, own: &Sums) {
+    let received = heartbeats.take_counted();
+    if !raft.leadership().borrow().is_leader {
+        return ledger.clear();
+    }
+
+    let now = raft.now();
+    received.iter().for_each(|(node, sums)| ledger.record(*node, sums, now));
+    ledger.record(node, own, now);
+}

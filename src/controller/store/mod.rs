@@ -3,6 +3,7 @@
 
 pub mod audit;
 mod handle;
+pub(crate) mod scheduling;
 
 use crate::model::command::{Action, Rejection, Reply};
 use crate::model::ids::RaftId;

@@ -4,7 +4,6 @@
 pub mod doctor;
 mod journal;
 mod local;
-mod reachability;
 pub(crate) mod staging;
 
 use crate::background::{Policy, Tasks};
@@ -14,14 +13,11 @@ use crate::serve::local_host::LocalHost;
 
 pub(crate) fn spawn(tasks: &mut Tasks, host: &LocalHost, runtime: &Runtime, cluster: Option<&Cluster>) {
     tasks.spawn_until_shutdown("host checks", Policy::Essential, local::Monitor::new(host, runtime).run());
-    let Some(cluster) = cluster else { return };
+    if cluster.is_none() {
+        return;
+    }
     tasks.spawn_until_shutdown("journal", Policy::Essential, journal::run(host.ground.clone(), host.node));
     if let Some(store) = host.ground.store() {
         tasks.spawn_until_shutdown("quorum log", Policy::Essential, journal::watch_quorum(store.clone()));
-        tasks.spawn_until_shutdown(
-            "reachability",
-            Policy::Essential,
-            reachability::run(cluster.clone(), store.clone()),
-        );
     }
 }

@@ -6,6 +6,7 @@ pub(crate) mod renewal;
 
 use crate::api::{ApiListener, Gatekeeper, Heartbeats, is_member, is_to_a_stranger};
 use crate::background::{Policy, Tasks};
+use crate::controller::nodes::Peers;
 use crate::mesh::{self, Caller, ConnectionRegistry, Dialer, Entry};
 use crate::model::cluster::features;
 use crate::model::cluster::members::Timing;
@@ -342,6 +343,16 @@ impl Cluster {
         })
     }
 
+    /// The other nodes, for the leader's loops.
+    pub fn peers(&self) -> Peers {
+        Peers {
+            node: self.node,
+            dialer: self.dialer.clone(),
+            heartbeats: self.heartbeats.clone(),
+            heartbeat_interval: self.pace.heartbeat,
+        }
+    }
+
     /// Spawns a server's background tasks.
     pub fn spawn_server(&self, tasks: &mut Tasks, raft: &raft::Handle) {
         let (cluster, store) = (self.clone(), raft.clone());
@@ -360,19 +371,6 @@ impl Cluster {
             Policy::Essential,
             async move { cluster.beat(&store).await },
         );
-
-        let (cluster, store) = (self.clone(), raft.clone());
-        tasks.spawn_until_shutdown("liveness", Policy::Essential, async move {
-            cluster.watch_nodes(&store).await
-        });
-        let (cluster, store) = (self.clone(), raft.clone());
-        tasks.spawn_until_shutdown(
-            "voters",
-            Policy::Essential,
-            async move { cluster.keep_voters(&store).await },
-        );
-        let rebalancing = futures_util::FutureExt::map(crate::controller::rebalance::run(raft.clone()), Ok);
-        tasks.spawn_until_shutdown("rebalancing", Policy::Essential, rebalancing);
 
         let cluster = self.clone();
         tasks.spawn_until_shutdown(

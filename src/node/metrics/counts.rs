@@ -1,8 +1,8 @@
 //! Sends per-release proxy counters with heartbeats and records them in the leader's ledger.
 
-use crate::api::Heartbeats;
 use crate::background::{Policy, Tasks};
 use crate::controller::counts::Ledger;
+use crate::controller::nodes::{Heartbeats, record_counts};
 use crate::model::ids::NodeId;
 use crate::model::routes::counted::Sums;
 use crate::proxy::Supervisor;
@@ -25,7 +25,6 @@ pub fn spawn(
     own: Arc<LocalCounters>,
     server: Option<(raft::Handle, Heartbeats, Ledger)>,
 ) {
-    let stop = tasks.shutdown.clone();
     let work = async move {
         loop {
             tokio::time::sleep(EVERY).await;
@@ -33,21 +32,10 @@ pub fn spawn(
             if let Ok(sums) = supervisor.counted().await {
                 own.send_if_modified(|held| std::mem::replace(held, sums) != *held);
             }
-            let Some((raft, heartbeats, ledger)) = &server else { continue };
-            let heard = heartbeats.take_counted();
-            if raft.leadership().borrow().is_leader {
-                let now = raft.now();
-                heard.iter().for_each(|(node, sums)| ledger.record(*node, sums, now));
-                ledger.record(node, &own.borrow(), now);
-            } else {
-                ledger.clear();
+            if let Some((raft, heartbeats, ledger)) = &server {
+                record_counts(raft, heartbeats, ledger, node, &own.borrow());
             }
         }
     };
-    tasks.spawn("counts", Policy::Essential, async move {
-        tokio::select! {
-            () = stop.cancelled() => Ok(()),
-            () = work => Ok(()),
-        }
-    });
+    tasks.spawn_until_shutdown("counts", Policy::Essential, work);
 }

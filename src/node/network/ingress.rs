@@ -1,4 +1,4 @@
-//! Connects the cluster's ingress state to this node's proxy: listeners, certificates and ACME.
+//! Connects the cluster's ingress state to this node's proxy: listeners and certificates.
 
 use crate::api::IngressStatus;
 use crate::background::{Policy, Tasks};
@@ -11,7 +11,7 @@ use crate::proxy::{self, ListenerProtocol, Supervisor};
 use crate::state::source::StateSource;
 use crate::state::worker::Link;
 use crate::vault::Vault;
-use crate::{acme, clock, raft};
+use crate::{clock, raft};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -103,18 +103,13 @@ impl Ingress {
         })
     }
 
-    /// Keeps the proxy's edge configuration current and, on a server, runs ACME.
+    /// Keeps the proxy's edge configuration current.
     pub fn spawn(self, tasks: &mut Tasks, ground: &StateSource, vault: Option<Vault>, node: NodeId) {
         let (sender, configs) = watch::channel(None);
         match (ground, vault) {
             (StateSource::Server(raft), Some(vault)) => {
                 let served = ViewVersion { own: 0, ..self.supervisor.served().borrow().unwrap_or_default() };
-                spawn(
-                    tasks,
-                    "edge source",
-                    follow_state(raft.subscribe(), vault.clone(), node, served, sender),
-                );
-                spawn(tasks, "acme", acme::run(raft.clone(), vault, self.status.borrow().has_local_ca));
+                spawn(tasks, "edge source", follow_state(raft.subscribe(), vault, node, served, sender));
             }
             (StateSource::Worker(link), _) => {
                 spawn(tasks, "edge source", follow_projection(link.clone(), sender))

@@ -9,6 +9,7 @@ use crate::agent::leases::Leases;
 use crate::agent::{self, containers};
 use crate::background::{Policy, Tasks, waited_for};
 use crate::controller::counts::Ledger;
+use crate::controller::leader;
 use crate::controller::membership;
 use crate::instances::gate::ProxyGate;
 use crate::instances::secrets::Opener;
@@ -35,8 +36,8 @@ use crate::vault::Vault;
 use crate::{images, proxy, raft, upgrade};
 use anyhow::Context;
 use serving::{
-    open_network, open_volumes, register, spawn_api, spawn_controller, spawn_firewall, spawn_proxy_weight,
-    spawn_replicas, spawn_served, spawn_volumes, spawn_worker_api, start_proxy,
+    open_network, open_volumes, register, spawn_api, spawn_firewall, spawn_proxy_weight, spawn_served,
+    spawn_volumes, spawn_worker_api, start_proxy,
 };
 use signals::{Stop, StopSignal};
 use std::net::SocketAddr;
@@ -464,14 +465,20 @@ impl Node {
         crate::health::spawn(&mut tasks, &host, &runtime, cluster.as_ref());
         crate::health::staging::spawn(&mut tasks, &host);
         crate::metrics::usage::spawn(&mut tasks, &host, cluster.as_ref());
-        crate::leader::alerts::spawn(&mut tasks, &host, vault.as_ref());
         let mesh = cluster.as_ref().zip(listener);
         let ledger = Ledger::default();
         match &ground {
             StateSource::Server(raft) => {
-                spawn_controller(&mut tasks, raft, ledger.clone());
-                if let Some(shared) = &shared {
-                    spawn_replicas(&mut tasks, shared.clone(), raft.clone());
+                let server = leader::Server {
+                    raft: raft.clone(),
+                    vault: vault.clone().expect("every server has the cluster key"),
+                    usage: host.usage.clone(),
+                    ledger: ledger.clone(),
+                    has_local_ca: host.ingress.borrow().has_local_ca,
+                };
+                leader::spawn_server_loops(&mut tasks, server);
+                if let Some((cluster, shared)) = cluster.as_ref().zip(shared.clone()) {
+                    leader::spawn_cluster_loops(&mut tasks, raft, cluster.peers(), Arc::new(shared));
                 }
                 spawn_api(&mut tasks, raft, host, shared, vault, &data, &socket, node, mesh)?;
                 if let Some(cluster) = &cluster {

@@ -3,8 +3,6 @@
 use crate::agent;
 use crate::agent::containers;
 use crate::background::{Policy, Tasks};
-use crate::controller::counts::Ledger;
-use crate::leader::store::Controlled;
 use crate::member::Cluster;
 use crate::model::command::{Action, NodeFacts};
 use crate::model::ids::{NodeId, NodeName, RaftId, Zone};
@@ -18,7 +16,7 @@ use crate::setup::machine;
 use crate::state::source::Served;
 use crate::storage::images::Images;
 use crate::vault::Vault;
-use crate::{api, clock, controller, proxy, raft};
+use crate::{api, clock, proxy, raft};
 use anyhow::Context;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -171,17 +169,6 @@ pub(super) fn spawn_proxy_weight(tasks: &mut Tasks, runtime: &Runtime, proxy: Ar
     });
 }
 
-/// Replicates images while this node is the leader.
-pub(super) fn spawn_replicas(tasks: &mut Tasks, images: Images, raft: raft::Handle) {
-    let shutdown = tasks.shutdown.clone();
-    tasks.spawn("replicas", Policy::Essential, async move {
-        tokio::select! {
-            () = shutdown.cancelled() => Ok(()),
-            ended = crate::leader::replicas::run(images, raft) => ended,
-        }
-    });
-}
-
 /// Must precede the agent, which advances the `acted` file.
 pub(super) fn open_volumes(data_dir: &Path, node: NodeId) -> Volumes {
     let volumes = Volumes::new(data_dir, node);
@@ -205,15 +192,6 @@ pub(super) fn spawn_volumes(
             () = shutdown.cancelled() => {}
             () = agent::volumes::keep(host, assignments) => {}
         }
-        Ok(())
-    });
-}
-
-/// `ledger` supplies the request counters for canary analysis.
-pub(super) fn spawn_controller(tasks: &mut Tasks, raft: &raft::Handle, ledger: Ledger) {
-    let (store, shutdown) = (Controlled::new(raft.clone()), tasks.shutdown.clone());
-    tasks.spawn("controller", Policy::Essential, async move {
-        controller::run(store, Arc::new(ledger), shutdown).await;
         Ok(())
     });
 }
@@ -275,7 +253,7 @@ pub(super) fn spawn_api(
     }
     let (shutdown, stopping) = (tasks.shutdown.clone(), CancellationToken::new());
     let upgrades = crate::upgrade::Service::server(node, data, Some(raft.clone()), deps.dialer.clone());
-    let (routes, authorizer) = api::routes_and_authorizer(deps, stopping.clone())?;
+    let (routes, authorizer) = api::supervised_routes(deps, stopping.clone(), tasks)?;
     let mut routes = routes.add_service(upgrades);
     if let Some(blobs) = blobs {
         routes = routes.add_service(raft::Service::new(raft.clone())).add_service(blobs);

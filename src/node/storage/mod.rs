@@ -2,4 +2,5 @@
 
 pub(crate) mod backups;
 pub(crate) mod images;
+mod replicas;
 pub(crate) mod transfer;

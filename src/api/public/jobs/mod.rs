@@ -1,6 +1,5 @@
-//! The Jobs service. Any server lists, queues and cancels runs; the leader starts them (`leader.rs`).
+//! The Jobs service. Any server lists, queues and cancels runs; the leader starts them (`controller::jobs`).
 
-mod leader;
 mod show;
 
 pub(crate) use show::explain;

@@ -1,17 +1,17 @@
 //! The Tasks service. Any server accepts a call and forwards it to the server that runs the task.
 //!
 //! `prepare.rs` validates a request, and `start.rs` places, runs and records the task. Workers and
-//! jobs use an executor instead: `delegate.rs` calls it, `machine.rs` serves it, and `sweep.rs`
-//! cleans up after it.
+//! jobs use an executor instead: `delegate.rs` calls it, `machine.rs` serves it, and `executors.rs`
+//! offers it to `controller::jobs`.
 //!
 //! The server that receives a call authorizes it. A forwarded call names its tenant and, if it is
 //! not about an existing task, carries the caller's grant.
 
 mod delegate;
+mod executors;
 pub mod machine;
 mod prepare;
 mod start;
-mod sweep;
 
 use crate::api::public::images::ImageScope;
 use crate::api::stream::Reply;

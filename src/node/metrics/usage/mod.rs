@@ -1,16 +1,12 @@
 //! The loops behind autoscaling. Every node reports its usage to all servers and passes on its
-//! proxy's wake-up calls; every server keeps a history; the leader runs the autoscaler.
+//! proxy's wake-up calls; every server keeps a history, which the leader's autoscaler reads.
 
 mod sampler;
 mod wake;
 
 use crate::background::{Policy, Tasks};
-use crate::controller::autoscale::{Autoscaler, Measurements};
 use crate::member::Cluster;
-use crate::model::ClusterState;
-use crate::model::cluster::features::LEVEL_2;
-use crate::model::command::Action;
-use crate::model::ids::{NodeId, ProcessKey};
+use crate::model::ids::NodeId;
 use crate::proto::v1;
 use crate::proto::v1::agents_client::AgentsClient;
 use crate::raft;
@@ -21,12 +17,8 @@ use std::time::Duration;
 use tokio::time::{Instant, Interval, MissedTickBehavior};
 use tonic::transport::Channel;
 
-/// The author of the autoscaler's commands.
-const AUTHOR: &str = "autoscaler";
 /// Allows for a slow link, and bounds the calls that an unreachable server leaves open.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
-/// A longer pause between two steps is a gap in the metrics.
-const STEP_GAP_MAX: Duration = Duration::from_secs(4);
 
 pub(crate) fn spawn(tasks: &mut Tasks, host: &LocalHost, cluster: Option<&Cluster>) {
     let servers = Servers { node: host.node, raft: host.ground.store().cloned(), cluster: cluster.cloned() };
@@ -38,11 +30,6 @@ pub(crate) fn spawn(tasks: &mut Tasks, host: &LocalHost, cluster: Option<&Cluste
     if let Some(raft) = host.ground.store() {
         let history = keep_history(raft.clone(), host.usage.clone());
         tasks.spawn_until_shutdown("usage-history", Policy::Essential, history);
-        tasks.spawn_until_shutdown(
-            "autoscaler",
-            Policy::Essential,
-            autoscale(raft.clone(), host.usage.clone()),
-        );
     }
 }
 
@@ -99,33 +86,5 @@ async fn keep_history(raft: raft::Handle, history: History) -> anyhow::Result<()
     loop {
         ticks.tick().await;
         history.tick(&raft.view().state, started.elapsed(), raft.now());
-    }
-}
-
-async fn autoscale(raft: raft::Handle, history: History) -> anyhow::Result<()> {
-    let (started, mut ticks) = (Instant::now(), ticks());
-    let mut autoscaler = Autoscaler::default();
-    let mut last_step: Option<(u64, Duration)> = None;
-    loop {
-        ticks.tick().await;
-        let leadership = *raft.leadership().borrow();
-        let (state, now): (ClusterState, _) = (raft.view().state, started.elapsed());
-        if !leadership.is_leader || state.feature_level < LEVEL_2 {
-            continue;
-        }
-        let previous = last_step.replace((leadership.term, now));
-        if previous.is_none_or(|(term, at)| term != leadership.term || now - at > STEP_GAP_MAX) {
-            autoscaler = Autoscaler::default();
-        }
-        let decisions = {
-            let load = |key: &ProcessKey| history.load(&state, key);
-            let can_wake = history.silent_nodes(&state).is_empty();
-            autoscaler.step(&state, &Measurements { load: &load, can_wake, now })
-        };
-        if !decisions.is_empty()
-            && let Err(error) = raft.propose_as_leader(AUTHOR, Action::Autoscale(decisions)).await
-        {
-            tracing::warn!(%error, "could not commit the autoscaler's decisions");
-        }
     }
 }

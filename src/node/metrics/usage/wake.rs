@@ -1,7 +1,8 @@
 //! Wakes a sleeping process as soon as the proxy queues a request for it. The proxy repeats its
 //! call while requests wait, so a failure needs no retry here.
 
-use super::{AUTHOR, Servers};
+use super::Servers;
+use crate::controller::autoscale::AUTHOR;
 use crate::model::command::Action;
 use crate::model::ids::ProcessKey;
 use crate::proto::v1;

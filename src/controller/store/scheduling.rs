@@ -1,57 +1,57 @@
-//! Adapts the replicated store for the controller.
+//! Implements the scheduling loop's [`Store`] for Raft.
 
-use crate::controller::{self, Applied, Wake};
 use crate::model::ClusterState;
 use crate::model::command::{Action, Change};
 use crate::model::time::Timestamp;
 use crate::raft;
+use crate::{Applied, Closed, Leadership, ProposeError, Store, Wake};
 
 /// The controller's view of the replicated state.
-pub struct Controlled {
+pub struct RaftStore {
     raft: raft::Handle,
     views: raft::Subscription,
     leadership: tokio::sync::watch::Receiver<raft::Leadership>,
 }
 
-impl Controlled {
+impl RaftStore {
     pub fn new(raft: raft::Handle) -> Self {
         let (views, leadership) = (raft.subscribe(), raft.leadership());
         Self { raft, views, leadership }
     }
 }
 
-impl controller::Store for Controlled {
+impl Store for RaftStore {
     fn state(&self) -> ClusterState {
         self.raft.view().state
     }
 
-    fn leadership(&self) -> controller::Leadership {
+    fn leadership(&self) -> Leadership {
         let raft::Leadership { term, is_leader } = *self.leadership.borrow();
-        controller::Leadership { term, is_leader }
+        Leadership { term, is_leader }
     }
 
     fn now(&self) -> Timestamp {
         self.raft.now()
     }
 
-    async fn changed(&mut self) -> Result<Wake, controller::Closed> {
+    async fn changed(&mut self) -> Result<Wake, Closed> {
         tokio::select! {
             changed = self.views.changed() => match changed {
                 Ok((_, touched)) => Ok(Wake::Changed(touched)),
-                Err(_) => Err(controller::Closed),
+                Err(_) => Err(Closed),
             },
             changed = self.leadership.changed() => match changed {
                 Ok(()) => Ok(Wake::Leadership),
-                Err(_) => Err(controller::Closed),
+                Err(_) => Err(Closed),
             },
         }
     }
 
-    async fn apply(&self, term: u64, changes: Vec<Change>) -> Result<Applied, controller::ProposeError> {
+    async fn apply(&self, term: u64, changes: Vec<Change>) -> Result<Applied, ProposeError> {
         let proposed = self.raft.propose_outcome("controller", Action::Apply { term, changes }).await;
         match proposed {
             Ok(outcome) => Ok(Applied { refused: outcome.refused }),
-            Err(error) => Err(controller::ProposeError(Box::new(error))),
+            Err(error) => Err(ProposeError(Box::new(error))),
         }
     }
 }

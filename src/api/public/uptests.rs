@@ -1,28 +1,21 @@
 //! The Uptests service: runs the uptests of an app on request, and records the results.
 //!
-//! Each instance is tested by its own node. `periodic.rs` repeats the tests from the leader.
-
-mod periodic;
+//! Each instance is tested by its own node. `controller::uptests` repeats the tests from the leader.
 
 use super::workloads::target;
 use crate::api::{Api, Fault, HostError, tenant};
 use crate::model::ClusterState;
 use crate::model::app::uptest::{UptestResult, UptestRun};
-use crate::model::command::Action;
 use crate::model::instance::{Desired, Instance, Phase};
 use crate::proto::v1;
 use futures_util::{StreamExt, stream};
+use nodectl_controller::EffectError;
+use nodectl_controller::uptests::{self, CONCURRENT_RUNS, Tested, Tester};
 use std::sync::Arc;
 use tonic::{Request, Response, Status};
 
-/// Instances that one request, or the leader, tests at a time.
-const CONCURRENT_RUNS: usize = 8;
-/// Keeps a log entry near one megabyte at worst.
-const RECORDS_PER_COMMAND: usize = 16;
 /// Half of a message. Further output is left out of a report.
 const REPORT_OUTPUT_BYTES_MAX: usize = 2 << 20;
-
-type Tested = (Arc<Instance>, UptestRun);
 
 #[tonic::async_trait]
 impl v1::uptests_server::Uptests for Api {
@@ -63,7 +56,7 @@ impl v1::uptests_server::Uptests for Api {
                 }
             }
         }
-        self.record_uptests(&self.by(), &tested, true).await;
+        uptests::record(&*self.store, &self.by(), &tested, true).await;
         tested.extend(untested);
         Ok(Response::new(report(&state, configured, tested)))
     }
@@ -77,18 +70,12 @@ impl Api {
         let results = results.await.unwrap_or_else(timed_out);
         (instance, results.map(|results| UptestRun { finished_at_ms: self.store.now().unix_ms, results }))
     }
+}
 
-    /// Best effort, so that the caller gets the results even without a quorum.
-    async fn record_uptests(&self, by: &str, runs: &[Tested], is_requested: bool) {
-        for runs in runs.chunks(RECORDS_PER_COMMAND) {
-            let state = self.store.view().state;
-            let records = runs.iter().map(|(i, run)| state.plan_uptest_record(i, run, is_requested));
-            let (changes, notices): (Vec<_>, Vec<_>) = records.unzip();
-            let action = Action::Record { changes, notices: notices.into_iter().flatten().collect() };
-            if let Err(error) = self.store.propose(by, action).await {
-                return tracing::warn!(%error, "could not record uptest results");
-            }
-        }
+#[tonic::async_trait]
+impl Tester for Api {
+    async fn test(&self, instance: Arc<Instance>) -> Result<UptestRun, EffectError> {
+        Ok(self.clone().test_instance(instance).await.1?)
     }
 }
 

@@ -3,13 +3,13 @@
 
 use super::http::RetryAfter;
 use super::{Error, Issuer, describe, plan};
-use crate::api::StoreError;
 use crate::model::ClusterState;
 use crate::model::app::secret::SecretValue;
 use crate::model::cluster::settings::SettingWrite;
 use crate::model::edge::Challenge;
 use crate::model::ingress::certificates::{OrderRecord, acme_key, challenge_key, order_key};
 use crate::model::ingress::options::IngressOption;
+use crate::store::StoreError;
 use crate::{clock, pki};
 use instant_acme::{
     AuthorizationStatus, ChallengeStatus, ChallengeType, Identifier, NewOrder, Order, OrderStatus,

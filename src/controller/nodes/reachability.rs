@@ -5,12 +5,11 @@
 //! turn, which covers the leader's own port and, over time, every pair. A second prober tells a
 //! closed port from one blocked link.
 
-use crate::member::Cluster;
+use super::Peers;
 use crate::mesh::probe;
 use crate::model::ClusterState;
 use crate::model::cluster::Maintenance;
 use crate::model::cluster::condition::{Findings, Kind, Observer};
-use crate::model::cluster::features::LEVEL_2;
 use crate::model::cluster::node::{Node, NodeStatus};
 use crate::model::command::Action;
 use crate::model::ids::NodeId;
@@ -35,16 +34,12 @@ struct History {
     last: Findings,
 }
 
-pub(crate) async fn run(cluster: Cluster, store: raft::Handle) -> anyhow::Result<()> {
+pub(crate) async fn run(store: raft::Handle, peers: Peers) {
     let mut histories: BTreeMap<NodeId, History> = BTreeMap::new();
     loop {
-        tokio::time::sleep(cluster.pace.heartbeat * ROUND_HEARTBEATS).await;
+        tokio::time::sleep(peers.heartbeat_interval * ROUND_HEARTBEATS).await;
         let state = store.view().state;
-        if !store.leadership().borrow().is_leader || state.feature_level < LEVEL_2 {
-            histories.clear();
-            continue;
-        }
-        let live = live_nodes(&cluster, &state);
+        let live = live_nodes(&peers, &state);
         let mut previous = std::mem::take(&mut histories);
         histories.extend(live.iter().map(|node| (node.id, previous.remove(&node.id).unwrap_or_default())));
         let mut due = live.clone();
@@ -52,7 +47,7 @@ pub(crate) async fn run(cluster: Cluster, store: raft::Handle) -> anyhow::Result
         due.truncate(NODES_PER_ROUND);
 
         let round = ProbeRound {
-            cluster: &cluster,
+            peers: &peers,
             store: &store,
             live: &live,
             timeout: probe::timeout_for(state.timing),
@@ -81,10 +76,9 @@ impl History {
 }
 
 /// Nodes with a recent heartbeat. The others are the failure detector's concern.
-fn live_nodes<'a>(cluster: &Cluster, state: &'a ClusterState) -> Vec<&'a Node> {
-    let beats = cluster.heartbeats.all();
-    let is_heard =
-        |node: &Node| beats.get(&node.id).is_some_and(|beat| beat.at.elapsed() < cluster.pace.heartbeat * 3);
+fn live_nodes<'a>(peers: &Peers, state: &'a ClusterState) -> Vec<&'a Node> {
+    let beats = peers.heartbeats.all();
+    let is_heard = |node: &Node| beats.get(&node.id).is_some_and(|beat| peers.is_recent(beat));
     state
         .nodes
         .values()
@@ -94,7 +88,7 @@ fn live_nodes<'a>(cluster: &Cluster, state: &'a ClusterState) -> Vec<&'a Node> {
 }
 
 struct ProbeRound<'a> {
-    cluster: &'a Cluster,
+    peers: &'a Peers,
     store: &'a raft::Handle,
     live: &'a [&'a Node],
     timeout: Duration,
@@ -147,22 +141,22 @@ impl ProbeRound<'_> {
 
     /// Whether the node itself, and not some other machine, answers at its cluster port.
     async fn answers(&self, node: &Node) -> bool {
-        if node.id == self.cluster.node {
+        if node.id == self.peers.node {
             return true;
         }
         let (handshake, is_open) =
-            tokio::join!(self.cluster.dialer.check(node.id), probe::is_open(&node.addresses, self.timeout));
+            tokio::join!(self.peers.dialer.check(node.id), probe::is_open(&node.addresses, self.timeout));
         // A slow handshake on an open port only means that the node is busy.
         handshake.map_or_else(|error| error.kind() == std::io::ErrorKind::TimedOut && is_open, |()| true)
     }
 
     /// Whether `from` reaches the target's proxy port; `None` if `from` could not be asked.
     async fn probe<'n>(&self, from: &'n Node, target: &Node) -> Option<(&'n Node, bool)> {
-        if from.id == self.cluster.node {
+        if from.id == self.peers.node {
             return Some((from, probe::is_open(&target.hops, self.timeout).await));
         }
         // A shared channel stays open and is pinged, which is too costly for thousands of workers.
-        let dialer = &self.cluster.dialer;
+        let dialer = &self.peers.dialer;
         let channel = if from.raft_id.is_some() { dialer.channel(from.id) } else { dialer.fresh(from.id) };
         let mut client = v1::machine_client::MachineClient::new(channel);
         let request = v1::ProbePortRequest {
@@ -174,7 +168,7 @@ impl ProbeRound<'_> {
     }
 
     fn is_skewed(&self, node: &Node) -> bool {
-        self.cluster.heartbeats.last(node.id).is_some_and(|beat| {
+        self.peers.heartbeats.last(node.id).is_some_and(|beat| {
             Duration::from_millis(beat.clock(Instant::now()).unix_ms.abs_diff(self.store.now().unix_ms))
                 > CLOCK_SKEW_MAX
         })

@@ -1,28 +1,37 @@
 //! Replicates images on the leader and updates the holder records. Executes the plan from
 //! `controller::replicas` a few copies at a time, backing off after failures.
 
-use crate::api::{HostError, ImageKeeper, Keeping};
-use crate::controller::replicas::{self, Avoid, Step};
+use super::{Avoid, Step};
+use crate::EffectError;
 use crate::model::ClusterState;
 use crate::model::backoff::Backoff;
-use crate::model::cluster::node::NodeStatus;
+use crate::model::cluster::node::{Node, NodeStatus};
 use crate::model::command::{Action, HolderChange};
 use crate::model::ids::{Digest, NodeId};
 use crate::raft;
-use crate::storage::images::Images;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
 /// Concurrent image copies in the whole cluster, so that repair leaves bandwidth for apps.
 const COPIES_MAX: usize = 4;
 /// Poll interval when nothing changes: a node can become lost through time alone.
-const LOOK_EVERY: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Minimum interval between passes, however much changes.
 const REST: Duration = Duration::from_millis(200);
 const RETRY: Backoff = Backoff::from_secs(5, 600);
 /// How often each node's recorded images are verified.
 const CHECK_EVERY: Duration = Duration::from_secs(600);
+
+/// The image stores of all nodes.
+#[tonic::async_trait]
+pub trait ImageStores: Send + Sync + 'static {
+    /// Has `to` fetch the image from one of `from`, and keep it.
+    async fn copy(&self, image: &Digest, from: &[NodeId], to: &Node) -> Result<(), EffectError>;
+    /// Those of `images` that the node has.
+    async fn holds(&self, node: &Node, images: Vec<Digest>) -> Result<BTreeSet<Digest>, EffectError>;
+}
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Work {
@@ -33,12 +42,12 @@ enum Work {
 }
 
 /// `Ok`: nothing is left to do until something changes.
-type Done = (Work, Result<(), HostError>);
+type Done = (Work, Result<(), EffectError>);
 
 /// Every node's images, as the leader sees them.
 #[derive(Clone)]
 struct Holders {
-    images: Images,
+    images: Arc<dyn ImageStores>,
     raft: raft::Handle,
 }
 
@@ -51,22 +60,16 @@ struct Replicas {
     checked: BTreeMap<NodeId, Instant>,
 }
 
-/// Runs until the store closes.
-///
-/// # Errors
-/// Never; failed work is retried.
-pub async fn run(images: Images, raft: raft::Handle) -> anyhow::Result<()> {
+/// Runs until the store closes. Failed work is retried.
+pub(crate) async fn run(raft: raft::Handle, images: Arc<dyn ImageStores>) {
     let holders = Holders { images, raft };
     let mut views = holders.raft.subscribe();
     let mut replicas = Replicas::default();
     loop {
-        if holders.raft.leadership().borrow().is_leader {
-            replicas.look(&holders);
-        } else {
-            replicas = Replicas::default();
-        }
+        replicas.start_due_work(&holders);
+
         tokio::time::sleep(REST).await;
-        let wait = tokio::time::sleep(LOOK_EVERY);
+        let wait = tokio::time::sleep(POLL_INTERVAL);
         tokio::pin!(wait);
         loop {
             tokio::select! {
@@ -78,7 +81,7 @@ pub async fn run(images: Images, raft: raft::Handle) -> anyhow::Result<()> {
                 changed = views.changed() => match changed {
                     Ok((_, touched)) if touched.images || !touched.nodes.is_empty() => break,
                     Ok(_) => {}
-                    Err(_) => return Ok(()),
+                    Err(_) => return,
                 },
             }
         }
@@ -86,7 +89,7 @@ pub async fn run(images: Images, raft: raft::Handle) -> anyhow::Result<()> {
 }
 
 impl Replicas {
-    fn look(&mut self, holders: &Holders) {
+    fn start_due_work(&mut self, holders: &Holders) {
         let state = holders.raft.view().state;
         let now = Instant::now();
         self.failed.retain(|_, (until, _)| *until + RETRY.longest > now);
@@ -101,7 +104,7 @@ impl Replicas {
             })
             .collect();
         let mut record = Vec::new();
-        for step in replicas::steps(&state, holders.raft.now(), &avoid) {
+        for step in super::steps(&state, holders.raft.now(), &avoid) {
             match step {
                 Step::Copy { image, from, to } => self.copy(holders, &state, image, from, to),
                 Step::Find { image } => {
@@ -145,11 +148,7 @@ impl Replicas {
         }
         let holders = holders.clone();
         self.start(Work::Copy(image.clone(), to), async move {
-            if to == holders.images.node {
-                holders.images.keep(&image, &from, Keeping::default()).await?;
-            } else {
-                holders.images.remote(&node).keep(&image, &from, |_| {}).await?;
-            }
+            holders.images.copy(&image, &from, &node).await?;
             tracing::info!(%image, node = %node.name, "replicated an image to the node");
             let change = HolderChange { image, add: [to].into(), remove: BTreeSet::new() };
             propose(&holders, vec![change]).await
@@ -176,7 +175,7 @@ impl Replicas {
                 let Some(known) = state.nodes.get(&node) else { return Ok(()) };
                 let mut lost = Vec::new();
                 for some in held.chunks(10_000) {
-                    let there = holds(&holders, known, some.to_vec()).await?;
+                    let there = holders.images.holds(known, some.to_vec()).await?;
                     lost.extend(some.iter().filter(|image| !there.contains(image)).cloned());
                 }
                 if lost.is_empty() {
@@ -190,7 +189,7 @@ impl Replicas {
         }
     }
 
-    fn start(&mut self, work: Work, task: impl Future<Output = Result<(), HostError>> + Send + 'static) {
+    fn start(&mut self, work: Work, task: impl Future<Output = Result<(), EffectError>> + Send + 'static) {
         if self.under_way.insert(work.clone()) {
             self.tasks.spawn(async move { (work, task.await) });
         }
@@ -219,7 +218,7 @@ impl Replicas {
         }
     }
 
-    fn failed(&mut self, work: Work, error: &HostError) {
+    fn failed(&mut self, work: Work, error: &EffectError) {
         let times = self.failed.get(&work).map_or(0, |(_, times)| *times);
         if times == 0 {
             tracing::warn!(%error, ?work, "an image is under-replicated; retrying");
@@ -230,11 +229,11 @@ impl Replicas {
 }
 
 /// Asks every live node for an image that has no known holder.
-async fn find(holders: Holders, state: ClusterState, image: Digest) -> Result<(), HostError> {
+async fn find(holders: Holders, state: ClusterState, image: Digest) -> Result<(), EffectError> {
     let up = state.nodes.values().filter(|node| node.status == NodeStatus::Up);
     let asked = up.map(|node| {
         let (holders, image) = (&holders, image.clone());
-        async move { (node.id, holds(holders, node, vec![image]).await.is_ok_and(|there| !there.is_empty())) }
+        async move { (node.id, holders.images.holds(node, vec![image]).await.is_ok_and(|there| !there.is_empty())) }
     });
     let answers = futures_util::future::join_all(asked).await;
     let add: BTreeSet<NodeId> = answers.into_iter().filter(|(_, has)| *has).map(|(node, _)| node).collect();
@@ -242,27 +241,12 @@ async fn find(holders: Holders, state: ClusterState, image: Digest) -> Result<()
         let text = format!(
             "no node that is up holds the image {image}: start one that does, or load it again with `nodectl image load`"
         );
-        return Err(HostError::NotFound(text));
+        return Err(text.into());
     }
     propose(&holders, vec![HolderChange { image, add, remove: BTreeSet::new() }]).await
 }
 
-async fn holds(
-    holders: &Holders,
-    node: &crate::model::cluster::node::Node,
-    asked: Vec<Digest>,
-) -> Result<BTreeSet<Digest>, HostError> {
-    if node.id != holders.images.node {
-        return holders.images.remote(node).holds(asked).await;
-    }
-    let store = holders.images.store.clone();
-    crate::serve::local_host::blocking(move || {
-        Ok(asked.into_iter().filter(|image| store.contains(image)).collect())
-    })
-    .await
-}
-
-async fn propose(holders: &Holders, changes: Vec<HolderChange>) -> Result<(), HostError> {
+async fn propose(holders: &Holders, changes: Vec<HolderChange>) -> Result<(), EffectError> {
     let proposed = holders.raft.propose("controller", Action::SetHolders { changes }).await;
-    proposed.map(drop).map_err(|error| HostError::Unable(error.to_string()))
+    proposed.map(drop).map_err(|error| error.to_string().into())
 }

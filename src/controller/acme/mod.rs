@@ -14,12 +14,12 @@ mod http;
 mod order;
 mod plan;
 
-use crate::api::{StoreError, write_settings};
 use crate::model::ClusterState;
-use crate::model::cluster::features::LEVEL_2;
 use crate::model::cluster::settings::SettingWrite;
 use crate::model::ingress::acme_directory;
 use crate::raft::Handle;
+use crate::settings::write_settings;
+use crate::store::StoreError;
 use crate::vault::Vault;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -46,7 +46,7 @@ impl Issuer {
     }
 }
 
-/// Issues certificates whenever this server leads. Never returns; dropping it cancels all orders.
+/// Issues certificates during one term. Never returns; dropping it cancels all orders.
 pub(crate) async fn run(raft: Handle, vault: Vault, has_local_ca: bool) {
     let issuer = Arc::new(Issuer { raft, vault, account_lock: tokio::sync::Mutex::default() });
     let mut running: BTreeMap<String, AbortOnDropHandle<()>> = BTreeMap::new();
@@ -56,8 +56,7 @@ pub(crate) async fn run(raft: Handle, vault: Vault, has_local_ca: bool) {
         // Before reading the state, so that it includes the last write of every finished order.
         running.retain(|_, task| !task.is_finished());
         let state = issuer.raft.view().state;
-        let is_active = issuer.raft.leadership().borrow().is_leader && state.feature_level >= LEVEL_2;
-        let Some(directory) = acme_directory(&state, has_local_ca).filter(|_| is_active) else {
+        let Some(directory) = acme_directory(&state, has_local_ca) else {
             running.clear();
             planned = None;
             continue;

@@ -1,7 +1,7 @@
 //! The leader's periodic cleanup of delegated tasks. It deletes logs that no record refers to,
 //! cancels lost job tasks whose node has returned, and records results that a server missed.
 
-use crate::api::Api;
+use super::Jobs;
 use crate::model::ClusterState;
 use crate::model::cluster::node::NodeStatus;
 use crate::model::command::Action;
@@ -9,7 +9,6 @@ use crate::model::ids::NodeId;
 use crate::model::task::State;
 use crate::model::task::job::{ACTIVE_PREFIX, HISTORY_PREFIX};
 use crate::proto::v1;
-use crate::task::outcome_of;
 use futures_util::future::join_all;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -18,8 +17,8 @@ const INTERVAL: Duration = Duration::from_secs(15);
 /// A younger task may not have reached its worker, which would then report it as lost.
 const INSPECT_AFTER_MS: u64 = 30_000;
 
-impl Api {
-    pub(crate) async fn sweep_tasks_periodically(self) {
+impl Jobs {
+    pub async fn sweep_periodically(self) {
         // Nodes that may have logs, even if no record names them any more.
         let mut with_logs = BTreeSet::new();
         loop {
@@ -51,13 +50,14 @@ impl Api {
             return Some(node);
         }
         let keeps_logs = !request.keep.is_empty();
-        let Ok(reply) = self.sweep_node(node, v1::SweepTasksRequest { prune: true, ..request }).await else {
+        let Some(reply) = self.executors.sweep(node, v1::SweepTasksRequest { prune: true, ..request }).await
+        else {
             return Some(node);
         };
-        for result in reply.ended {
-            let task = self.store.view().state.task(&result.id);
+        for (id, outcome) in reply.ended {
+            let task = self.store.view().state.task(&id);
             let Some(mut task) = task.filter(|task| task.state == State::Running) else { continue };
-            task.end(outcome_of(result), self.store.now().unix_ms);
+            task.end(outcome, self.store.now().unix_ms);
             // The next sweep tries again.
             let _ = self.store.propose(&task.created_by, Action::ChangeSettings(vec![task.write()])).await;
         }

@@ -1,0 +1,39 @@
+//! The leader's loop that steps the autoscaler and commits its decisions.
+
+use super::{Autoscaler, Measurements};
+use crate::model::command::Action;
+use crate::model::ids::ProcessKey;
+use crate::raft::Handle;
+use crate::usage::{History, INTERVAL};
+use std::time::Duration;
+use tokio::time::{Instant, MissedTickBehavior};
+
+/// The author of the autoscaler's commands.
+pub const AUTHOR: &str = "autoscaler";
+/// A longer pause between two steps is a gap in the metrics.
+const STEP_GAP_MAX: Duration = Duration::from_secs(4);
+
+pub(crate) async fn run(raft: Handle, history: History) {
+    let mut ticks = tokio::time::interval(INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let (started, mut last_step) = (Instant::now(), Duration::ZERO);
+    let mut autoscaler = Autoscaler::default();
+    loop {
+        ticks.tick().await;
+        let (state, now) = (raft.view().state, started.elapsed());
+        if now - std::mem::replace(&mut last_step, now) > STEP_GAP_MAX {
+            autoscaler = Autoscaler::default();
+        }
+
+        let decisions = {
+            let load = |key: &ProcessKey| history.load(&state, key);
+            let can_wake = history.silent_nodes(&state).is_empty();
+            autoscaler.step(&state, &Measurements { load: &load, can_wake, now })
+        };
+        if !decisions.is_empty()
+            && let Err(error) = raft.propose_as_leader(AUTHOR, Action::Autoscale(decisions)).await
+        {
+            tracing::warn!(%error, "could not commit the autoscaler's decisions");
+        }
+    }
+}

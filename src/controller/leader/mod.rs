@@ -1,0 +1,111 @@
+//! Starts every loop of the leader, each with a name and a policy. All are essential: if one panics, the
+//! node stops and names it, and another server takes over.
+
+mod supervise;
+#[cfg(test)]
+mod tests;
+
+use crate::background::{Policy, Tasks};
+use crate::counts::Ledger;
+use crate::jobs::{self, Executors};
+use crate::model::cluster::features::LEVEL_2;
+use crate::nodes::{self, Peers};
+use crate::raft::Handle;
+use crate::replicas::{self, ImageStores};
+use crate::store::Store;
+use crate::store::scheduling::RaftStore;
+use crate::uptests::{self, Tester};
+use crate::usage::History;
+use crate::vault::Vault;
+use crate::{acme, alert, autoscale, rebalance};
+use std::sync::Arc;
+use supervise::{LeaderWatch, spawn_while_leader};
+
+/// The resources of a server that its loops use.
+pub struct Server {
+    pub raft: Handle,
+    pub vault: Vault,
+    pub usage: History,
+    /// The request counts for canary analysis.
+    pub ledger: Ledger,
+    /// Whether certificates come from the CA of `nodectl dev` by default.
+    pub has_local_ca: bool,
+}
+
+/// Starts the loops of every server, standalone or in a cluster.
+pub fn spawn_server_loops(tasks: &mut Tasks, server: Server) {
+    let Server { raft, vault, usage, ledger, has_local_ca } = server;
+    let leader = LeaderWatch::of_raft(&raft).at_level(LEVEL_2);
+
+    // Follows the leadership itself, in steps that the simulator also drives.
+    let plans = crate::run(RaftStore::new(raft.clone()), Arc::new(ledger), tasks.shutdown.clone());
+    tasks.spawn("controller", Policy::Essential, async move {
+        plans.await;
+        Ok(())
+    });
+
+    let (store, history) = (raft.clone(), usage.clone());
+    let start = move |_| autoscale::run(store.clone(), history.clone());
+    spawn_while_leader(tasks, "autoscaler", Policy::Essential, leader.clone(), start);
+
+    let (store, keys) = (raft.clone(), vault.clone());
+    let start = move |_| acme::run(store.clone(), keys.clone(), has_local_ca);
+    spawn_while_leader(tasks, "acme", Policy::Essential, leader.clone(), start);
+
+    let (store, keys) = (raft.clone(), vault.clone());
+    let start = move |term| alert::run(store.clone(), keys.clone(), usage.clone(), term);
+    spawn_while_leader(tasks, "alerts", Policy::Essential, leader, start);
+
+    // Runs on every server, because it reports that there is no leader.
+    tasks.spawn_until_shutdown("quorum alert", Policy::Essential, async move {
+        alert::watch_quorum(&raft, &vault).await;
+        Ok(())
+    });
+}
+
+/// Starts the loops that only a cluster needs.
+pub fn spawn_cluster_loops(tasks: &mut Tasks, raft: &Handle, peers: Peers, images: Arc<dyn ImageStores>) {
+    let leader = LeaderWatch::of_raft(raft);
+
+    // Follows the leadership itself, to keep its history of heartbeat intervals from term to term.
+    let liveness = nodes::liveness::run(raft.clone(), peers.clone());
+    tasks.spawn_until_shutdown("liveness", Policy::Essential, async move {
+        liveness.await;
+        Ok(())
+    });
+
+    let store = raft.clone();
+    let start = move |_| nodes::voters::run(store.clone());
+    spawn_while_leader(tasks, "voters", Policy::Essential, leader.clone(), start);
+
+    let store = raft.clone();
+    let start = move |_| replicas::repair::run(store.clone(), images.clone());
+    spawn_while_leader(tasks, "replicas", Policy::Essential, leader.clone(), start);
+
+    let (store, leader) = (raft.clone(), leader.at_level(LEVEL_2));
+    let start = move |_| nodes::reachability::run(store.clone(), peers.clone());
+    spawn_while_leader(tasks, "reachability", Policy::Essential, leader.clone(), start);
+
+    let store = raft.clone();
+    let start = move |_| rebalance::run(store.clone());
+    spawn_while_leader(tasks, "rebalancing", Policy::Essential, leader, start);
+}
+
+/// Starts the loops that run scheduled jobs and clean up after tasks.
+pub fn spawn_job_loops(tasks: &mut Tasks, store: Arc<dyn Store>, executors: Arc<dyn Executors>) {
+    let leader = LeaderWatch::of_store(store.clone()).at_level(LEVEL_2);
+    let jobs = jobs::Jobs { store, executors };
+
+    let sweeper = jobs.clone();
+    let start = move |_| sweeper.clone().sweep_periodically();
+    spawn_while_leader(tasks, "task sweep", Policy::Essential, leader.clone(), start);
+
+    spawn_while_leader(tasks, "jobs", Policy::Essential, leader, move |_| jobs.clone().run());
+}
+
+/// Starts the loop that repeats uptests.
+pub fn spawn_uptest_loop(tasks: &mut Tasks, store: Arc<dyn Store>, tester: Arc<dyn Tester>) {
+    let leader = LeaderWatch::of_store(store.clone()).at_level(LEVEL_2);
+    let start = move |_| uptests::run(store.clone(), tester.clone());
+    spawn_while_leader(tasks, "uptests", Policy::Essential, leader, start);
+}

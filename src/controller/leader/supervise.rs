@@ -1,0 +1,91 @@
+//! Runs a loop under `background` for as long as this server is the leader.
+
+use crate::background::{Policy, Tasks};
+use crate::raft::{Handle, Leadership};
+use crate::store::Store;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+
+/// For the changes that nothing announces: a store's leader, and the feature level.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Calls `start` with the term whenever this server becomes the leader, and drops the returned loop when
+/// that term ends. A loop that panics or returns has ended, and `policy` says what that means.
+pub(crate) fn spawn_while_leader<F>(
+    tasks: &mut Tasks,
+    name: &'static str,
+    policy: Policy,
+    mut leader: LeaderWatch,
+    mut start: impl FnMut(u64) -> F + Send + 'static,
+) where
+    F: Future<Output = ()> + Send + 'static,
+{
+    tasks.spawn_until_shutdown(name, policy, async move {
+        loop {
+            let Some(term) = leader.term() else {
+                leader.changed_from(None).await;
+                continue;
+            };
+
+            tracing::debug!(name, term, "starting a leader loop");
+            tokio::select! {
+                biased;
+                () = leader.changed_from(Some(term)) => tracing::debug!(name, term, "stopped a leader loop"),
+                () = start(term) => return Ok(()),
+            }
+        }
+    });
+}
+
+/// Tells whether a leader loop should run.
+#[derive(Clone)]
+pub(crate) struct LeaderWatch {
+    store: Arc<dyn Store>,
+    /// `None` if the store must be polled.
+    leadership: Option<watch::Receiver<Leadership>>,
+    feature_level: u32,
+}
+
+impl LeaderWatch {
+    pub fn of_raft(raft: &Handle) -> Self {
+        Self { store: Arc::new(raft.clone()), leadership: Some(raft.leadership()), feature_level: 0 }
+    }
+
+    /// Follows [`Store::leader`], by which a leader that has lost its quorum no longer counts.
+    pub fn of_store(store: Arc<dyn Store>) -> Self {
+        Self { store, leadership: None, feature_level: 0 }
+    }
+
+    /// Also waits until the cluster has reached `feature_level`.
+    pub fn at_level(self, feature_level: u32) -> Self {
+        Self { feature_level, ..self }
+    }
+
+    /// The current term, if the loop should run.
+    fn term(&self) -> Option<u64> {
+        self.leading_term().filter(|_| self.store.view().state.feature_level >= self.feature_level)
+    }
+
+    fn leading_term(&self) -> Option<u64> {
+        let Some(leadership) = &self.leadership else {
+            let leader = self.store.leader();
+            return leader.is_this.then_some(leader.term);
+        };
+        let leadership = *leadership.borrow();
+        leadership.is_leader.then_some(leadership.term)
+    }
+
+    async fn changed_from(&mut self, term: Option<u64>) {
+        while self.term() == term {
+            let waits_for_level = term.is_none() && self.leading_term().is_some();
+            let was_notified = match &mut self.leadership {
+                Some(leadership) if !waits_for_level => leadership.changed().await.is_ok(),
+                _ => false,
+            };
+            if !was_notified {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        }
+    }
+}

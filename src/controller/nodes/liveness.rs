@@ -1,0 +1,158 @@
+//! Marks nodes down and up, maintains the cluster time, and raises the feature level.
+
+use super::{Heartbeat, POLL_INTERVAL, Peers};
+use crate::detector::{self, Detector};
+use crate::model::ClusterState;
+use crate::model::cluster::node::{Node, NodeStatus};
+use crate::model::command::Action;
+use crate::model::ids::NodeId;
+use crate::model::time::Timestamp;
+use crate::raft::Handle;
+use std::collections::BTreeMap;
+use std::time::Instant;
+
+type Beats = BTreeMap<NodeId, Heartbeat>;
+
+/// Never returns. Idle while another server is the leader.
+pub(crate) async fn run(store: Handle, peers: Peers) {
+    let detector = Detector::new(detector::Settings::for_interval(peers.heartbeat_interval));
+    let mut liveness = Liveness { peers, detector, started: Instant::now() };
+    let (mut was_leader, mut polled_at) = (false, Instant::now());
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let now = Instant::now();
+        // If this process was paused, the missed heartbeats say nothing about the other nodes.
+        let was_paused = now.duration_since(std::mem::replace(&mut polled_at, now)) > POLL_INTERVAL * 5;
+        if !store.leadership().borrow().is_leader {
+            was_leader = false;
+            continue;
+        }
+
+        let now = liveness.time(now);
+        if !was_leader || was_paused {
+            liveness.detector.restart(now);
+            was_leader = true;
+        }
+
+        let (state, beats) = (store.view().state, liveness.peers.heartbeats.all());
+        if let Some(time) = cluster_time(&beats, &state, store.now()) {
+            store.set_time(time);
+        }
+
+        liveness.observe(&state, &beats, now);
+        for node in state.nodes.values() {
+            let Some(status) = liveness.next_status(node, &beats) else { continue };
+            let silent = liveness.detector.silence(node.id, now).unwrap_or_default();
+            tracing::info!(node = %node.name, ?status, ?silent, "changing node status");
+            let action = Action::SetNodeStatus { node: node.id, status };
+            if let Err(error) = store.propose_as_leader("controller", action).await {
+                tracing::debug!(%error, node = %node.name, "could not change node status");
+            }
+        }
+
+        if let Some(level) = state.next_feature_level()
+            && let Err(error) =
+                store.propose_as_leader("controller", Action::RaiseFeatureLevel { level }).await
+        {
+            tracing::debug!(%error, level, "could not raise the feature level");
+        }
+    }
+}
+
+struct Liveness {
+    peers: Peers,
+    detector: Detector,
+    started: Instant,
+}
+
+impl Liveness {
+    /// The detector uses monotonic time, so wall clock changes do not affect it.
+    fn time(&self, at: Instant) -> Timestamp {
+        let since = at.saturating_duration_since(self.started).as_millis();
+        Timestamp::from_unix_ms(1 + u64::try_from(since).unwrap_or(u64::MAX))
+    }
+
+    /// Gives the detector the current nodes and their signs of life.
+    fn observe(&mut self, state: &ClusterState, beats: &Beats, now: Timestamp) {
+        let removed: Vec<NodeId> = self.detector.nodes().filter(|id| !state.nodes.contains_key(id)).collect();
+        removed.into_iter().for_each(|node| self.detector.forget(node));
+
+        let this = self.peers.node;
+        for node in state.nodes.values().filter(|node| node.id != this) {
+            self.detector.watch(node.id, now);
+            if let Some(holder) = node.health.holder {
+                self.detector.observe_session(node.id, holder.session, now);
+            }
+            if let Some(beat) = beats.get(&node.id) {
+                let at = self.time(beat.at);
+                self.detector.heartbeat(node.id, at);
+            }
+        }
+
+        self.detector.suspect(now);
+    }
+
+    /// `None` if the node's status is correct.
+    fn next_status(&self, node: &Node, beats: &Beats) -> Option<NodeStatus> {
+        let is_this = node.id == self.peers.node;
+        // A down node comes up only on a new heartbeat, not because the leader changed.
+        let is_heard = beats.get(&node.id).is_some_and(|beat| self.peers.is_recent(beat));
+        match node.status {
+            // A previous leader marked this one as down.
+            NodeStatus::Down if is_this => Some(NodeStatus::Up),
+            _ if is_this => None,
+            NodeStatus::Up if self.detector.is_suspect(node.id) => Some(NodeStatus::Down),
+            NodeStatus::Down if is_heard && !self.detector.is_suspect(node.id) => Some(NodeStatus::Up),
+            _ => None,
+        }
+    }
+}
+
+/// The cluster time: the median of the servers' clocks. `None` until a majority of the servers that are up
+/// have reported; otherwise a new leader would rely on its own clock alone.
+fn cluster_time(beats: &Beats, state: &ClusterState, expected: Timestamp) -> Option<Timestamp> {
+    let up: Vec<NodeId> =
+        state.servers().filter(|node| node.status == NodeStatus::Up).map(|node| node.id).collect();
+    let clocks = up.iter().filter_map(|id| beats.get(id)).map(|beat| beat.clock(Instant::now()));
+    median_clock(clocks.collect(), up.len(), expected)
+}
+
+fn median_clock(mut clocks: Vec<Timestamp>, servers: usize, expected: Timestamp) -> Option<Timestamp> {
+    if clocks.is_empty() || clocks.len() * 2 <= servers {
+        return None;
+    }
+    clocks.sort_unstable();
+    let middle = clocks.len() / 2;
+    if clocks.len() % 2 == 1 {
+        return Some(clocks[middle]);
+    }
+    // Of the two middle clocks, prefer the one closer to the expected time: the other was adjusted.
+    let off = |clock: Timestamp| clock.unix_ms.abs_diff(expected.unix_ms);
+    let (early, late) = (clocks[middle - 1], clocks[middle]);
+    Some(if off(late) < off(early) { late } else { early })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_clock_that_was_set_moves_the_clusters_time_only_where_there_is_no_other() {
+        let hour = 3_600_000;
+        let cases: [(&str, &[u64], usize, Option<u64>); 8] = [
+            ("all agree", &[5000, 5001, 5002], 3, Some(5001)),
+            ("one is ahead", &[5000, 5001, 5000 + hour], 3, Some(5001)),
+            ("one is behind", &[0, 5000, 5001], 3, Some(5000)),
+            ("one of two is ahead", &[5000, 5000 + hour], 3, Some(5000)),
+            ("one of two is behind", &[0, 5000], 3, Some(5000)),
+            ("a new leader heard itself alone", &[5000 + hour], 3, None),
+            ("nobody was heard", &[], 3, None),
+            ("there is no other", &[5000 + hour], 1, Some(5000 + hour)),
+        ];
+        for (what, clocks, servers, expected) in cases {
+            let clocks = clocks.iter().copied().map(Timestamp::from_unix_ms).collect();
+            let found = median_clock(clocks, servers, Timestamp::from_unix_ms(5003));
+            assert_eq!(found, expected.map(Timestamp::from_unix_ms), "{what}");
+        }
+    }
+}
