@@ -1,0 +1,50 @@
+//! A node's heartbeats. The leader's response carries the cluster time.
+
+use super::Cluster;
+use crate::model::ids::NodeId;
+use crate::model::time::Timestamp;
+use crate::proto::convert::trial::sums_to_wire;
+use crate::proto::v1;
+use crate::{clock, raft};
+
+impl Cluster {
+    /// Builds this node's heartbeat request.
+    pub fn heartbeat(&self, wall_ms: u64) -> v1::HeartbeatRequest {
+        v1::HeartbeatRequest { wall_ms, counts: sums_to_wire(&self.counts.borrow()) }
+    }
+
+    /// Sends heartbeats to the leader.
+    pub(super) async fn beat(&self, store: &raft::Handle) -> anyhow::Result<()> {
+        let mut every = tokio::time::interval(self.pace.heartbeat);
+        every.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut turn = 0usize;
+        loop {
+            every.tick().await;
+            let wall_ms = clock::now().unix_ms;
+            let leader = store.metrics().leader.and_then(|leader| store.node_of(leader));
+            if leader == Some(self.node) {
+                self.heartbeats.record(self.node, wall_ms);
+                continue;
+            }
+
+            // A node that knows no leader may have been removed while offline; any server can report that.
+            let others: Vec<NodeId> =
+                self.dialer.known().into_keys().filter(|node| *node != self.node).collect();
+            turn += 1;
+            let target = leader.or_else(|| others.get(turn % others.len().max(1)).copied());
+            let Some(server) = target else { continue };
+
+            let mut client = v1::agents_client::AgentsClient::new(self.dialer.channel(server));
+            let beat = client.heartbeat(self.heartbeat(wall_ms));
+            match tokio::time::timeout(self.pace.heartbeat, beat).await {
+                Ok(Ok(reply)) => {
+                    if let Some(now_ms) = reply.into_inner().now_ms {
+                        store.set_time(Timestamp::from_unix_ms(now_ms));
+                    }
+                }
+                Ok(Err(status)) => self.hear_refusal(&status),
+                Err(_) => {}
+            }
+        }
+    }
+}

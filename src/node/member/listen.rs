@@ -1,0 +1,118 @@
+//! The mesh listener, and the rules for who may connect to it.
+
+use super::Cluster;
+use crate::api::{ApiListener, is_member};
+use crate::mesh::{self, Caller, Entry};
+use crate::model::ids::NodeId;
+use crate::pki::Role;
+use crate::raft;
+use anyhow::Context;
+use std::sync::Arc;
+use tokio::net::TcpListener;
+use tokio_util::sync::CancellationToken;
+
+impl Cluster {
+    /// Binds the mesh listener. Callers that are not in the cluster state are refused on accept.
+    ///
+    /// # Errors
+    /// The port is in use, or the data directory is a copy of a running node's: both would vote under the
+    /// same identity.
+    pub async fn listen(&self) -> anyhow::Result<TcpListener> {
+        self.check_no_duplicate(&self.folder).await?;
+        let address = self.settings().listen;
+        TcpListener::bind(address).await.with_context(|| {
+            format!(
+                "could not listen on {address} for the other nodes: choose another with \
+             --listen, or stop the process using it"
+            )
+        })
+    }
+
+    /// Accepts mesh connections on a server.
+    pub fn accept(
+        &self,
+        listener: TcpListener,
+        raft: &raft::Handle,
+        shutdown: CancellationToken,
+    ) -> ApiListener {
+        let store = raft.clone();
+        let addresses = move || -> Vec<std::net::IpAddr> {
+            let state = store.view().state;
+            let advertised = state.nodes.values().flat_map(|node| &node.addresses);
+            advertised
+                .filter_map(|address| Some(address.parse::<std::net::SocketAddr>().ok()?.ip()))
+                .collect()
+        };
+        let web = self
+            .authority
+            .clone()
+            .map(|authority| crate::pki::WebIssuer { authority, addresses: Arc::new(addresses) });
+
+        let store = raft.clone();
+        let catch_up = move || {
+            let store = store.clone();
+            futures_util::FutureExt::boxed(async move { crate::api::catch_up(&store).await })
+        };
+
+        let raft = raft.clone();
+        let is_member = move |caller: &Caller| may_connect(&raft, caller);
+        ApiListener::Mesh(mesh::accept_with(
+            listener,
+            &self.credentials,
+            self.lifelines.clone(),
+            is_member,
+            None,
+            mesh::Extras { web, catch_up: Some(Arc::new(catch_up)) },
+            shutdown,
+        ))
+    }
+
+    /// Accepts connections on a worker: servers are admitted, and clients that need a server are forwarded.
+    pub fn accept_at_worker(&self, listener: TcpListener, shutdown: CancellationToken) -> ApiListener {
+        let may_connect = |caller: &Caller| match caller.identity().map(|identity| identity.role) {
+            Some(Role::Server) => Entry::AsItself,
+            Some(Role::Operator | Role::User) => Entry::AsStranger,
+            _ => Entry::Never,
+        };
+        let cluster = self.clone();
+        let servers = move || cluster.settings().hints().flat_map(|(_, addresses)| addresses).collect();
+        let servers: mesh::Servers = Arc::new(servers);
+        let lifelines = self.lifelines.clone();
+        ApiListener::Mesh(mesh::accept(
+            listener,
+            &self.credentials,
+            lifelines,
+            may_connect,
+            Some(servers),
+            shutdown,
+        ))
+    }
+}
+
+/// Whether a caller may connect at all. The access table decides which requests it may make.
+fn may_connect(raft: &raft::Handle, caller: &Caller) -> Entry {
+    let peer = match caller {
+        Caller::Local | Caller::Stranger => return Entry::AsItself,
+        Caller::Member(peer) if peer.identity.role == Role::Proxy => return Entry::Never,
+        Caller::Member(peer) => peer,
+    };
+    let state = raft.view().state;
+    // An operator may log in again; a node that was removed while offline stops when it learns of that.
+    let was_member = peer.identity.role.is_login()
+        || peer.identity.cluster == state.cluster_id
+            && state.removed_nodes.contains(&NodeId(peer.identity.id));
+    match admits(&state, &peer.identity) {
+        true => Entry::AsItself,
+        false if was_member => Entry::AsStranger,
+        false => Entry::Never,
+    }
+}
+
+/// Admits members, and servers that are neither known nor removed. Such a server joined after this copy of
+/// the state, and may be the leader and thus the only source of updates.
+pub(super) fn admits(state: &crate::model::ClusterState, identity: &crate::pki::Identity) -> bool {
+    let is_newer = identity.role == Role::Server
+        && !state.nodes.contains_key(&NodeId(identity.id))
+        && !state.removed_nodes.contains(&NodeId(identity.id));
+    is_newer || is_member(state, identity)
+}

@@ -1,0 +1,89 @@
+//! Registers a server's facts in the cluster state. The first server also initializes that state.
+
+use super::{Cluster, RETRY_EVERY};
+use crate::model::cluster::features;
+use crate::model::command::{Action, NodeFacts};
+use crate::model::ids::{NodeName, Zone};
+use crate::proto::v1;
+use crate::raft;
+
+impl Cluster {
+    /// The facts that this node registers with.
+    ///
+    /// # Errors
+    /// The node name or zone is invalid.
+    pub fn facts(&self) -> anyhow::Result<NodeFacts> {
+        let settings = self.settings();
+        Ok(NodeFacts {
+            id: self.node,
+            name: NodeName::new(&settings.name)?,
+            zone: Zone::new(&settings.zone)?,
+            pool: settings.pool.clone(),
+            labels: settings.labels.clone(),
+            capacity: crate::setup::machine::capacity(&self.folder),
+            platform: crate::setup::machine::platform(),
+            version: crate::upgrade::reported_version(),
+            addresses: vec![settings.advertise.to_string()],
+            hops: vec![settings.hop_advertised().to_string()],
+            witness: settings.witness,
+            raft_id: settings.raft_id(),
+        })
+    }
+
+    /// Registers this node's current facts, retrying until it succeeds: there may be no leader for a while.
+    pub(super) async fn register(&self, store: &raft::Handle) -> anyhow::Result<()> {
+        let facts = self.facts()?;
+        loop {
+            let known = store.view().state.nodes.get(&self.node).cloned();
+            let ours = known.as_ref().map(|node| node.raft_id);
+            // Register only once the local state includes this node's join, or it would look like another
+            // node.
+            if store.raft_id() == 1 && store.view().state.cluster_id == 0 {
+                let timing = self.settings().timing();
+                let action = Action::InitCluster { cluster_id: self.cluster_id(), timing };
+                store.propose("node", action).await?;
+                store.propose("node", Action::RaiseFeatureLevel { level: features::NEWEST }).await?;
+                continue;
+            }
+
+            if let Some(key) = self.keyring.recipient().filter(|_| has_no_key(store)) {
+                store.propose("node", Action::SetRecoveryKey { key }).await?;
+                continue;
+            }
+
+            if ours.is_some() || store.view().state.nodes.is_empty() {
+                let facts = NodeFacts { raft_id: ours.flatten().or(facts.raft_id), ..facts.clone() };
+                match store.propose("node", Action::RegisterNode(facts)).await {
+                    Ok(_) => return Ok(()),
+                    Err(error) => tracing::debug!(%error, "not registered yet"),
+                }
+                // If every address has changed, the leader may not reach this node until it learns the new
+                // one.
+                if self.register_at_hints().await {
+                    return Ok(());
+                }
+            }
+            tokio::time::sleep(RETRY_EVERY / 5).await;
+        }
+    }
+
+    /// Registers through the previously known server addresses. Returns whether a server accepted.
+    async fn register_at_hints(&self) -> bool {
+        let Ok(facts) = self.facts() else { return false };
+        for (server, _) in self.settings().hints() {
+            let mut client = v1::agents_client::AgentsClient::new(self.dialer.channel(server));
+            let message = v1::RegisterRequest { facts: Some((&facts).into()), new_incarnation: false };
+            let response = tokio::time::timeout(RETRY_EVERY * 4, client.register(message)).await;
+            if matches!(response, Ok(Ok(_))) {
+                return true;
+            }
+        }
+        false
+    }
+}
+
+/// Whether this is a new cluster whose state does not yet have the recovery key for sealing backups.
+fn has_no_key(store: &raft::Handle) -> bool {
+    let state = store.view().state;
+    store.raft_id() == 1 && state.cluster_id != 0 && state.recovery_key.is_none()
+}

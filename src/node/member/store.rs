@@ -1,0 +1,74 @@
+//! Configures a server's Raft store, and rejoins the cluster if the store was lost.
+
+use super::Cluster;
+use crate::proto::v1;
+use crate::raft;
+use anyhow::Context;
+use std::path::PathBuf;
+use std::time::Duration;
+
+impl Cluster {
+    /// The configuration for opening this server's store. If the store was lost, first requests a new
+    /// incarnation from the other servers.
+    ///
+    /// # Errors
+    /// The store was lost and no other server is reachable.
+    pub async fn store_config(&self, dir: PathBuf) -> anyhow::Result<raft::Config> {
+        let settings = self.settings();
+        crate::setup::recovery::finish_swap(&dir)?;
+
+        let is_new = !dir.join("mark").exists();
+        let mut raft_id = settings.raft_id.context("this node is not a server")?;
+        if is_new && !settings.founder && settings.store_made {
+            raft_id = self.new_incarnation().await?;
+            self.change(|settings| {
+                settings.raft_id = Some(raft_id);
+                settings.store_made = false;
+                true
+            })?;
+        }
+
+        let member = raft::Member { address: settings.advertise.to_string(), node_id: self.node.to_string() };
+        Ok(raft::Config {
+            raft_id,
+            bootstrap: settings.founder,
+            member,
+            dialer: Some(self.dialer.clone()),
+            heartbeat_interval: self.pace.raft_heartbeat,
+            election_timeout: self.pace.raft_election,
+            ..raft::Config::new(dir)
+        })
+    }
+
+    /// Records that the store exists, so that a later start treats a missing store as lost.
+    ///
+    /// # Errors
+    /// The settings could not be written.
+    pub fn store_is_made(&self) -> anyhow::Result<()> {
+        self.change(|settings| {
+            let changed = settings.founder || !settings.store_made;
+            settings.founder = false;
+            settings.store_made = true;
+            changed
+        })
+    }
+
+    async fn new_incarnation(&self) -> anyhow::Result<u64> {
+        let mut last = anyhow::anyhow!("no other server is known");
+        for (server, _) in self.settings().hints() {
+            let mut client = v1::agents_client::AgentsClient::new(self.dialer.channel(server));
+            let request = client.register(v1::RegisterRequest { facts: None, new_incarnation: true });
+            match tokio::time::timeout(Duration::from_secs(10), request).await {
+                Ok(Ok(reply)) => {
+                    return reply.into_inner().raft_id.context("the cluster did not assign a new ID");
+                }
+                Ok(Err(status)) => last = anyhow::anyhow!("{}", status.message()),
+                Err(_) => last = anyhow::anyhow!("timed out"),
+            }
+        }
+        Err(last.context(
+            "this server's store is missing and it could not rejoin the cluster: start it \
+             when the other servers are reachable",
+        ))
+    }
+}
