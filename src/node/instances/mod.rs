@@ -1,5 +1,103 @@
 //! Connects the agent to this node's containers, proxy, secrets and leases.
 
-pub(crate) mod gate;
-pub(crate) mod leases;
-pub(crate) mod secrets;
+mod gate;
+mod leases;
+mod secrets;
+
+use crate::agent::leases::Leases;
+use crate::agent::{self, Adopted, Agent, Ended, containers};
+use crate::background::{Policy, Tasks};
+use crate::clock;
+use crate::model::ids::NodeId;
+use crate::network::bridge::Bridge;
+use crate::run::Context;
+use crate::runtime::volumes::Volumes;
+use crate::runtime::{self, Runtime};
+use crate::state::source::Reports;
+use crate::storage::ImageStorage;
+use gate::ProxyGate;
+use secrets::Opener;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::mpsc;
+
+/// Time allowed for in-flight requests when an instance stops, unless its own grace period is longer.
+const DRAIN: Duration = Duration::from_secs(10);
+
+/// This node's containers, before the agent takes charge of them.
+pub(crate) struct Instances {
+    pub runtime: Runtime,
+    pub containers: containers::Host,
+    leases: Leases,
+    adopted: Vec<Adopted>,
+    exits: mpsc::UnboundedReceiver<Ended>,
+}
+
+impl Instances {
+    /// Opens the runtime, adopts the containers that are still running, and frees the addresses of the others.
+    pub async fn adopt(context: &Context, images: &ImageStorage, bridge: Bridge) -> anyhow::Result<Self> {
+        let mut config = runtime::Config::new(context.data_dir.clone(), &context.tag, Arc::new(bridge));
+        config.run_dir = context.run_dir.join("containers");
+        config.exe = Some(context.program.clone());
+        let runtime = Runtime::open(config).await?;
+
+        let (node, leases) = (context.node, Leases::default());
+        let volumes = open_volumes(&context.data_dir, node);
+        let (mut containers, exits) =
+            containers::Host::new(runtime.clone(), images.local.clone(), volumes, leases.clone());
+        if let Some(shared) = &images.shared {
+            containers = containers.with_source(Arc::new(shared.clone()));
+        }
+        let secrets = Opener { node, ground: context.state_source.clone(), vault: context.vault.clone() };
+        let containers = containers.with_secrets(Arc::new(secrets));
+
+        let adopted = containers.adopt().await;
+        let in_use = adopted.iter().map(|found| format!("{}.{}", found.instance, found.attempt)).collect();
+        context.network.sweep(&in_use).await?;
+        Ok(Self { runtime, containers, leases, adopted, exits })
+    }
+
+    /// Starts the agent, and the loops for its assignments, volumes and leases.
+    pub fn spawn(self, tasks: &mut Tasks, context: &Context) -> Agent {
+        let Self { containers, leases, adopted, exits, .. } = self;
+        let (node, source) = (context.node, &context.state_source);
+        let acted_file = context.data_dir.join("acted");
+        let assignments = source.assignments(node, agent::acted(&acted_file), tasks);
+
+        let volumes = agent::volumes::keep(containers.clone(), assignments.clone());
+        tasks.spawn_until_shutdown("volumes", Policy::Essential, async move {
+            volumes.await;
+            Ok(())
+        });
+        leases::spawn(tasks, source.clone(), node, containers.clone(), leases.clone(), assignments.clone());
+
+        let (agent, work) = agent::spawn(
+            agent::Config { acted_file, drain: DRAIN },
+            Arc::new(containers),
+            Arc::new(ProxyGate(context.supervisor.clone())),
+            Reports { ground: source.clone(), node, name: context.name.clone() },
+            adopted,
+            assignments,
+            exits,
+            leases.watch(),
+            tasks.shutdown.clone(),
+        );
+        tasks.spawn("agent", Policy::Essential, async move {
+            work.await;
+            Ok(())
+        });
+        agent
+    }
+}
+
+/// Must precede the agent, which advances the `acted` file.
+fn open_volumes(data_dir: &Path, node: NodeId) -> Volumes {
+    let volumes = Volumes::new(data_dir, node);
+    let acted = agent::acted(&data_dir.join("acted"));
+    // A node must start on a full disk too.
+    if let Err(error) = volumes.begin_ledger(acted.index, clock::now()) {
+        tracing::warn!(%error, "could not create the volume ledger");
+    }
+    volumes
+}

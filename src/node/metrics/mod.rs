@@ -1,5 +1,22 @@
 //! A node's measurements: the metrics page, usage reports for autoscaling, and request counts for canaries.
 
-pub(crate) mod counts;
+mod counts;
 pub(crate) mod page;
-pub(crate) mod usage;
+mod usage;
+
+use crate::background::Tasks;
+use crate::controller::counts::Ledger;
+use crate::run::Context;
+use crate::serve::local_host::LocalHost;
+
+/// Starts the reports of usage and request counts. On the leader, the counts go to `ledger`.
+pub(crate) fn spawn(tasks: &mut Tasks, context: &Context, host: &LocalHost, ledger: Ledger) {
+    usage::spawn(tasks, host, context.cluster.as_ref());
+
+    let (own, heartbeats) = match &context.cluster {
+        Some(cluster) => (cluster.counts.clone(), cluster.heartbeats.clone()),
+        None => Default::default(),
+    };
+    let server = context.state_source.store().map(|raft| (raft.clone(), heartbeats, ledger));
+    counts::spawn(tasks, context.node, context.supervisor.clone(), own, server);
+}

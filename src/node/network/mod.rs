@@ -2,4 +2,117 @@
 
 pub(crate) mod bridge;
 pub(crate) mod egress;
+pub(crate) mod frontend;
 pub(crate) mod ingress;
+
+use crate::agent::Agent;
+use crate::background::{Policy, Tasks};
+use crate::proxy::Supervisor;
+use crate::run::Context;
+use crate::runtime::Runtime;
+use crate::runtime::network::{Inside, Network};
+use crate::state::source::Served;
+use bridge::Bridge;
+use egress::Egress;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+
+/// How long a starting node holds back its proxy until the cluster has received its instance reports. The
+/// proxy lets clients wait twice as long. Without a quorum the reports never arrive.
+const REPORTS_TIMEOUT: Duration = Duration::from_secs(5);
+/// The warning shown when containers have no internal DNS.
+const NO_DNS: &str = "containers cannot resolve APP.internal names: could not bind a port on their gateway; \
+    check the proxy's log and restart the node";
+
+/// Directs the containers' internal traffic to the proxy. Returns the bridge that attaches containers, and
+/// warnings for the operator.
+pub(crate) async fn connect(context: &Context) -> anyhow::Result<(Bridge, Vec<String>)> {
+    let (network, proxy) = (context.network.clone(), context.supervisor.clone());
+    let inside = proxy.inside().map(|ports| Inside { tcp: ports.tcp, names: ports.names });
+    network.set_inside(inside).await?;
+
+    let answers_names = inside.is_some_and(|ports| ports.names.is_some());
+    let problems = network.diagnose().await.unwrap_or_default();
+    let mut warnings: Vec<String> = problems.into_iter().map(|problem| problem.message).collect();
+    if !answers_names {
+        warnings.push(NO_DNS.to_owned());
+    }
+
+    let egress = Arc::new(Egress::new(network.clone(), context.state_source.clone()));
+    Ok((Bridge { network, egress, proxy, answers_names }, warnings))
+}
+
+/// Maintains the firewall and the proxy's routes. `warnings` are those that the operator has seen already.
+pub(crate) fn spawn(
+    tasks: &mut Tasks,
+    context: &Context,
+    runtime: &Runtime,
+    agent: Agent,
+    warnings: &[String],
+) {
+    spawn_proxy_weight(tasks, runtime, context.supervisor.clone());
+    spawn_firewall(tasks, context.network.clone(), warnings);
+
+    let served = spawn_served(tasks, context.network.clone());
+    let supervisor = context.supervisor.clone();
+    context.state_source.spawn_routes(tasks, context.node, agent, supervisor, served, REPORTS_TIMEOUT);
+}
+
+/// Keeps the firewall's lists of app services and cluster members current. Send updates to the returned
+/// channel.
+fn spawn_served(tasks: &mut Tasks, network: Arc<Network>) -> watch::Sender<Option<Served>> {
+    let (sender, mut served) = watch::channel(None);
+    let shutdown = tasks.shutdown.clone();
+    tasks.spawn("served", Policy::Finite, async move {
+        loop {
+            tokio::select! {
+                changed = served.changed() => if changed.is_err() { return Ok(()) },
+                () = shutdown.cancelled() => return Ok(()),
+            }
+            let newest: Option<Served> = served.borrow_and_update().clone();
+            let Some(newest) = newest else { continue };
+            let written = network.set_members(newest.members).await;
+            if let Err(error) = written.and(network.set_served(newest.places).await) {
+                tracing::warn!(%error, "could not update the firewall; containers may be unable to reach new services");
+                // Retry, with a newer value if one has arrived.
+                tokio::time::sleep(Duration::from_secs(1)).await;
+                served.mark_changed();
+            }
+        }
+    });
+    sender
+}
+
+/// Maintains the firewall rules. Without this task the node keeps serving, but an external change to the
+/// host's firewall may disconnect its containers.
+fn spawn_firewall(tasks: &mut Tasks, network: Arc<Network>, reported: &[String]) {
+    let (shutdown, reported) = (tasks.shutdown.clone(), reported.iter().cloned().collect());
+    tasks.spawn("firewall", Policy::Finite, async move {
+        let keep = network.keep(reported, |message| tracing::warn!("{message}"));
+        tokio::select! {
+            kept = keep => Ok(kept?),
+            () = shutdown.cancelled() => Ok(()),
+        }
+    });
+}
+
+/// Keeps the proxy in its high-weight cgroup, also after the proxy has been replaced.
+fn spawn_proxy_weight(tasks: &mut Tasks, runtime: &Runtime, proxy: Arc<Supervisor>) {
+    let (runtime, shutdown) = (runtime.clone(), tasks.shutdown.clone());
+    tasks.spawn("proxy-weight", Policy::Finite, async move {
+        let mut placed = None;
+        loop {
+            tokio::select! {
+                () = tokio::time::sleep(Duration::from_secs(1)) => {}
+                () = shutdown.cancelled() => return Ok(()),
+            }
+            let Some(pid) = proxy.pid().filter(|pid| placed != Some(*pid)) else { continue };
+            let runtime = runtime.clone();
+            // Fails until the first container has created the node's cgroup.
+            if tokio::task::spawn_blocking(move || runtime.prioritize_proxy(pid)).await?.is_ok() {
+                placed = Some(pid);
+            }
+        }
+    });
+}

@@ -1,5 +1,159 @@
 //! Serves the API and the SSH port, and gives the API its access to instances and images.
 
-pub(crate) mod cluster_host;
-pub(crate) mod git;
+mod cluster_host;
+mod git;
 pub(crate) mod local_host;
+
+use crate::agent::containers;
+use crate::api::{self, IngressStatus};
+use crate::background::{Policy, Tasks};
+use crate::member::Cluster;
+use crate::raft;
+use crate::run::{Context, SOCKET_NAME};
+use crate::state::source::StateSource;
+use crate::storage::ImageStorage;
+use crate::storage::images::Images;
+use anyhow::Context as _;
+use cluster_host::ClusterHost;
+use local_host::LocalHost;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use tokio::net::TcpListener;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+/// The API's access to this node. `http_port` is the port in the addresses that users are shown.
+pub(crate) fn create_host(
+    context: &Context,
+    containers: containers::Host,
+    images: &ImageStorage,
+    ingress: watch::Receiver<IngressStatus>,
+    http_port: u16,
+) -> LocalHost {
+    LocalHost {
+        containers,
+        images: images.local.clone(),
+        node: context.node,
+        ground: context.state_source.clone(),
+        supervisor: context.supervisor.clone(),
+        started: std::time::SystemTime::now(),
+        fresh: images.shared.as_ref().map(|shared| shared.fresh.clone()).unwrap_or_default(),
+        data_dir: context.data_dir.clone(),
+        http_port,
+        usage: Default::default(),
+        ingress,
+        git: crate::git::Receiver::new(context.data_dir.join("git")),
+        program: context.program.path().to_path_buf(),
+    }
+}
+
+/// Starts the SSH port and the API. `shared` and `mesh_listener` are `None` for a standalone node.
+pub(crate) fn spawn(
+    tasks: &mut Tasks,
+    context: &Context,
+    host: LocalHost,
+    shared: Option<Images>,
+    mesh_listener: Option<TcpListener>,
+) -> anyhow::Result<()> {
+    git::spawn(tasks, &host, context.vault.as_ref(), context.cluster.as_ref());
+
+    let mesh = context.cluster.as_ref().zip(mesh_listener);
+    match &context.state_source {
+        StateSource::Server(raft) => spawn_server_api(tasks, context, raft, host, shared, mesh),
+        StateSource::Worker(_) => {
+            let ((cluster, listener), images) = mesh.zip(shared).context("a worker has a cluster")?;
+            spawn_worker_api(tasks, host, images, cluster, listener);
+            Ok(())
+        }
+    }
+}
+
+/// Serves the API that servers call on a worker: instance logs, exec and blobs.
+fn spawn_worker_api(
+    tasks: &mut Tasks,
+    host: LocalHost,
+    images: Images,
+    cluster: &Cluster,
+    listener: TcpListener,
+) {
+    let (shutdown, stopping) = (tasks.shutdown.clone(), CancellationToken::new());
+    let listeners = vec![cluster.accept_at_worker(listener, shutdown.clone())];
+    let blobs = api::Blobs::server(images.store.clone(), Arc::new(images));
+    let upgrades = crate::upgrade::Service::server(host.node, &host.data_dir, None, None);
+    let routes = api::worker_routes(Arc::new(host), &stopping).add_service(blobs).add_service(upgrades);
+
+    tasks.spawn("api", Policy::Essential, async move {
+        api::serve(routes, listeners, stopping, shutdown.cancelled_owned()).await?;
+        Ok(())
+    });
+}
+
+/// Serves the whole API on the local socket and, in a cluster, on the mesh.
+fn spawn_server_api(
+    tasks: &mut Tasks,
+    context: &Context,
+    raft: &raft::Handle,
+    host: LocalHost,
+    shared: Option<Images>,
+    mesh: Option<(&Cluster, TcpListener)>,
+) -> anyhow::Result<()> {
+    let (node, data_dir) = (context.node, &context.data_dir);
+    let listener = bind_socket(data_dir, SOCKET_NAME)
+        .with_context(|| format!("could not listen on {}", context.socket().display()))?;
+
+    let machine = Arc::new(host);
+    let mut deps = api::Deps {
+        store: Arc::new(raft.clone()),
+        machine: machine.clone(),
+        host: machine.clone(),
+        upload_dir: data_dir.join("uploads"),
+        vault: context.vault.clone(),
+        gatekeeper: None,
+        heartbeats: Default::default(),
+        node: Some(node),
+        dialer: None,
+    };
+    let mut listeners = vec![api::ApiListener::Unix(listener)];
+    let mut blobs = None;
+    if let Some(((cluster, listener), images)) = mesh.zip(shared) {
+        blobs = Some(api::Blobs::server(images.store.clone(), Arc::new(images.clone())));
+        deps.host = Arc::new(ClusterHost::new(machine, images, raft.clone(), cluster.dialer.clone()));
+        deps.heartbeats = cluster.heartbeats.clone();
+        deps.dialer = Some(cluster.dialer.clone());
+        deps.gatekeeper = Some(cluster.gatekeeper()?);
+        listeners.push(cluster.accept(listener, raft, tasks.shutdown.clone()));
+    }
+
+    let (shutdown, stopping) = (tasks.shutdown.clone(), CancellationToken::new());
+    let upgrades = crate::upgrade::Service::server(node, data_dir, Some(raft.clone()), deps.dialer.clone());
+    let (routes, authorizer) = api::supervised_routes(deps, stopping.clone(), tasks)?;
+    let mut routes = routes.add_service(upgrades);
+    if let Some(blobs) = blobs {
+        routes = routes.add_service(raft::Service::new(raft.clone())).add_service(blobs);
+    }
+
+    tasks.spawn("api", Policy::Essential, async move {
+        api::serve_with(routes, Some(authorizer), listeners, stopping, shutdown.cancelled_owned()).await?;
+        Ok(())
+    });
+    Ok(())
+}
+
+/// Binds a socket that only its owner may open. Binds through a descriptor of the directory, because a socket
+/// path is limited to 107 bytes and the data directory's path may be longer.
+fn bind_socket(directory: &Path, name: &str) -> std::io::Result<tokio::net::UnixListener> {
+    use std::os::fd::AsRawFd;
+    use std::os::unix::fs::PermissionsExt;
+    let dir = std::fs::File::open(directory)?;
+    let path = PathBuf::from(format!("/proc/self/fd/{}/{name}", dir.as_raw_fd()));
+    match std::fs::remove_file(&path) {
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error),
+        _ => {}
+    }
+
+    let listener = std::os::unix::net::UnixListener::bind(&path)?;
+    // The directory is 0700, so no other user can connect before the mode is set.
+    std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600))?;
+    listener.set_nonblocking(true)?;
+    tokio::net::UnixListener::from_std(listener)
+}

@@ -4,3 +4,73 @@
 pub mod publish;
 pub(crate) mod source;
 pub(crate) mod worker;
+
+use crate::member::Cluster;
+use crate::model::command::{Action, NodeFacts};
+use crate::model::ids::{NodeId, NodeName, RaftId, Zone};
+use crate::setup::data_dir::DataDir;
+use crate::setup::machine;
+use crate::{clock, raft};
+use source::StateSource;
+use std::path::Path;
+use worker::Link;
+
+/// Opens the node's state source, and returns it with the node's name.
+pub(crate) async fn open(
+    cluster: Option<&Cluster>,
+    data_dir: &DataDir,
+    run_dir: &Path,
+) -> anyhow::Result<(StateSource, String)> {
+    let raft_dir = data_dir.path.join("raft");
+    let Some(cluster) = cluster else {
+        let raft = raft::open(raft::Config::new(raft_dir)).await?;
+        let name = register_standalone(&raft, data_dir.node, &data_dir.path).await?;
+        return Ok((StateSource::Server(raft), name));
+    };
+
+    let source = if cluster.is_server() {
+        let raft = raft::open(cluster.store_config(raft_dir).await?).await?;
+        cluster.store_is_made()?;
+        StateSource::Server(raft)
+    } else {
+        StateSource::Worker(Link::open(cluster.clone(), &data_dir.path, run_dir)?)
+    };
+    Ok((source, cluster.settings().name))
+}
+
+/// Initializes the cluster on the first start, and registers this node on every start.
+async fn register_standalone(raft: &raft::Handle, node: NodeId, data_dir: &Path) -> anyhow::Result<String> {
+    let state = raft.view().state;
+    if state.cluster_id == 0 {
+        raft.propose(
+            "node",
+            Action::InitCluster { cluster_id: clock::random_u128(), timing: Default::default() },
+        )
+        .await?;
+    }
+
+    let name = match state.nodes.get(&node) {
+        Some(known) => known.name.clone(),
+        None => NodeName::new(&machine::host_name())?,
+    };
+    let facts = NodeFacts {
+        id: node,
+        name: name.clone(),
+        zone: Zone::new("local")?,
+        pool: String::new(),
+        labels: Default::default(),
+        capacity: machine::capacity(data_dir),
+        platform: machine::platform(),
+        version: crate::upgrade::reported_version(),
+        addresses: Vec::new(),
+        hops: Vec::new(),
+        witness: false,
+        raft_id: Some(RaftId(raft.metrics().raft_id)),
+    };
+    raft.propose("node", Action::RegisterNode(facts)).await?;
+
+    if let Some(level) = raft.view().state.next_feature_level() {
+        raft.propose("node", Action::RaiseFeatureLevel { level }).await?;
+    }
+    Ok(name.to_string())
+}

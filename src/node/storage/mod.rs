@@ -4,3 +4,31 @@ pub(crate) mod backups;
 pub(crate) mod images;
 mod replicas;
 pub(crate) mod transfer;
+
+use crate::images::Store;
+use crate::run::Context;
+use images::Images;
+
+/// A node's images.
+pub(crate) struct ImageStorage {
+    pub local: Store,
+    /// Also reaches the stores of other nodes; `None` for a standalone node.
+    pub shared: Option<Images>,
+}
+
+impl ImageStorage {
+    pub async fn open(context: &Context) -> anyhow::Result<Self> {
+        let root = context.data_dir.join("images");
+        let local = tokio::task::spawn_blocking(move || Store::open(&root)).await??;
+
+        let shared = context.cluster.as_ref().map(|cluster| Images {
+            node: context.node,
+            store: local.clone(),
+            ground: context.state_source.clone(),
+            dialer: cluster.dialer.clone(),
+            fresh: Default::default(),
+            grants: Default::default(),
+        });
+        Ok(Self { local, shared })
+    }
+}

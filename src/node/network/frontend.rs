@@ -1,0 +1,123 @@
+//! Opens the container network, the proxy and its public listeners, and undoes that if one of them fails.
+
+use super::ingress::Ingress;
+use crate::member::Cluster;
+use crate::model::cluster::members::Timing;
+use crate::proxy::{self, Supervisor};
+use crate::run::{Options, Part};
+use crate::runtime::SealedExe;
+use crate::runtime::network::{self, Network};
+use crate::setup::data_dir::DataDir;
+use crate::setup::settings::Settings;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::Arc;
+
+/// The parts of a node that carry its clients' traffic.
+pub(crate) struct Frontend {
+    pub network: Arc<Network>,
+    pub supervisor: Arc<Supervisor>,
+    /// The address that the proxy has bound for HTTP.
+    pub http: SocketAddr,
+    pub ingress: Ingress,
+}
+
+impl Frontend {
+    /// The network opens first, because the proxy listens on its gateway.
+    pub async fn open(
+        options: &Options,
+        cluster: Option<&Cluster>,
+        data_dir: &DataDir,
+        run_dir: &Path,
+        program: &SealedExe,
+    ) -> anyhow::Result<Self> {
+        let settings = cluster.map(Cluster::settings);
+        let settings = settings.as_ref();
+        let http = match options.part {
+            Part::Alone { http } => http,
+            Part::Member => settings.expect("a member has a cluster").http,
+        };
+
+        let network = Arc::new(Network::open(network_config(settings, data_dir, run_dir, http)).await?);
+        let config = proxy::Config {
+            run_dir: run_dir.join("proxy"),
+            program: program.path().to_path_buf(),
+            http: vec![http],
+            hop: settings.iter().map(|settings| settings.hop).collect(),
+            inside: Some(network.gateway()),
+            uid: proxy::DEFAULT_UID,
+            workers: 0,
+            limits: match settings.map(|settings| settings.timing()) {
+                Some(Timing::Wan) => proxy::Limits::wan(),
+                Some(Timing::Lan) | None => proxy::Limits::default(),
+            },
+        };
+
+        let frontend = Self::start_proxy(options, settings, network.clone(), config, http).await;
+        if frontend.is_err() {
+            clean_up(&network, data_dir, run_dir).await;
+        }
+        frontend
+    }
+
+    async fn start_proxy(
+        options: &Options,
+        settings: Option<&Settings>,
+        network: Arc<Network>,
+        config: proxy::Config,
+        http: SocketAddr,
+    ) -> anyhow::Result<Self> {
+        let proxy_dir = config.run_dir.clone();
+        let supervisor = Arc::new(Supervisor::start_or_adopt(config).await?);
+        let http = supervisor.addresses().first().copied().unwrap_or(http);
+
+        let https = settings.map(|settings| settings.https).unwrap_or_default();
+        let ingress =
+            Ingress::open(supervisor.clone(), http, https, options.dev_https.as_ref(), &options.data_dir)
+                .await;
+        // A proxy that is already serving was adopted, and keeps running.
+        if ingress.is_err() && supervisor.served().borrow().is_none() {
+            supervisor.shutdown().await;
+            let _ = std::fs::remove_dir_all(proxy_dir);
+        }
+        Ok(Self { network, supervisor, http, ingress: ingress? })
+    }
+}
+
+fn network_config(
+    settings: Option<&Settings>,
+    data_dir: &DataDir,
+    run_dir: &Path,
+    http: SocketAddr,
+) -> network::Config {
+    network::Config {
+        tag: data_dir.tag(),
+        run_dir: run_dir.join("network"),
+        state_dir: data_dir.path.clone(),
+        allowed_gateway_ports: Vec::new(),
+        addressing: settings.map(|settings| settings.addressing()).unwrap_or_default(),
+        // Other nodes may serve clients on the standard ports even if this one does not.
+        people_ports: vec![80, 443, http.port()],
+        // The proxy's default ports, used unless they are taken. Setting them now keeps redirecting existing
+        // connections and those made during startup.
+        inside: Some(network::Inside {
+            tcp: proxy::INSIDE_PORT,
+            names: Some((proxy::NAMES_PORT, proxy::NAMES_PORT)),
+        }),
+    }
+}
+
+/// Undoes a failed start, but keeps the network if running containers still use it.
+async fn clean_up(network: &Network, data_dir: &DataDir, run_dir: &Path) {
+    if network.keys().is_empty()
+        && let Err(error) = network.close().await
+    {
+        tracing::warn!(%error, "could not fully clean up the container network");
+    }
+
+    let _ = std::fs::remove_dir_all(run_dir.join("network"));
+    if data_dir.is_new() {
+        let _ = std::fs::remove_file(data_dir.path.join("subnet"));
+    }
+    let _ = std::fs::remove_dir(run_dir.join("proxy"));
+}

@@ -1,0 +1,38 @@
+//! The resources that the steps of a node's start share.
+
+use crate::member::Cluster;
+use crate::model::ids::NodeId;
+use crate::proxy::Supervisor;
+use crate::runtime::SealedExe;
+use crate::runtime::network::Network;
+use crate::state::source::StateSource;
+use crate::vault::Vault;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+/// The API's socket in the data directory.
+pub(crate) const SOCKET_NAME: &str = "api.sock";
+
+pub(crate) struct Context {
+    pub node: NodeId,
+    /// The node's name at startup.
+    pub name: String,
+    /// Distinguishes this node's host resources from those of other nodes on the same host.
+    pub tag: String,
+    pub data_dir: PathBuf,
+    pub run_dir: PathBuf,
+    pub program: SealedExe,
+    pub state_source: StateSource,
+    /// `None` for a standalone node.
+    pub cluster: Option<Cluster>,
+    /// `None` on a worker.
+    pub vault: Option<Vault>,
+    pub network: Arc<Network>,
+    pub supervisor: Arc<Supervisor>,
+}
+
+impl Context {
+    pub fn socket(&self) -> PathBuf {
+        self.data_dir.join(SOCKET_NAME)
+    }
+}

@@ -1,0 +1,58 @@
+//! The three ways in which a node stops: after a failure, alone, or with its workloads.
+
+use super::{Context, Node, run_dir};
+use crate::background::waited_for;
+use crate::raft;
+use crate::state::source::StateSource;
+use tokio_util::sync::CancellationToken;
+
+impl Node {
+    /// Shuts down after a node failure. As after a kill, the containers and the proxy keep serving, and the
+    /// next start adopts them. Returns a message with the cause and the remedy.
+    pub(super) async fn abandon(self, failure: &str) -> String {
+        let _ = std::fs::remove_file(self.context.socket());
+        let cause = self.context.state_source.failure();
+        // A shutdown error would only repeat the cause reported below.
+        self.context.state_source.shutdown().await;
+
+        let reason = match cause {
+            Some(cause) if raft::is_full(&cause) => "its disk is full: free some space".to_owned(),
+            Some(cause) => format!("its store cannot be written ({cause}): check its disk"),
+            None => failure.to_owned(),
+        };
+        format!(
+            "the node must stop, {reason}\n  its instances keep serving; restart the node to manage them again"
+        )
+    }
+
+    /// Stops only the node. Its workloads keep running as after `kill -9`, but no operation is cut short.
+    pub(super) async fn leave(self) {
+        let _ = std::fs::remove_file(self.context.socket());
+        self.context.state_source.shutdown().await;
+    }
+
+    /// Stops everything in order: new work, new requests, containers, then the network.
+    pub(super) async fn stop(self, shutdown: &CancellationToken) {
+        shutdown.cancel();
+        let _ = std::fs::remove_file(self.context.socket());
+
+        let Node { context, containers, runtime, .. } = self;
+        let Context { state_source, network, supervisor, run_dir, .. } = context;
+        waited_for("in-flight requests", supervisor.shutdown()).await;
+        waited_for("containers to stop", containers.stop_all()).await;
+        if let StateSource::Worker(link) = &state_source {
+            link.session.release();
+        }
+        waited_for("stopped containers to be cleaned up", runtime.close()).await;
+        if let Err(error) = waited_for("the containers' network to be removed", network.close()).await {
+            tracing::warn!(%error, "could not fully clean up the container network");
+        }
+        waited_for("the store to be closed", state_source.shutdown()).await;
+
+        // Remove stale runtime records. A container that failed to stop keeps its own directory.
+        for name in ["network", "proxy"] {
+            let _ = std::fs::remove_dir_all(run_dir.join(name));
+        }
+        run_dir::remove(&run_dir);
+    }
+}

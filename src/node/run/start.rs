@@ -1,0 +1,194 @@
+//! Starts a node, step by step. Each step's details are in the module of its subject.
+
+use super::{Context, Node, Options, Part, Up, run_dir};
+use crate::background::Tasks;
+use crate::controller::counts::Ledger;
+use crate::controller::leader;
+use crate::instances::Instances;
+use crate::member::Cluster;
+use crate::network::frontend::Frontend;
+use crate::pki::Keyring;
+use crate::runtime::SealedExe;
+use crate::serve::local_host::LocalHost;
+use crate::setup::data_dir::DataDir;
+use crate::setup::enrol::keyring_dir;
+use crate::setup::settings::Settings;
+use crate::state::source::StateSource;
+use crate::storage::ImageStorage;
+use crate::vault::Vault;
+use crate::{health, metrics, network, serve, state};
+use anyhow::Context as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use tokio::net::TcpListener;
+use tokio::sync::mpsc;
+
+/// A node whose tasks are running.
+pub(super) struct Started {
+    pub node: Node,
+    pub tasks: Tasks,
+    /// Receives the first failure of an essential task.
+    pub failures: mpsc::Receiver<String>,
+    /// Lacks the node's standing, which is known only later.
+    pub up: Up,
+}
+
+/// The resources of the host that a node claims before it opens its state.
+struct Claimed {
+    data_dir: DataDir,
+    run_dir: PathBuf,
+    program: SealedExe,
+    cluster: Option<Cluster>,
+    mesh_listener: Option<TcpListener>,
+    frontend: Frontend,
+}
+
+pub(super) async fn start(options: &Options) -> anyhow::Result<Started> {
+    let claimed = claim_host(options).await?;
+    let supervisor = claimed.frontend.supervisor.clone();
+
+    let started = start_services(options, claimed).await;
+    // A proxy that is already serving was adopted. Its backends keep running even if startup fails.
+    let is_serving = supervisor.served().borrow().is_some();
+    if started.is_err() && !is_serving {
+        supervisor.shutdown().await;
+    }
+    started
+}
+
+/// Takes the directories and ports first, because one that is in use is the most common failure.
+async fn claim_host(options: &Options) -> anyhow::Result<Claimed> {
+    if !nix::unistd::geteuid().is_root() {
+        anyhow::bail!(
+            "a node needs root for its containers (namespaces, mounts, control groups): try again with sudo"
+        );
+    }
+
+    let data_dir = open_data_dir(options)?;
+    let (cluster, mesh_listener) = match options.part {
+        Part::Alone { .. } => (None, None),
+        Part::Member => {
+            let cluster = Cluster::open(&data_dir.path, data_dir.node)?;
+            let listener = cluster.listen().await?;
+            (Some(cluster), Some(listener))
+        }
+    };
+    let run_dir = run_dir::make(&data_dir.tag())?;
+    let program = SealedExe::of_self().context("could not make a sealed copy of this program")?;
+
+    let frontend = Frontend::open(options, cluster.as_ref(), &data_dir, &run_dir, &program).await;
+    match frontend {
+        Ok(frontend) => Ok(Claimed { data_dir, run_dir, program, cluster, mesh_listener, frontend }),
+        Err(error) => {
+            run_dir::remove(&run_dir);
+            data_dir.withdraw();
+            Err(error)
+        }
+    }
+}
+
+async fn start_services(options: &Options, claimed: Claimed) -> anyhow::Result<Started> {
+    let Claimed { data_dir, run_dir, program, cluster, mesh_listener, frontend } = claimed;
+    let Frontend { network, supervisor, http, mut ingress } = frontend;
+
+    let vault = open_vault(cluster.as_ref(), &data_dir.path)?;
+    let (state_source, name) = state::open(cluster.as_ref(), &data_dir, &run_dir).await?;
+    let context = Context {
+        node: data_dir.node,
+        name,
+        tag: data_dir.tag(),
+        data_dir: data_dir.path.clone(),
+        run_dir,
+        program,
+        state_source,
+        cluster,
+        vault,
+        network,
+        supervisor,
+    };
+
+    let images = ImageStorage::open(&context).await?;
+    let (bridge, mut warnings) = network::connect(&context).await?;
+    let egress = bridge.egress.clone();
+    let instances = Instances::adopt(&context, &images, bridge).await?;
+    let (runtime, containers) = (instances.runtime.clone(), instances.containers.clone());
+
+    let (mut tasks, failures) = Tasks::new();
+    let ingress_status = ingress.status.subscribe();
+    let https_port = ingress_status.borrow().https_port;
+    warnings.append(&mut ingress.warnings);
+    ingress.spawn(&mut tasks, &context.state_source, context.vault.clone(), context.node);
+    let agent = instances.spawn(&mut tasks, &context);
+    egress.spawn(&mut tasks);
+    network::spawn(&mut tasks, &context, &runtime, agent.clone(), &warnings);
+
+    let public_port = options.people_port.unwrap_or(http.port());
+    let host = serve::create_host(&context, containers.clone(), &images, ingress_status, public_port);
+    let ledger = Ledger::default();
+    health::spawn(&mut tasks, &host, &runtime, context.cluster.as_ref());
+    health::staging::spawn(&mut tasks, &host);
+    metrics::spawn(&mut tasks, &context, &host, ledger.clone());
+    spawn_leader_loops(&mut tasks, &context, &host, &images, ledger);
+    serve::spawn(&mut tasks, &context, host, images.shared, mesh_listener)?;
+    spawn_membership(&mut tasks, &context);
+
+    let up = Up { socket: context.socket(), http, https_port, standing: None, warnings };
+    let node = Node { context, agent, containers, runtime, _data_dir: data_dir };
+    Ok(Started { node, tasks, failures, up })
+}
+
+/// Opens the data directory, and rejects one that does not match `options.part`.
+fn open_data_dir(options: &Options) -> anyhow::Result<DataDir> {
+    let dir = options.data_dir.display();
+    match (&options.part, Settings::is_there(&options.data_dir)) {
+        (Part::Alone { .. }, true) => anyhow::bail!(
+            "{dir} belongs to a cluster node: run it with `nodectl node run`, or choose \
+             another directory with --data-dir"
+        ),
+        (Part::Member, false) => anyhow::bail!(
+            "{dir} is not a cluster node's data directory: create a cluster with `nodectl \
+             init`, or join one with `nodectl join`"
+        ),
+        _ => Ok(DataDir::open(&options.data_dir)?),
+    }
+}
+
+/// `None` on a worker, which does not have the cluster key.
+fn open_vault(cluster: Option<&Cluster>, data_dir: &Path) -> anyhow::Result<Option<Vault>> {
+    Ok(match cluster {
+        None => Some(Vault::new(Keyring::open(&keyring_dir(data_dir))?.own_cluster_key()?)),
+        Some(cluster) if cluster.is_server() => Some(Vault::new(cluster.keyring.cluster_key()?)),
+        Some(_) => None,
+    })
+}
+
+/// Does nothing on a worker. The loops for jobs and uptests start with the API, whose calls they use.
+fn spawn_leader_loops(
+    tasks: &mut Tasks,
+    context: &Context,
+    host: &LocalHost,
+    images: &ImageStorage,
+    ledger: Ledger,
+) {
+    let Some((raft, vault)) = context.state_source.store().zip(context.vault.clone()) else { return };
+
+    let (usage, has_local_ca) = (host.usage.clone(), host.ingress.borrow().has_local_ca);
+    leader::spawn_server_loops(
+        tasks,
+        leader::Server { raft: raft.clone(), vault, usage, ledger, has_local_ca },
+    );
+
+    if let Some((cluster, images)) = context.cluster.as_ref().zip(images.shared.clone()) {
+        leader::spawn_cluster_loops(tasks, raft, cluster.peers(), Arc::new(images));
+    }
+}
+
+/// Does nothing on a standalone node.
+fn spawn_membership(tasks: &mut Tasks, context: &Context) {
+    let Some(cluster) = &context.cluster else { return };
+    match &context.state_source {
+        StateSource::Server(raft) => cluster.spawn_server(tasks, raft),
+        StateSource::Worker(link) => link.spawn(tasks),
+    }
+    cluster.spawn_proxy_identity(tasks, context.supervisor.clone());
+}
