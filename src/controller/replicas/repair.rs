@@ -233,7 +233,9 @@ async fn find(holders: Holders, state: ClusterState, image: Digest) -> Result<()
     let up = state.nodes.values().filter(|node| node.status == NodeStatus::Up);
     let asked = up.map(|node| {
         let (holders, image) = (&holders, image.clone());
-        async move { (node.id, holders.images.holds(node, vec![image]).await.is_ok_and(|there| !there.is_empty())) }
+        async move {
+            (node.id, holders.images.holds(node, vec![image]).await.is_ok_and(|there| !there.is_empty()))
+        }
     });
     let answers = futures_util::future::join_all(asked).await;
     let add: BTreeSet<NodeId> = answers.into_iter().filter(|(_, has)| *has).map(|(node, _)| node).collect();
