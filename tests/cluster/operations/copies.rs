@@ -102,8 +102,9 @@ fn rejected_and_interrupted_copies_are_deleted() {
         server.shell("head -c 1M /dev/urandom >private; tar -cf in.tar private");
         let import_until = |file: &str| {
             server.shell(&format!(
-                "{{ cat in.tar; until [ -e {file} ]; do sleep .1; done; }} 2>/dev/null |
-                 \"$NODECTL\" volume import db/data - --force >import.log 2>&1 &"
+                "exec >import.log 2>&1
+                 {{ cat in.tar; until [ -e {file} ]; do sleep .1; done; }} |
+                 \"$NODECTL\" volume import db/data - --force &"
             ));
             wait_for_staged_files(&server, 1);
         };
