@@ -34,6 +34,7 @@ pub mod shim;
 #[cfg(test)]
 #[path = "../../tests/support/skipped.rs"]
 mod skipped;
+mod volume_lock;
 pub mod volumes;
 pub mod wiring;
 

@@ -23,6 +23,7 @@ use crate::runtime::rootfs::remove::remove_all;
 use crate::runtime::seccomp::{self, Program};
 use crate::runtime::shim::protocol::{self, Snapshot, Verb};
 use crate::runtime::shim::{self, spawn};
+use crate::runtime::volume_lock::VolumeLocks;
 use crate::runtime::wiring::{Attachment, Wiring};
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -137,6 +138,7 @@ pub(crate) struct Inner {
     no_idmap: Option<String>,
     /// In-flight starts, and removals after cancelled starts. [`Runtime::close`] waits for them.
     under_way: TaskTracker,
+    volume_locks: VolumeLocks,
 }
 
 /// A shim creates a container in milliseconds; a host that needs this long is unhealthy.
@@ -180,6 +182,7 @@ impl Runtime {
                 seccomp,
                 no_idmap,
                 under_way: TaskTracker::new(),
+                volume_locks: VolumeLocks::default(),
             }),
         })
     }
@@ -210,7 +213,8 @@ impl Runtime {
     /// Creates, connects and starts a container. A failure leaves nothing behind.
     ///
     /// # Errors
-    /// The launch is invalid, or a host operation fails. The message is user-facing.
+    /// The launch is invalid, another container has one of its volumes, or a host operation fails. The
+    /// message is user-facing.
     ///
     /// # Cancel safety
     /// If the future is dropped, the start completes and the container is then removed.
@@ -275,6 +279,13 @@ impl Inner {
     async fn start(self: Arc<Self>, launch: Launch) -> Result<Container, Error> {
         let key = format!("{}.{}", launch.instance, launch.attempt);
         let mut order = self.order(&launch, &key)?;
+        let volumes = self.volume_locks.acquire(&self.config.run_dir, &launch.name, &order.mounts).await;
+        let _volumes = volumes.map_err(|in_use| Error::Container {
+            action: "start",
+            name: launch.name.clone(),
+            why: in_use.to_string(),
+        })?;
+
         let folder = self.folder(&key);
         match fs::DirBuilder::new().mode(0o700).create(&folder) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => return Err(Error::Exists { key }),

@@ -5,7 +5,7 @@ use nodectl::model::app::volume::{VolumeKey, VolumeRecord};
 use nodectl::model::ids::{AppKey, AppName, NodeId, ProcessName, TenantName};
 use nodectl::model::time::Timestamp;
 use nodectl::runtime::volumes::Volumes;
-use nodectl::runtime::{Exit, Launch, Mount, MountSource, UserNamespace};
+use nodectl::runtime::{Exit, Launch, Mount, MountSource, Runtime, UserNamespace};
 use std::fs;
 use std::os::unix::fs::{MetadataExt, symlink};
 use std::path::PathBuf;
@@ -182,6 +182,35 @@ async fn links_of_an_image_lead_a_mount_to_nothing_of_the_host_or_the_kernel() {
         assert!(refused.to_string().contains(path), "{refused}");
     }
     assert_eq!(fs::read_dir(&outside).expect("outside").count(), 0);
+    host.close().await;
+}
+
+#[tokio::test]
+async fn a_second_container_cannot_mount_a_volume_even_after_a_node_restart() {
+    if cannot_run() {
+        return;
+    }
+    let host = Host::new().await;
+    let launch = |instance| mounted(&host, instance, "exec sleep 100", "data", "/data");
+
+    // Of two concurrent starts, one wins.
+    let (first, second) = tokio::join!(host.runtime.start(launch(1)), host.runtime.start(launch(2)));
+    let (holder, refusal) = match (first, second) {
+        (Ok(holder), Err(refusal)) | (Err(refusal), Ok(holder)) => (holder, refusal.to_string()),
+        other => panic!("{other:?}"),
+    };
+    assert!(refusal.contains(&format!("volume data.1 is still mounted by {}", holder.name())), "{refusal}");
+
+    // A new node process knows only the run directories.
+    let restarted = Runtime::open(host.config.clone()).await.expect("opened");
+    let refusal = restarted.start(launch(3)).await.expect_err("the volume is in use").to_string();
+    assert!(refusal.contains(holder.name()), "{refusal}");
+    good(&host, mounted(&host, 4, "true", "other", "/data")).await;
+
+    // The holder's exit frees the volume, even before it is removed.
+    holder.kill().await;
+    restarted.start(launch(5)).await.expect("the volume is free").remove().await.expect("removed");
+    holder.remove().await.expect("removed");
     host.close().await;
 }
 
