@@ -56,6 +56,24 @@ pub enum Bug {
     ForgetsWhatWaits,
 }
 
+/// A bug in the rules for volumes. Separate from [`Bug`], which is released and cannot gain variants.
+#[doc(hidden)]
+#[non_exhaustive]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum VolumeBug {
+    /// A slot is placed while an instance of another process has its volume.
+    IgnoresOtherProcesses,
+    /// An instance is stopped although its successor has no place.
+    StopsWithoutPlace,
+}
+
+/// Like [`is_planted`], for a [`VolumeBug`].
+#[doc(hidden)]
+#[inline]
+pub fn is_volume_bug_planted(bug: VolumeBug) -> bool {
+    switch::planted_volume_bug() == Some(bug)
+}
+
 /// Whether the bug is planted in this thread.
 #[inline]
 pub fn is_planted(bug: Bug) -> bool {
@@ -63,15 +81,26 @@ pub fn is_planted(bug: Bug) -> bool {
 }
 
 #[cfg(debug_assertions)]
-pub use switch::plant;
+pub use switch::{plant, plant_volume_bug};
 
 #[cfg(debug_assertions)]
 mod switch {
-    use super::Bug;
+    use super::{Bug, VolumeBug};
     use std::cell::Cell;
 
     thread_local! {
         static PLANTED: Cell<Option<Bug>> = const { Cell::new(None) };
+        static PLANTED_VOLUME_BUG: Cell<Option<VolumeBug>> = const { Cell::new(None) };
+    }
+
+    pub fn planted_volume_bug() -> Option<VolumeBug> {
+        PLANTED_VOLUME_BUG.get()
+    }
+
+    /// Like [`plant`], for a [`VolumeBug`].
+    #[doc(hidden)]
+    pub fn plant_volume_bug(bug: Option<VolumeBug>) {
+        PLANTED_VOLUME_BUG.set(bug);
     }
 
     pub fn planted() -> Option<Bug> {
@@ -87,6 +116,10 @@ mod switch {
 #[cfg(not(debug_assertions))]
 mod switch {
     pub const fn planted() -> Option<super::Bug> {
+        None
+    }
+
+    pub const fn planted_volume_bug() -> Option<super::VolumeBug> {
         None
     }
 }

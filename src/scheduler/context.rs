@@ -6,7 +6,7 @@ use crate::model::app::ProcessSpec;
 use crate::model::app::placement::{EXCLUSIVE_DEADLINE, Extent};
 use crate::model::cluster::node::{DRAIN_PARALLEL, Node, NodeStatus};
 use crate::model::cluster::quarantine::Suspects;
-use crate::model::ids::NodeId;
+use crate::model::ids::{AppKey, InstanceId, NodeId};
 use crate::model::instance::{Desired, Instance, Phase};
 use crate::model::time::Timestamp;
 use std::cell::{OnceCell, RefCell};
@@ -21,14 +21,24 @@ pub(super) struct Context<'a> {
     /// The number of further instances that may leave each draining node.
     leaves: RefCell<BTreeMap<NodeId, u32>>,
     suspects: OnceCell<Suspects>,
+    slots: RefCell<BTreeMap<AppKey, BySlot>>,
 }
+
+type BySlot = BTreeMap<u32, Vec<InstanceId>>;
 
 /// If more than a third of the nodes fail at once, a partition is the likelier cause.
 const MANY_OF: u64 = 3;
 
 impl<'a> Context<'a> {
     pub fn new(state: &'a ClusterState, now: Timestamp) -> Self {
-        Self { state, now, lost: OnceCell::new(), leaves: RefCell::default(), suspects: OnceCell::new() }
+        Self {
+            state,
+            now,
+            lost: OnceCell::new(),
+            leaves: RefCell::default(),
+            suspects: OnceCell::new(),
+            slots: RefCell::default(),
+        }
     }
 
     pub fn suspects(&self) -> &Suspects {
@@ -37,6 +47,20 @@ impl<'a> Context<'a> {
 
     pub fn node_of(&self, instance: &Instance) -> Option<&'a Node> {
         self.state.nodes.get(&instance.node).map(|node| &**node)
+    }
+
+    /// The app's instances of any process that have this slot number.
+    pub fn instances_in_slot(&self, app: &AppKey, slot: u32) -> Vec<&'a Instance> {
+        let mut apps = self.slots.borrow_mut();
+        let slots = apps.entry(app.clone()).or_insert_with(|| {
+            let mut slots = BySlot::new();
+            self.state
+                .instances_of(app)
+                .for_each(|instance| slots.entry(instance.slot).or_default().push(instance.id));
+            slots
+        });
+        let ids = slots.get(&slot).into_iter().flatten();
+        ids.filter_map(|id| self.state.instance(*id)).map(|instance| &**instance).collect()
     }
 
     /// When to replace the instances on `node`, which is down. If more than a third of the nodes went down

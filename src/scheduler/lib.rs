@@ -6,7 +6,7 @@
 //!            rollout/goal.rs       the app's desired state, and each instance's status against it
 //!               |
 //! plan/mod.rs --> rollout/mod.rs   per process: which to stop, how many to start, in which slots
-//!    |          |
+//!    |          |                  (which must wait for a successor's place: rollout/succession.rs)
 //!    |       placement/pool.rs       node choice by capacity and zone (rejections: placement/filter.rs)
 //!    |
 //!    +-----> rollout/stage.rs      when a deployment advances or ends (outcome: rollout/verdict.rs)
@@ -33,6 +33,8 @@ pub mod task;
 pub mod testing;
 #[cfg(test)]
 mod tests;
+#[doc(hidden)]
+pub mod volume_move;
 mod work_queue;
 
 pub use extent::wanted;

@@ -53,10 +53,7 @@ impl WorkQueue {
         for id in &self.draining {
             self.dirty.extend(state.instances_on(*id).map(|i| i.app.clone()));
         }
-        if touched.nodes.is_empty() {
-            return;
-        }
-        // Capacity or a node may have become available.
+        // Capacity or a node may have become available. A change to an app alone can end a reservation.
         if !is_planted(Bug::ForgetsWhatWaits) {
             self.dirty.extend(self.waiting.iter().cloned());
         }

@@ -5,11 +5,13 @@ use super::trash::{Disposal, volume_event};
 use crate::model::app::placement::{EXCLUSIVE_DEADLINE, Extent};
 use crate::model::app::volume::{VolumeKey, VolumeRecord};
 use crate::model::app::{App, ProcessSpec};
+use crate::model::cluster::features::LEVEL_3;
 use crate::model::cluster::node::NodeStatus;
 use crate::model::command::{Rejection, Reply};
 use crate::model::event::EventKind;
 use crate::model::ids::{AppKey, NodeId, ProcessKey, ProcessName};
 use crate::model::instance::{Desired, Instance, Phase};
+use crate::model::planted::{VolumeBug, is_volume_bug_planted};
 use crate::model::state::ClusterState;
 use crate::model::time::Timestamp;
 use std::sync::Arc;
@@ -33,12 +35,36 @@ impl ClusterState {
     /// The instance that uses the volume: one in its slot that has not stopped.
     pub fn user_of(&self, record: &VolumeRecord) -> Option<&Arc<Instance>> {
         let key = &record.key;
-        let spec = |i: &Instance| self.release(&i.app, i.release)?.spec.processes.get(&i.process).cloned();
-        self.instances_of(&key.app).find(|i| {
-            i.slot == key.slot
-                && i.observed.phase != Phase::Stopped
-                && spec(i).is_some_and(|spec| spec.volumes().any(|name| name == key.name))
-        })
+        self.instances_of(&key.app).find(|i| self.may_have_mounted(i, &key.name, key.slot))
+    }
+
+    /// The names of the volumes that the instance mounts.
+    #[doc(hidden)]
+    pub fn volume_names<'a>(&'a self, instance: &Instance) -> impl Iterator<Item = &'a str> + use<'a> {
+        let release = self.release(&instance.app, instance.release);
+        let spec = release.and_then(|release| release.spec.processes.get(&instance.process));
+        spec.into_iter().flat_map(ProcessSpec::volumes)
+    }
+
+    /// Whether `instance` may have mounted a volume that `process` needs in `slot`. A volume has one writer,
+    /// so the slot cannot be placed until then. After a rename, the instance is of another process.
+    #[doc(hidden)]
+    pub fn holds_volume_of(
+        &self,
+        instance: &Instance,
+        process: &ProcessName,
+        spec: &ProcessSpec,
+        slot: u32,
+    ) -> bool {
+        let is_overlooked =
+            is_volume_bug_planted(VolumeBug::IgnoresOtherProcesses) && instance.process != *process;
+        spec.volumes().any(|name| self.may_have_mounted(instance, name, slot)) && !is_overlooked
+    }
+
+    fn may_have_mounted(&self, instance: &Instance, name: &str, slot: u32) -> bool {
+        instance.slot == slot
+            && instance.observed.phase != Phase::Stopped
+            && self.volume_names(instance).any(|mounted| mounted == name)
     }
 
     /// Whether `instance` of an exclusive process is certainly gone at `at`: it was reported stopped, or its
@@ -53,8 +79,8 @@ impl ClusterState {
         })
     }
 
-    /// Whether the placement is allowed: volumes pin a slot to their node, and an exclusive process must have
-    /// no other copy.
+    /// Whether the placement is allowed: volumes pin a slot to their node and have one writer, and an
+    /// exclusive process must have no other copy.
     pub(crate) fn may_place(
         &self,
         app: &AppKey,
@@ -66,7 +92,11 @@ impl ClusterState {
     ) -> bool {
         let bound_elsewhere =
             spec.volumes().any(|name| self.volume(app, name, slot).is_some_and(|record| record.node != node));
-        if bound_elsewhere {
+        // A plan that is applied late or twice may not have seen the current writer.
+        let is_in_use = self.feature_level >= LEVEL_3
+            && spec.volumes().any(|name| self.volume(app, name, slot).is_some())
+            && self.instances_of(app).any(|instance| self.holds_volume_of(instance, process, spec, slot));
+        if bound_elsewhere || is_in_use {
             return false;
         }
         if !spec.placement.exclusive {

@@ -6,6 +6,7 @@ mod tell;
 
 use super::context::Context;
 use super::extent;
+use super::placement::forecast::pool_with_reservations;
 use super::placement::pool::Pool;
 use super::placement::refusal::Refusal;
 use super::placement::unplaced::Unplaced;
@@ -13,6 +14,9 @@ use super::plan::plan;
 use super::rollout::goal::Goal;
 use super::rollout::process::Process;
 use super::rollout::stage::Deploying;
+use super::rollout::succession::Succession;
+use super::rollout::successor::Successor;
+use super::rollout::verdict::tell_awaited;
 use crate::model::ClusterState;
 use crate::model::app::{App, DeploymentStatus};
 use crate::model::cluster::node::{Node, NodeStatus};
@@ -49,6 +53,18 @@ pub fn totals(state: &ClusterState) -> (u32, u32) {
         }
     }
     (all, ready)
+}
+
+/// The successors without a place, for whose sake outdated instances of the app keep running.
+#[doc(hidden)]
+pub fn postponed(state: &ClusterState, app: &AppKey) -> Vec<Unplaced> {
+    let ctx = Context::new(state, state.now);
+    let goals = state.app(app).map(|app| Goal::all_of(state, app)).unwrap_or_default();
+    let processes = goals.iter().map(|goal| Process::all_of(&ctx, goal));
+    let waiting = processes.filter(|processes| Succession::is_needed(processes));
+    waiting
+        .flat_map(|processes| Succession::plan(&ctx, &processes, &pool_with_reservations(&ctx)).unplaced)
+        .collect()
 }
 
 /// The subject of a `why` query.
@@ -215,10 +231,16 @@ impl<'a> Explainer<'a> {
         findings.extend(self.unplaced(key).into_iter().map(Finding::Unplaced));
         let goal = Goal::of(self.state, app);
         let stays = |process: &&Process<'_>| process.spec.is_some_and(|spec| !spec.once);
-        for process in Process::all_of(&self.context(), &goal).iter().filter(stays) {
+        let processes = Process::all_of(&self.context(), &goal);
+        for process in processes.iter().filter(stays) {
             findings.push(self.counts(app, process));
             findings.extend(self.later(process));
         }
+        let blocked =
+            Successor::all_of(&self.context(), &processes).into_iter().filter(|s| s.blocker.is_some());
+        findings.extend(
+            blocked.filter_map(|successor| tell_awaited(self.state, &successor)).map(Finding::History),
+        );
         // Serving instances are already covered by the counts.
         let quiet = |i: &Instance| self.state.serves(i);
         findings.extend(self.standings(key, |i| !quiet(i)));
@@ -318,8 +340,9 @@ impl<'a> Explainer<'a> {
             };
             let goals: Vec<_> = Goal::all_of(self.state, app).into_iter().map(sorted).collect();
             let deploying = Deploying::of(&goals);
-            let (waits_for, refusal) =
-                deploying.map(|deploying| deploying.waits_for(&ctx, &Pool::of(self.state), false)).unzip();
+            let (waits_for, refusal) = deploying
+                .map(|deploying| deploying.waits_for(&ctx, &pool_with_reservations(&ctx), false))
+                .unzip();
             findings.push(Finding::Deploying {
                 release: running.release,
                 refusal: refusal.flatten(),

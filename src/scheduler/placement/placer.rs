@@ -176,6 +176,19 @@ impl<'p, 'a> Placer<'p, 'a> {
         ranked.min().map(|(.., id)| id)
     }
 
+    /// Places a slot on the node of its volumes, using the capacity that is reserved for it there.
+    pub fn place_pinned(&mut self, id: NodeId, slot: u32) -> Option<&'a Node> {
+        let at = self.pool.at(id)?;
+        let reserved = self.pool.reserved.get(&(self.app, self.process, slot)).copied().unwrap_or_default();
+
+        self.pool.release(at, reserved);
+        let node = self.place_on(id);
+        if node.is_none() {
+            self.pool.take(at, reserved);
+        }
+        node
+    }
+
     /// Places an instance on a specific node.
     pub fn place_on(&mut self, id: NodeId) -> Option<&'a Node> {
         let at = self.pool.at(id)?;

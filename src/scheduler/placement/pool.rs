@@ -5,7 +5,7 @@ use super::refusal::{self, Refusal};
 use super::requirements::{Placed, PlacementRequirements};
 use crate::model::ClusterState;
 use crate::model::cluster::node::Node;
-use crate::model::ids::{NodeId, NodeName, Zone};
+use crate::model::ids::{AppKey, NodeId, NodeName, ProcessName, Zone};
 use crate::model::resources::Resources;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,6 +20,8 @@ pub(crate) struct Pool<'a> {
     pub zones: Vec<ZoneEntry<'a>>,
     /// The instances that this plan has placed so far.
     pub placed: Vec<Placed<'a>>,
+    /// Capacity that is set aside for a slot on the node of its volumes, and not counted as free.
+    pub reserved: BTreeMap<(&'a AppKey, &'a ProcessName, u32), Resources>,
 }
 
 pub(crate) struct Entry<'a> {
@@ -77,7 +79,7 @@ impl<'a> Pool<'a> {
             }
             nodes.push(Entry { node, free, zone });
         }
-        Self { nodes, zones, placed: Vec::new() }
+        Self { nodes, zones, placed: Vec::new(), reserved: BTreeMap::new() }
     }
 
     fn offers(&self) -> impl Iterator<Item = Offer<'a>> + Clone {
@@ -156,8 +158,21 @@ impl<'a> Pool<'a> {
         }
     }
 
-    /// Undoes the last `take` of the node.
+    /// Like [`Self::take`], by the node's id.
+    pub fn take_on(&mut self, node: NodeId, need: Resources) {
+        if let Some(at) = self.at(node) {
+            self.take(at, need);
+        }
+    }
+
+    /// Undoes the last placement on the node.
     pub fn give_back(&mut self, at: usize, need: Resources) {
+        self.release(at, need);
+        self.placed.pop();
+    }
+
+    /// Undoes a `take`.
+    pub fn release(&mut self, at: usize, need: Resources) {
         let entry = &mut self.nodes[at];
         let zone = &mut self.zones[entry.zone];
         let key = (entry.score(), at);
@@ -166,7 +181,6 @@ impl<'a> Pool<'a> {
             zone.free = zone.free.saturating_add(need);
             zone.by_score.insert((entry.score(), at));
         }
-        self.placed.pop();
     }
 
     pub fn at(&self, id: NodeId) -> Option<usize> {

@@ -132,6 +132,20 @@ pub enum Remedy {
 }
 
 impl Refusal {
+    /// The rejections as phrases, without the remedy.
+    pub(crate) fn causes(&self) -> Vec<String> {
+        let mut parts: Vec<String> = self.short.iter().map(Shortage::to_string).collect();
+        // Each resource is available somewhere, but no single node has all of them.
+        if parts.is_empty() && self.by_reason.iter().any(|(r, ..)| *r == Reason::Resources) {
+            let need = Amounts(self.need);
+            parts.push(format!("needs {need} together, which no eligible node has free"));
+        }
+        for (reason, count, names) in self.by_reason.iter().filter(|(r, ..)| *r != Reason::Resources) {
+            parts.push(nodes_are(*count, names, reason));
+        }
+        parts
+    }
+
     /// Whether a larger or additional node would help. False if a volume or a rule excludes all nodes.
     pub fn wants_room(&self) -> bool {
         let reasons = || self.by_reason.iter().map(|(reason, ..)| reason);
@@ -286,21 +300,30 @@ impl fmt::Display for Refusal {
         if self.nodes == 0 {
             return f.write_str("the cluster has no node: add one");
         }
-        let mut parts: Vec<String> = self.short.iter().map(Shortage::to_string).collect();
-        // Each resource is available somewhere, but no single node has all of them.
-        if parts.is_empty() && self.by_reason.iter().any(|(r, ..)| *r == Reason::Resources) {
-            let need = Amounts(self.need);
-            parts.push(format!("needs {need} together, which no eligible node has free"));
+        if !self.bound {
+            return write!(f, "{}; {}", self.causes().join("; "), self.remedy);
         }
-        for (reason, count, names) in self.by_reason.iter().filter(|(r, ..)| *r != Reason::Resources) {
-            parts.push(nodes_are(*count, names, reason));
+
+        let is_split = self.by_reason.iter().all(|(reason, ..)| *reason == Reason::Volume);
+        if is_split && !self.by_reason.is_empty() && self.remedy != Remedy::RemoveVolume {
+            return f.write_str(
+                "its volumes are on different nodes (see `nodectl volume ls`): bring them together with \
+                 `nodectl volume move`",
+            );
         }
-        if self.bound {
-            parts.insert(0, "its data is on one node".to_owned());
+
+        write!(f, "its data is on one node; {}; ", self.causes().join("; "))?;
+        match self.remedy {
+            // Another node is of no use without the data.
+            Remedy::AddNode => f.write_str(MOVE_ADVICE),
+            // Data cannot be moved off a node that is down or gone.
+            Remedy::BringBack(_) | Remedy::RemoveVolume | Remedy::EndDrain(_) => self.remedy.fmt(f),
+            _ => write!(f, "{}, or {MOVE_ADVICE}", self.remedy),
         }
-        write!(f, "{}; {}", parts.join("; "), self.remedy)
     }
 }
+
+const MOVE_ADVICE: &str = "stop the app and move its data with `nodectl volume move`";
 
 fn nodes_are(count: u32, names: &[NodeName], reason: &Reason) -> String {
     let listed: Vec<&str> = names.iter().map(|n| n.as_str()).collect();
@@ -373,11 +396,11 @@ impl fmt::Display for Remedy {
                 write!(f, "it would fit on {on} with max_per {attribute} = {to}")
             }
             Remedy::EndDrain(node) => {
-                write!(f, "it is pinned to its volume: cancel the drain of {node}, or remove the volume")
+                write!(f, "it is pinned to its volume: {MOVE_ADVICE}, or cancel the drain of {node}")
             }
             Remedy::RemoveVolume => f.write_str(
-                "its data is on a node that is no longer in the cluster: remove the volume \
-                 to start with an empty one",
+                "its data is on a node that is no longer in the cluster: bring it in with `nodectl volume adopt` \
+                 or `import`, or remove the volume to start with an empty one",
             ),
             Remedy::Free { on, more } => write!(f, "{} more on {on} would be enough", Amounts(*more)),
         }

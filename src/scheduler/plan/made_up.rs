@@ -4,8 +4,8 @@
 use super::Planner;
 use crate::model::cluster::node::Node;
 use crate::model::ids::ProcessName;
+use crate::scheduler::placement::forecast::pool_with_reservations;
 use crate::scheduler::placement::placer::Placer;
-use crate::scheduler::placement::pool::Pool;
 use crate::scheduler::placement::spread::Spread;
 use crate::scheduler::placement::unplaced::Unplaced;
 use crate::scheduler::rollout::goal::Goal;
@@ -21,7 +21,7 @@ impl<'a> Planner<'_, 'a> {
             return Vec::new();
         }
         let Some(former) = named(Process::all_of(self.ctx, &before), process.name) else { return Vec::new() };
-        let (Some(release), ctx, state) = (former.release, self.ctx, self.state) else { return Vec::new() };
+        let (Some(release), ctx) = (former.release, self.ctx) else { return Vec::new() };
         let there: Vec<_> =
             former.current.iter().copied().filter(|instance| !former.silent.contains(&instance.id)).collect();
         let mut spread = Spread::over(former.spec.and_then(|spec| spec.placement.group_by.as_ref()));
@@ -34,7 +34,7 @@ impl<'a> Planner<'_, 'a> {
             there.iter().copied().chain(former.old.iter().map(|(i, _)| *i)).map(|i| i.slot).collect();
         let slots = (1..=former.last_slot).filter(|slot| !taken.contains(slot));
         let slots: Vec<u32> = slots.take((owed as usize).min(self.room())).collect();
-        let pool = self.pool.get_or_insert_with(|| Pool::of(state));
+        let pool = self.pool.get_or_insert_with(|| pool_with_reservations(ctx));
         let Some(ask) = former.ask(ctx, &there, &pool.placed) else { return Vec::new() };
         let mut placer = Placer::new(pool, ask, &spread, (former.app, former.name), &held);
         let mut placed = Vec::new();

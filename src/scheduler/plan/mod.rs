@@ -2,8 +2,10 @@
 //! change records the versions it read, so that `apply` rejects only stale changes.
 
 mod made_up;
+mod volumes;
 
 use super::context::Context;
+use super::placement::forecast::pool_with_reservations;
 use super::placement::placer::Placer;
 use super::placement::pool::Pool;
 use super::placement::requirements::PlacementRequirements;
@@ -13,12 +15,13 @@ use super::rollout::goal::{Goal, Why};
 use super::rollout::process::Process;
 use super::rollout::stage::{self, Deploying, Sorted};
 use super::rollout::starts::{Opening, Starts};
-use super::rollout::{Step, Stop, plan_stops};
+use super::rollout::succession::Succession;
+use super::rollout::{Step, Stop, plan_dropped, plan_stops};
 use crate::model::ClusterState;
 use crate::model::app::App;
 use crate::model::cluster::node::Node;
 use crate::model::command::{Change, ChangeKind, Expect};
-use crate::model::ids::{AppKey, NodeName, ReleaseNumber};
+use crate::model::ids::{AppKey, ReleaseNumber};
 use crate::model::instance::Instance;
 use crate::model::time::Timestamp;
 use std::collections::{BTreeMap, BTreeSet};
@@ -163,22 +166,40 @@ impl<'a> Planner<'_, 'a> {
         }
         let remnants = processes.iter().any(|process| self.has_remnants(goal, process));
         let others_done = processes.iter().filter(|p| p.spec.is_some()).all(Process::is_complete);
+        let mut succession = self.succession(processes);
+        self.plan.report.append(&mut succession.unplaced);
         for (process, made) in processes.iter().zip(made) {
             for at in process.wakes(self.ctx) {
                 self.wake_at(app, at);
             }
-            match process.spec {
-                Some(_) => self.process(goal, process, made, remnants),
-                // Keep a process that the new release dropped until the others are ready, because the
-                // deployment may still revert.
-                None if goal.deployment.is_some() && !others_done && !recreates(goal) => {}
-                None if goal.held.is_some() => {}
-                None => {
-                    let reason = "the release does not have this process";
-                    self.stop(goal, process.stop_all(reason));
-                }
+            if process.spec.is_some() {
+                self.process(goal, process, &succession, made, remnants);
+                continue;
             }
+
+            // Keep a process that the new release dropped until the others are ready, because the
+            // deployment may still revert.
+            let may_revert = goal.deployment.is_some() && !others_done && !recreates(goal);
+            let stops = plan_dropped(self.ctx, process, &succession, !may_revert && goal.held.is_none());
+            self.stop_for_successors(goal, stops, &succession);
         }
+    }
+
+    fn succession(&mut self, processes: &[Process<'a>]) -> Succession {
+        if !Succession::is_needed(processes) {
+            return Succession::default();
+        }
+        let ctx = self.ctx;
+        Succession::plan(ctx, processes, self.pool.get_or_insert_with(|| pool_with_reservations(ctx)))
+    }
+
+    /// Stops instances, and keeps the rest of this plan from using capacity that their successors need.
+    fn stop_for_successors(&mut self, goal: &Goal<'a>, stops: Vec<Stop<'a>>, succession: &Succession) {
+        if let Some(pool) = &mut self.pool {
+            let growth = stops.iter().filter_map(|stop| succession.growth.get(&stop.instance.id));
+            growth.for_each(|(node, amount)| pool.take_on(*node, *amount));
+        }
+        self.stop(goal, stops);
     }
 
     fn wake_at(&mut self, app: &App, at: Timestamp) {
@@ -226,38 +247,34 @@ impl<'a> Planner<'_, 'a> {
                 && !(process.old.is_empty() && process.stopping.is_empty())
     }
 
-    fn process(&mut self, goal: &Goal<'a>, process: &Process<'a>, made: &[&'a Node], remnants: bool) {
+    fn process(
+        &mut self,
+        goal: &Goal<'a>,
+        process: &Process<'a>,
+        succession: &Succession,
+        made: &[&'a Node],
+        remnants: bool,
+    ) {
         let (Some(release), Some(_)) = (goal.place, process.spec) else { return };
         let (state, ctx) = (self.state, self.ctx);
-        let can_move = || {
-            let pool = self.pool.get_or_insert_with(|| Pool::of(state));
-            !process.is_bound() && process.ask(ctx, &[], &pool.placed).is_some_and(|ask| pool.fits(&ask))
-        };
-        let mut step = plan_stops(ctx, process, can_move);
+        let mut step = plan_stops(ctx, process, succession);
         made.iter().for_each(|node| step.spread.add(node, false));
         let stops = std::mem::take(&mut step.stops);
         let mut starts = Starts::of(ctx, process, &step, &stops, process.recreate && remnants);
-        self.stop(goal, stops);
-        let apart = process.recreate || process.stops_first;
-        // Instances that could move were stopped above. The rest have no node to move to.
-        let stuck: Vec<u32> = if apart && !step.can_move {
-            step.leaving().map(|(instance, _)| instance.slot).collect()
-        } else {
-            Vec::new()
-        };
-        if starts.count == 0 && stuck.is_empty() {
+        self.stop_for_successors(goal, stops, succession);
+        if starts.count == 0 {
             return;
         }
-        let pool = self.pool.get_or_insert_with(|| Pool::of(state));
+        let pool = self.pool.get_or_insert_with(|| pool_with_reservations(ctx));
         let Some(mut ask) = process.ask(ctx, &step.current, &pool.placed) else { return };
         if goal.deployment.is_some() && step.current.is_empty() && starts.count == 1 {
             pool.avoid_if_possible(&mut ask, &state.nodes_of_failed_deploys(process.app));
         }
         let number = release.number;
         if process.is_bound() {
-            self.place_bound(goal, process, &step, &mut starts, (number, stuck), ask);
+            self.place_bound(goal, process, &step, &mut starts, number, ask);
         } else {
-            self.place_free(goal, process, &step, &mut starts, (number, stuck), ask);
+            self.place_free(goal, process, &step, &mut starts, number, ask);
         }
     }
 
@@ -268,13 +285,13 @@ impl<'a> Planner<'_, 'a> {
         process: &Process<'a>,
         step: &Step<'a>,
         starts: &mut Starts<'_, 'a>,
-        (number, stuck): (ReleaseNumber, Vec<u32>),
+        number: ReleaseNumber,
         ask: PlacementRequirements<'a>,
     ) {
         let room = self.room();
-        let (state, ctx) = (self.state, self.ctx);
-        let mut unplaced = stuck;
-        let pool = self.pool.get_or_insert_with(|| Pool::of(state));
+        let ctx = self.ctx;
+        let mut unplaced = Vec::new();
+        let pool = self.pool.get_or_insert_with(|| pool_with_reservations(ctx));
         let all_or_none = ask.placement.all_zones && goal.deployment.is_some() && step.current.is_empty();
         let zones = if all_or_none { pool.zones_without_place(&ask) } else { BTreeSet::new() };
         let held = process.holders(ctx, goal);
@@ -303,11 +320,14 @@ impl<'a> Planner<'_, 'a> {
         }
         if !unplaced.is_empty() {
             // Also report instances that are still waiting to move, since they have the same requirements.
+            // Those that stop first are reported with their succession.
             let taken: BTreeSet<u32> =
                 placed.iter().map(|(_, opening): &(_, Opening)| opening.slot).collect();
             let known: BTreeSet<u32> = unplaced.iter().copied().collect();
             let rest = step.leaving().map(|(i, _)| i.slot).filter(|slot| !taken.contains(slot));
-            unplaced.extend(rest.filter(|slot| !known.contains(slot)));
+            unplaced.extend(
+                rest.filter(|slot| !known.contains(slot) && !process.recreate && !process.stops_first),
+            );
             unplaced.sort_unstable();
             let stays = step.leaving().filter(|(i, _)| unplaced.contains(&i.slot));
             self.plan.report.push(Unplaced {
@@ -320,59 +340,6 @@ impl<'a> Planner<'_, 'a> {
                 zones: zones.into_iter().cloned().collect(),
             });
         }
-        for (node, opening) in placed {
-            self.place(goal, process, number, node, opening);
-        }
-    }
-
-    /// Places instances with volumes: the slot is chosen first, and often determines the node.
-    fn place_bound(
-        &mut self,
-        goal: &Goal<'a>,
-        process: &Process<'a>,
-        step: &Step<'a>,
-        starts: &mut Starts<'_, 'a>,
-        (number, stuck): (ReleaseNumber, Vec<u32>),
-        ask: PlacementRequirements<'a>,
-    ) {
-        let room = self.room();
-        let (state, ctx) = (self.state, self.ctx);
-        let pool = self.pool.get_or_insert_with(|| Pool::of(state));
-        let held = process.holders(ctx, goal);
-        let mut placer = Placer::new(pool, ask, &step.spread, (process.app, process.name), &held);
-        let mut placed = Vec::new();
-        let mut report = Vec::new();
-        let slots = starts.slots();
-        // Place pinned slots first, so that the others are spread around them.
-        let (bound, free): (Vec<u32>, Vec<u32>) =
-            slots.into_iter().partition(|slot| !process.data_of(ctx, *slot).is_empty());
-        for slot in stuck.into_iter().chain(bound).chain(free) {
-            if placed.len() == room {
-                self.plan.unfinished = Some(goal.app.key.clone());
-                break;
-            }
-            placer.ask.bound = process.data_of(ctx, slot);
-            let leaving = step.leaving().filter(|(i, _)| i.slot == slot).map(|(_, node)| node.name.clone());
-            let leaving: BTreeSet<NodeName> = leaving.collect();
-            let node = match placer.ask.bound.first().copied() {
-                _ if !leaving.is_empty() => None,
-                Some(node) => placer.place_on(node),
-                None => placer.place(),
-            };
-            match node {
-                Some(node) => placed.push((node, starts.fill(ctx, slot, goal))),
-                None => report.push(Unplaced {
-                    app: goal.app.key.clone(),
-                    process: process.name.clone(),
-                    release: number,
-                    slots: vec![slot],
-                    leaving,
-                    zones: BTreeSet::new(),
-                    refusal: placer.refusal(&BTreeSet::new()),
-                }),
-            }
-        }
-        self.plan.report.extend(report);
         for (node, opening) in placed {
             self.place(goal, process, number, node, opening);
         }

@@ -13,6 +13,7 @@ use crate::model::cluster::node::NodeStatus;
 use crate::model::instance::{Desired, Exit, Instance, Phase};
 use crate::model::time::Timestamp;
 use crate::scheduler::context::Context;
+use crate::scheduler::placement::forecast::pool_with_reservations;
 use crate::scheduler::placement::pool::Pool;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -41,7 +42,7 @@ pub(crate) fn plan_evictions<'a>(
         let failed = process.current.iter().copied();
         let failed: Vec<_> = failed.filter(|i| has_failed(i) && movable_spec(ctx, i).is_some()).collect();
         if !failed.is_empty() {
-            let pool = pool.get_or_insert_with(|| Pool::of(ctx.state));
+            let pool = pool.get_or_insert_with(|| pool_with_reservations(ctx));
             evictions.extend(evict_from(ctx, process, &failed, pool));
         }
     }

@@ -7,6 +7,8 @@ pub(super) mod goal;
 pub(super) mod process;
 pub(super) mod stage;
 pub(super) mod starts;
+pub(super) mod succession;
+pub(super) mod successor;
 pub(super) mod verdict;
 
 use super::context::Context;
@@ -18,6 +20,7 @@ use crate::model::planted::{Bug, is_planted};
 use goal::Why;
 use process::Process;
 use std::collections::{BTreeMap, BTreeSet};
+use succession::Succession;
 
 /// An instance to stop.
 pub(super) struct Stop<'a> {
@@ -31,8 +34,6 @@ pub(super) struct Stop<'a> {
 pub(super) struct Step<'a> {
     pub stops: Vec<Stop<'a>>,
     pub spread: Spread<'a>,
-    /// A stop-first instance that must leave its node has another node to move to.
-    pub can_move: bool,
     pub current: Vec<&'a Instance>,
     pub old: Vec<(&'a Instance, Why<'a>)>,
 }
@@ -47,13 +48,8 @@ impl<'a> Step<'a> {
     }
 }
 
-/// Chooses the instances to stop. `can_move` reports whether another node could take an instance that must
-/// leave its node. It is called only for processes that stop before they start.
-pub(super) fn plan_stops<'a>(
-    ctx: &Context<'a>,
-    process: &Process<'a>,
-    can_move: impl FnOnce() -> bool,
-) -> Step<'a> {
+/// Chooses the instances to stop, within the limits that `succession` sets.
+pub(super) fn plan_stops<'a>(ctx: &Context<'a>, process: &Process<'a>, succession: &Succession) -> Step<'a> {
     let by = process.spec.and_then(|spec| spec.placement.group_by.as_ref());
     let mut spread = Spread::over(by);
     for instance in &process.current {
@@ -77,19 +73,13 @@ pub(super) fn plan_stops<'a>(
     }
     let kept_ready =
         process.current.iter().filter(|i| !stopped.contains(&i.id) && process.is_ready(i)).count() as u32;
-    let mut old = overdue(ctx, process);
+    let mut old = forced(ctx, process, succession);
     let forced: BTreeSet<InstanceId> = old.iter().map(|(i, _)| i.id).collect();
     let rest = process.old.iter().copied().filter(|(i, _)| !forced.contains(&i.id));
-    let has_leaving = rest.clone().any(|(_, why)| matches!(why, Why::Leaving(_)));
-    let may_move = (process.recreate || process.stops_first) && has_leaving && can_move();
     if process.recreate {
-        let goes = |why: &Why<'_>| may_move || !matches!(why, Why::Leaving(_));
-        old.extend(rest.filter(|(_, why)| goes(why)));
+        old.extend(rest.filter(|(instance, _)| !succession.kept.contains(&instance.id)));
     } else {
-        // A stop-first instance leaves only if another node can take it.
-        let stays = |why: &Why<'_>| process.stops_first && !may_move && matches!(why, Why::Leaving(_));
-        let rest: Vec<_> = rest.filter(|(_, why)| !stays(why)).collect();
-        old.extend(replaced(ctx, process, rest, kept_ready, &mut spread));
+        old.extend(replaced(ctx, process, rest.collect(), &succession.kept, kept_ready, &mut spread));
     }
     for (instance, why) in old {
         stopped.insert(instance.id);
@@ -101,7 +91,7 @@ pub(super) fn plan_stops<'a>(
     for (instance, node) in &process.lost {
         let taken = process.current.iter().any(|i| i.slot == instance.slot && process.is_ready(i));
         let enough = !process.follows_nodes && kept_ready >= process.wanted;
-        if taken || enough || process.exclusive {
+        if (taken || enough || process.exclusive) && !succession.kept.contains(&instance.id) {
             let reason = format!("replaced, since {} is down", node.name);
             stops.push(Stop { instance, reason, reads_node: true });
         }
@@ -115,16 +105,43 @@ pub(super) fn plan_stops<'a>(
     Step {
         stops,
         spread,
-        can_move: may_move,
         current: process.current.iter().copied().filter(|i| !stopped.contains(&i.id)).collect(),
         old: process.old.iter().copied().filter(|(i, _)| !stopped.contains(&i.id)).collect(),
     }
 }
 
-/// The old instances still on a draining node after its deadline.
-fn overdue<'a>(ctx: &Context<'a>, process: &Process<'a>) -> Vec<(&'a Instance, Why<'a>)> {
-    let is_late = |instance: &Instance| ctx.node_of(instance).is_some_and(|node| ctx.is_overdue(node));
-    process.old.iter().filter(|(instance, _)| is_late(instance)).copied().collect()
+/// Chooses the instances to stop of a process that the release does not have. Those whose volumes pass to
+/// another process wait for their turn; the others stop if `is_due`.
+pub(super) fn plan_dropped<'a>(
+    ctx: &Context<'a>,
+    process: &Process<'a>,
+    succession: &Succession,
+    is_due: bool,
+) -> Vec<Stop<'a>> {
+    let mut stops = process.stop_all("the release does not have this process");
+    stops.retain(|stop| {
+        let id = &stop.instance.id;
+        match succession.succeeded.contains(id) || succession.kept.contains(id) {
+            true => is_forced(ctx, stop.instance, succession),
+            false => is_due,
+        }
+    });
+    stops
+}
+
+/// The old instances that stop regardless of how many others are ready.
+fn forced<'a>(
+    ctx: &Context<'a>,
+    process: &Process<'a>,
+    succession: &Succession,
+) -> Vec<(&'a Instance, Why<'a>)> {
+    process.old.iter().filter(|(instance, _)| is_forced(ctx, instance, succession)).copied().collect()
+}
+
+/// Whether another process is due to take over the instance's volumes, or its node's drain deadline has passed.
+fn is_forced(ctx: &Context<'_>, instance: &Instance, succession: &Succession) -> bool {
+    succession.released.contains(&instance.id)
+        || ctx.node_of(instance).is_some_and(|node| ctx.is_overdue(node))
 }
 
 /// Whether only per-node instances remain on the node.
@@ -186,7 +203,13 @@ fn surplus<'a>(ctx: &Context<'a>, process: &Process<'a>, spread: &mut Spread<'a>
         // Among ready instances, first remove those whose slot another release also uses, so that each slot
         // ends up with one release.
         let is_alone = ready * u8::from(!process.beside.contains(&instance.slot));
-        let tier = if double { DOUBLE + ready } else { READY_DOUBLE + 1 + ready + is_alone };
+        // Volumes belong to slots, so the slots within the count stay, ready or not.
+        let is_beyond = process.is_bound() && !process.follows_nodes && instance.slot > process.most;
+        let tier = match (double, is_beyond) {
+            (true, _) => DOUBLE + ready,
+            (false, true) => READY_DOUBLE + 1,
+            (false, false) => READY_DOUBLE + 2 + ready + is_alone,
+        };
         Some(Candidate { instance, node, tier, rank: instance.slot.into(), counted: true, current: true })
     });
     let mut removal = Removal::new(Among::Current, candidates, spread);
@@ -209,11 +232,12 @@ fn surplus<'a>(ctx: &Context<'a>, process: &Process<'a>, spread: &mut Spread<'a>
     surplus
 }
 
-/// Returns the old instances that can stop now because enough others are ready.
+/// Returns the old instances that can stop now because enough others are ready. Those in `kept` never do.
 fn replaced<'a>(
     ctx: &Context<'a>,
     process: &Process<'a>,
     those: Vec<(&'a Instance, Why<'a>)>,
+    kept: &BTreeSet<InstanceId>,
     ready_current: u32,
     spread: &mut Spread<'a>,
 ) -> Vec<(&'a Instance, Why<'a>)> {
@@ -221,7 +245,8 @@ fn replaced<'a>(
         process.current.iter().filter(|i| process.is_ready(i)).map(|i| i.slot).collect();
     let whys: BTreeMap<_, _> = those.iter().map(|(i, why)| (i.id, *why)).collect();
     let mut there = those.iter().filter(|(i, _)| process.holds_place(i)).count() as u32;
-    let candidates = old_candidates(ctx, process, those.iter().copied(), &taken);
+    let stoppable = those.iter().copied().filter(|(i, _)| !kept.contains(&i.id));
+    let candidates = old_candidates(ctx, process, stoppable, &taken);
     let mut removal = Removal::new(Among::Old, candidates, spread);
     let mut old = those.len() as u32;
     let mut old_ready = those.iter().filter(|(i, _)| i.is_ready()).count() as u32;

@@ -2,7 +2,7 @@
 
 use super::Stop;
 use super::goal::{Goal, Standing, Why, standing};
-use crate::model::app::placement::EXCLUSIVE_DEADLINE;
+use crate::model::app::placement::{EXCLUSIVE_DEADLINE, Extent};
 use crate::model::app::{ProcessSpec, Release, Stage, Strategy};
 use crate::model::cluster::node::{Node, NodeStatus};
 use crate::model::ids::{AppKey, InstanceId, NodeId, ProcessKey, ProcessName, ReleaseNumber};
@@ -242,6 +242,40 @@ impl<'a> Process<'a> {
     pub fn data_of(&self, ctx: &Context<'_>, slot: u32) -> BTreeSet<NodeId> {
         let names = self.spec.into_iter().flat_map(|spec| spec.volumes());
         names.filter_map(|name| ctx.state.volume(self.app, name, slot)).map(|record| record.node).collect()
+    }
+
+    /// The instances of any process that may have one of the slot's volumes mounted.
+    pub fn volume_users(&self, ctx: &Context<'a>, slot: u32) -> Vec<&'a Instance> {
+        let mut users = ctx.instances_in_slot(self.app, slot);
+        users.retain(|i| self.spec.is_some_and(|spec| ctx.state.holds_volume_of(i, self.name, spec, slot)));
+        users
+    }
+
+    pub fn is_everywhere(&self) -> bool {
+        self.spec.is_some_and(|spec| spec.placement.extent == Extent::Everywhere)
+    }
+
+    /// The nodes on which a process that runs everywhere belongs, including cordoned ones.
+    pub fn matching_nodes(&self, ctx: &Context<'a>) -> impl Iterator<Item = &'a Node> {
+        let spec = self.spec;
+        let nodes = ctx.state.nodes.values().map(|node| &**node);
+        nodes.filter(move |node| {
+            node.status == NodeStatus::Up
+                && !node.draining
+                && spec.is_some_and(|spec| extent::matches(&spec.placement, node))
+        })
+    }
+
+    /// The lowest slot that has volumes on each node.
+    pub fn data_slots(&self, ctx: &Context<'_>) -> BTreeMap<NodeId, u32> {
+        let mut slots = BTreeMap::new();
+        for record in ctx.state.volumes_of(self.app) {
+            if self.spec.is_some_and(|spec| spec.volumes().any(|name| name == record.key.name)) {
+                let slot = slots.entry(record.node).or_insert(record.key.slot);
+                *slot = record.key.slot.min(*slot);
+            }
+        }
+        slots
     }
 
     /// Nodes that run or ran the image, as far as the state remembers.

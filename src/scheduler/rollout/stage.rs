@@ -12,6 +12,7 @@ use crate::model::instance::{Exit, Instance, Phase};
 use crate::model::planted::{Bug, is_planted};
 use crate::model::time::Timestamp;
 use crate::scheduler::context::Context;
+use crate::scheduler::placement::forecast::pool_with_reservations;
 use crate::scheduler::placement::pool::Pool;
 use std::time::Duration;
 
@@ -186,7 +187,7 @@ impl<'s, 'a> Deploying<'s, 'a> {
                  promote {key}` (raise deadline, or remove auto_promote = false)"
             );
         }
-        let pool = pool.get_or_insert_with(|| Pool::of(ctx.state));
+        let pool = pool.get_or_insert_with(|| pool_with_reservations(ctx));
         let (what, refusal) = self.waits_for(ctx, pool, true);
         let why = refusal.map(|refusal| format!(": {refusal}")).unwrap_or_default();
         format!("not ready within {allowed} s (deploy.deadline): {what}{why}")

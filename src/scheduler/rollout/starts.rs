@@ -22,6 +22,8 @@ pub(crate) struct Starts<'s, 'a> {
     pub count: u32,
     /// Unused slots.
     free: BTreeSet<u32>,
+    /// The node of each free slot, if the process runs everywhere and has volumes.
+    homes: BTreeMap<u32, NodeId>,
     /// Slots of current instances.
     taken: BTreeSet<u32>,
     unreplaced: Removal<'a>,
@@ -65,7 +67,12 @@ impl<'s, 'a> Starts<'s, 'a> {
         // A per-node process cannot reuse a departing instance's slot, so allow extra slot numbers.
         let unmatched = step.old.iter().filter(|(_, why)| matches!(why, Why::Unmatched(_))).count();
         let last = process.last_slot.saturating_add((unmatched + process.staying.len()) as u32);
-        let free: BTreeSet<u32> = (1..=last).filter(|slot| !used.contains(slot)).collect();
+        let follows_data = process.is_everywhere() && process.is_bound();
+        let homes = if follows_data { homes(ctx, process, &used) } else { BTreeMap::new() };
+        let free: BTreeSet<u32> = match follows_data {
+            true => homes.keys().copied().collect(),
+            false => (1..=last).filter(|slot| !used.contains(slot)).collect(),
+        };
         let count = if apart { count.min(free.len() as u32) } else { count };
         let count = if process.exclusive && !is_alone(ctx, process) { 0 } else { count };
         let taken = slots;
@@ -85,6 +92,7 @@ impl<'s, 'a> Starts<'s, 'a> {
             process,
             count,
             free,
+            homes,
             taken,
             unreplaced,
             whys: step.old.iter().map(|(i, why)| (i.id, *why)).collect(),
@@ -92,9 +100,14 @@ impl<'s, 'a> Starts<'s, 'a> {
         }
     }
 
-    /// The slots to fill for a process with volumes, lowest first.
+    /// The slots that a process with volumes may fill, lowest first. There can be more than `count`.
     pub fn slots(&self) -> Vec<u32> {
-        self.free.iter().copied().take(self.count as usize).collect()
+        self.free.iter().copied().collect()
+    }
+
+    /// The node that the slot is meant for, if the process runs everywhere.
+    pub fn home_of(&self, slot: u32) -> Option<NodeId> {
+        self.homes.get(&slot).copied()
     }
 
     /// Marks `slot` as taken and returns its opening.
@@ -144,6 +157,22 @@ impl<'s, 'a> Starts<'s, 'a> {
             _ => format!("{} wanted", self.process.wanted),
         }
     }
+}
+
+/// Assigns a slot to each node that lacks an instance of a process that runs everywhere: the slot whose volumes
+/// are there, or else one that has none on any node.
+fn homes<'a>(ctx: &Context<'a>, process: &Process<'a>, used: &BTreeSet<u32>) -> BTreeMap<u32, NodeId> {
+    let old = process.old.iter().map(|(instance, _)| instance);
+    let occupied: BTreeSet<NodeId> =
+        process.current.iter().chain(old).chain(&process.stopping).map(|i| i.node).collect();
+    let data_slots = process.data_slots(ctx);
+    let mut unused = (1..).filter(|slot| !used.contains(slot) && process.data_of(ctx, *slot).is_empty());
+
+    let open =
+        process.matching_nodes(ctx).filter(|node| node.accepts_instances() && !occupied.contains(&node.id));
+    let slots =
+        open.filter_map(|node| Some((data_slots.get(&node.id).copied().or_else(|| unused.next())?, node.id)));
+    slots.filter(|(slot, _)| !used.contains(slot)).collect()
 }
 
 /// Returns the free slots that no other release uses. If there are fewer than `needed`, adds the highest

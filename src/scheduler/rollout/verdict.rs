@@ -4,6 +4,8 @@
 use super::eviction;
 use super::goal::Goal;
 use super::process::Process;
+use super::succession::Succession;
+use super::successor::Successor;
 use crate::model::ClusterState;
 use crate::model::app::uptest;
 use crate::model::app::{Check, Deployment, DeploymentStatus};
@@ -12,7 +14,6 @@ use crate::model::instance::{Desired, Exit, Instance, Phase};
 use crate::scheduler::context::Context;
 use crate::scheduler::placement::pool::Pool;
 use crate::scheduler::placement::refusal::Refusal;
-use std::collections::BTreeSet;
 
 /// Consecutive crashes that fail a deployment, with the agent's backoff between them. Two may be bad luck;
 /// three indicate the app. An instance that stays unhealthy for its whole grace period fails the deployment
@@ -222,6 +223,12 @@ pub(crate) fn waits_for<'a>(
     if let Some(instance) = new.iter().find(|i| !i.observed.ready || !is_up(state, i)) {
         return (tell_unready(state, instance, is_over), None);
     }
+    if let Some(unplaced) = Succession::plan(ctx, processes, pool).unplaced.into_iter().next() {
+        let text =
+            format!("the old {} keeps running because its successor can't be placed", unplaced.process);
+        return (text, Some(unplaced.refusal));
+    }
+    let successors = Successor::all_of(ctx, processes);
     for process in processes {
         if process.spec.is_none() {
             continue;
@@ -231,11 +238,15 @@ pub(crate) fn waits_for<'a>(
             let stay: Vec<&Instance> =
                 process.current.iter().copied().filter(|i| i.release == deployment.release).collect();
             let Some(mut ask) = process.ask(ctx, &stay, &pool.placed) else { continue };
-            let slots: BTreeSet<u32> = stay.iter().map(|i| i.slot).collect();
-            let lacks = (1..=process.wanted).find(|slot| !slots.contains(slot));
-            ask.bound = lacks.map(|slot| process.data_of(ctx, slot)).unwrap_or_default();
+            let next = successors.iter().find(|successor| successor.process.name == process.name);
+            if let Some(text) = next.and_then(|next| tell_awaited(state, next)) {
+                return (text, None);
+            }
+            ask.bound = next.map(|next| next.data.clone()).unwrap_or_default();
+            let is_reserved =
+                next.is_some_and(|next| pool.reserved.contains_key(&(process.app, process.name, next.slot)));
             let lacking = format!("{} of {} {}", process.wanted - there, process.wanted, process.name);
-            return if pool.fits(&ask) {
+            return if is_reserved || pool.fits(&ask) {
                 (format!("{lacking} not yet placed"), None)
             } else {
                 (format!("{lacking} can't be placed"), Some(pool.refusal(&ask)))
@@ -248,6 +259,13 @@ pub(crate) fn waits_for<'a>(
         |old| format!("{} still runs v{}", on_node(state, old), old.release),
     );
     (text, None)
+}
+
+/// Names the instance that must stop before the successor can mount its volumes.
+pub(crate) fn tell_awaited(state: &ClusterState, successor: &Successor<'_, '_>) -> Option<String> {
+    let awaited = successor.awaited().filter(|i| !successor.data.is_empty() && is_up(state, i))?;
+    let (name, slot, release) = (successor.process.name, successor.slot, awaited.release);
+    Some(format!("{name}.{slot} gets its volumes once {} (v{release}) has stopped", on_node(state, awaited)))
 }
 
 fn is_up(state: &ClusterState, instance: &Instance) -> bool {

@@ -2,7 +2,7 @@
 //! See `testdata/README.md`.
 
 use super::script_stages;
-use crate::model::app::volume::{Mount, Source};
+use crate::model::app::volume::{Mount, Source, VolumeKey};
 use crate::model::app::{AppSpec, Check, DeployPolicy, ProcessSpec, Share, Strategy};
 use crate::model::cluster::node::NodeStatus;
 use crate::model::command::{Action, ChangeKind, Outcome};
@@ -14,6 +14,7 @@ use crate::scheduler::placement::refusal::Amounts;
 use crate::scheduler::plan::{MAX_CHANGES, Plan};
 use crate::scheduler::simulate::{self, What};
 use crate::scheduler::testing::{World, key};
+use crate::scheduler::volume_move;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -99,6 +100,10 @@ impl Script {
             }
             ("volume-rm", [app, name]) => {
                 self.act(Action::RemoveVolume { app: key(app), name: (*name).to_owned(), slot: None });
+            }
+            ("may-move", [volume, node]) => self.may_move(volume, node),
+            ("remove-node", [name]) => {
+                self.act(Action::RemoveNode { node: self.node_id(name), leaving: false })
             }
             ("down" | "up", [name]) => {
                 let status = if words[0] == "up" { NodeStatus::Up } else { NodeStatus::Down };
@@ -197,6 +202,15 @@ impl Script {
             }
             _ => assert!(self.stage_command(&words), "unknown command: {line}"),
         }
+    }
+
+    fn may_move(&mut self, volume: &str, node: &str) {
+        let (app, Some(name), Some(slot)) = split_name(volume) else { panic!("APP/NAME.SLOT") };
+        let (state, key) = (&self.world.state, VolumeKey { app: key(app), name: name.to_owned(), slot });
+        let others =
+            volume_move::companions(state, &key).into_iter().map(|other| format!(", with {}", other.key));
+        let answer = volume_move::obstacle(state, &key, &state.nodes[&self.node_id(node)]);
+        self.show(answer.unwrap_or_else(|| format!("yes{}", others.collect::<String>())));
     }
 
     /// `lose=NODE`, `lose-zone=ZONE`, `add=3x8GB`.
@@ -360,6 +374,7 @@ impl Script {
         let mut placement = String::new();
         let mut env = BTreeMap::new();
         let mut command = None;
+        let mut volumes = Vec::new();
         for (name, value) in std::mem::take(&mut settings) {
             match name {
                 "mem" => process.memory_bytes = bytes(value),
@@ -370,10 +385,7 @@ impl Script {
                 "unavailable" => deploy.max_unavailable = share(value),
                 "deadline" => deploy.deadline = Duration::from_secs(number(value.trim_end_matches('s'))),
                 "recreate" => deploy.strategy = Strategy::Recreate,
-                "volume" => {
-                    let source = Source::Volume { name: value.to_owned(), size_bytes: None };
-                    process.mounts.push(Mount { path: format!("/{value}"), read_only: false, source });
-                }
+                "volume" => volumes = value.split(',').collect(),
                 // Manifest syntax without white space: `with=where={disk="ssd"};pool="x"`.
                 "with" => placement = value.replace(';', "\n"),
                 "env" => {
@@ -395,7 +407,10 @@ impl Script {
         let mut processes = BTreeMap::new();
         for (name, count) in settings {
             let count = number(count) as u32;
-            processes.insert(process_name(name), ProcessSpec { count, ..process.clone() });
+            processes.insert(
+                process_name(name),
+                ProcessSpec { count, mounts: mounts(name, &volumes), ..process.clone() },
+            );
         }
         if let Some(command) = command {
             let process =
@@ -461,6 +476,16 @@ impl Script {
         let found = self.world.state.instances().filter(|i| i.desired == desired && i.name() == name).last();
         found.unwrap_or_else(|| panic!("no instance {name} that is to {desired:?}")).id
     }
+}
+
+/// The mounts of a process. A volume is `NAME` for all processes, or `PROCESS:NAME`.
+fn mounts(process: &str, volumes: &[&str]) -> Vec<Mount> {
+    let owned = volumes.iter().map(|&volume| volume.split_once(':').unwrap_or((process, volume)));
+    let mount = |(_, name): (&str, &str)| {
+        let source = Source::Volume { name: name.to_owned(), size_bytes: None };
+        Mount { path: format!("/{name}"), read_only: false, source }
+    };
+    owned.filter(|(owner, _)| *owner == process).map(mount).collect()
 }
 
 fn map<'a>(words: &[&'a str]) -> BTreeMap<&'a str, &'a str> {

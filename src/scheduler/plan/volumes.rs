@@ -1,0 +1,80 @@
+//! Places instances with volumes: the slot is chosen first, and often determines the node.
+
+use super::Planner;
+use crate::model::cluster::node::NodeStatus;
+use crate::model::ids::ReleaseNumber;
+use crate::model::instance::Instance;
+use crate::scheduler::placement::forecast::pool_with_reservations;
+use crate::scheduler::placement::placer::Placer;
+use crate::scheduler::placement::requirements::PlacementRequirements;
+use crate::scheduler::placement::unplaced::Unplaced;
+use crate::scheduler::rollout::Step;
+use crate::scheduler::rollout::goal::Goal;
+use crate::scheduler::rollout::process::Process;
+use crate::scheduler::rollout::starts::Starts;
+use std::collections::BTreeSet;
+
+impl<'a> Planner<'_, 'a> {
+    pub(super) fn place_bound(
+        &mut self,
+        goal: &Goal<'a>,
+        process: &Process<'a>,
+        step: &Step<'a>,
+        starts: &mut Starts<'_, 'a>,
+        release: ReleaseNumber,
+        requirements: PlacementRequirements<'a>,
+    ) {
+        let (ctx, room, count) = (self.ctx, self.room(), starts.count as usize);
+        let pool = self.pool.get_or_insert_with(|| pool_with_reservations(ctx));
+        let holders = process.holders(ctx, goal);
+        let mut placer = Placer::new(pool, requirements, &step.spread, (process.app, process.name), &holders);
+        let is_up = |user: &&Instance| ctx.node_of(user).is_some_and(|node| node.status == NodeStatus::Up);
+
+        // Place pinned slots first, so that the others are spread around them.
+        let (pinned, new): (Vec<u32>, Vec<u32>) =
+            starts.slots().into_iter().partition(|slot| !process.data_of(ctx, *slot).is_empty());
+        let mut placed = Vec::new();
+        let mut unplaced = Vec::new();
+        for slot in pinned.into_iter().chain(new) {
+            if placed.len() == count {
+                break;
+            }
+            if placed.len() == room {
+                self.plan.unfinished = Some(goal.app.key.clone());
+                break;
+            }
+
+            // A volume has one writer. The slot waits for any other instance that mounts it, whatever its
+            // process, and is reported only if that instance's node cannot confirm the stop.
+            placer.ask.bound = process.data_of(ctx, slot);
+            let users =
+                if placer.ask.bound.is_empty() { Vec::new() } else { process.volume_users(ctx, slot) };
+            if users.iter().any(is_up) {
+                continue;
+            }
+
+            let node = match placer.ask.bound.first().copied().or(starts.home_of(slot)) {
+                _ if !users.is_empty() => None,
+                Some(node) => placer.place_pinned(node, slot),
+                None => placer.place(),
+            };
+            match node {
+                Some(node) => placed.push((node, starts.fill(ctx, slot, goal))),
+                None => unplaced.push(Unplaced {
+                    app: goal.app.key.clone(),
+                    process: process.name.clone(),
+                    release,
+                    slots: vec![slot],
+                    leaving: BTreeSet::new(),
+                    zones: BTreeSet::new(),
+                    refusal: placer.refusal(&BTreeSet::new()),
+                }),
+            }
+        }
+
+        self.plan.report.extend(unplaced.into_iter().take(count - placed.len()));
+        for (node, opening) in placed {
+            self.place(goal, process, release, node, opening);
+        }
+    }
+}

@@ -1,0 +1,97 @@
+//! Checks that a volume's instance could run on the node that the volume is about to move to.
+
+use super::context::Context;
+use super::placement::filter::{self, Offer};
+use super::placement::refusal;
+use super::placement::requirements::PlacementRequirements;
+use crate::model::ClusterState;
+use crate::model::app::placement::Extent;
+use crate::model::app::volume::{VolumeKey, VolumeRecord};
+use crate::model::app::{App, AppSpec, ProcessSpec};
+use crate::model::cluster::node::Node;
+use crate::model::ids::ProcessName;
+use crate::model::resources::Resources;
+use std::collections::BTreeMap;
+
+/// The volumes that the same instance mounts beside `key`. They must be on one node.
+pub fn companions(state: &ClusterState, key: &VolumeKey) -> Vec<VolumeRecord> {
+    let names = Owner::of(state, key).into_iter().flat_map(|owner| owner.process.volumes());
+    let records =
+        names.filter(|name| *name != key.name).filter_map(|name| state.volume(&key.app, name, key.slot));
+    records.map(|record| VolumeRecord::clone(record)).collect()
+}
+
+/// Why the instance that mounts `key` could not start on `node`, given its volumes there. `None` if it could,
+/// or if the app's release does not mount the volume.
+pub fn obstacle(state: &ClusterState, key: &VolumeKey, node: &Node) -> Option<String> {
+    let owner = Owner::of(state, key)?;
+    let ctx = Context::new(state, state.now);
+
+    let mut peers = owner.slots(state, owner.name, owner.process);
+    peers.remove(&key.slot);
+    let peers = peers.values().copied();
+    let mut requirements =
+        PlacementRequirements::of(&ctx, &owner.app.key, owner.name, owner.process, peers, &[]);
+    if owner.app.stopped {
+        // Its other processes have no location yet.
+        requirements.relations.retain(|relation| relation.affinity.app != key.app.app);
+    }
+
+    let offer = Offer { node, free: owner.free_on(state, node, key.slot) };
+    filter::check(&requirements, &offer).err()?;
+    let causes = refusal::refusal(&requirements, std::iter::once(offer)).causes().join("; ");
+    Some(format!("{}/{}.{} could not start on {}: {causes}", key.app, owner.name, key.slot, node.name))
+}
+
+/// The process that mounts a volume in the release that its app runs, or would run if started.
+struct Owner<'a> {
+    app: &'a App,
+    spec: &'a AppSpec,
+    name: &'a ProcessName,
+    process: &'a ProcessSpec,
+}
+
+impl<'a> Owner<'a> {
+    fn of(state: &'a ClusterState, key: &VolumeKey) -> Option<Self> {
+        let app = state.app(&key.app)?;
+        let number = if app.deployment.is_some() { app.target } else { app.serving.or(app.target) };
+        let spec = &*state.release(&app.key, number?)?.spec;
+        let (name, process) =
+            spec.processes.iter().find(|(_, p)| p.volumes().any(|name| name == key.name))?;
+        Some(Self { app, spec, name, process })
+    }
+
+    /// The wanted slots of one of the app's processes that have volumes, with their nodes.
+    fn slots(
+        &self,
+        state: &'a ClusterState,
+        name: &ProcessName,
+        process: &ProcessSpec,
+    ) -> BTreeMap<u32, &'a Node> {
+        let last =
+            if process.placement.extent == Extent::Count { self.app.count(name, process) } else { u32::MAX };
+        let records = state.volumes_of(&self.app.key);
+        let records =
+            records.filter(|r| r.key.slot <= last && process.volumes().any(|name| name == r.key.name));
+        records.filter_map(|record| Some((record.key.slot, &**state.nodes.get(&record.node)?))).collect()
+    }
+
+    /// The node's free capacity once the app's other slots with volumes there run, as they will after a start.
+    fn free_on(&self, state: &'a ClusterState, node: &Node, slot: u32) -> Resources {
+        let mut used = state.used_on(node.id);
+        for instance in state.instances_on(node.id).filter(|instance| instance.app == self.app.key) {
+            if self.app.stopped || state.volume_names(instance).next().is_some() {
+                used = used.saturating_sub(state.need_of(instance));
+            }
+        }
+
+        for (name, process) in &self.spec.processes {
+            for (other, home) in self.slots(state, name, process) {
+                if home.id == node.id && (name, other) != (self.name, slot) {
+                    used = used.saturating_add(process.need());
+                }
+            }
+        }
+        node.capacity.saturating_sub(used)
+    }
+}
