@@ -11,7 +11,7 @@
 
 use super::Adopted;
 use super::probe::{Probe, with_route_host};
-use super::step::{Action, step};
+use super::step::{Action, step_withholding};
 use super::track::{Seen, State, Track};
 use crate::model::app::StopPolicy;
 use crate::model::app::placement::EXCLUSIVE_FRESH;
@@ -216,7 +216,9 @@ impl Engine {
             let absent = || Track::absent(id, &assignment.instance.observed, now);
             self.tracks.entry(id).or_insert_with(absent).begin_after(begun);
         }
-        let step = step(&self.assigned, &mut self.tracks, &self.confirmed.0, may_stop, now);
+        let withheld = self.withheld(may_stop);
+        let step =
+            step_withholding(&self.assigned, &mut self.tracks, &self.confirmed.0, &withheld, may_stop, now);
         let mut effects = Vec::new();
         if self.remember(&step.actions) {
             effects.push(Effect::Remember(self.memory.clone()));
@@ -228,11 +230,33 @@ impl Engine {
         (effects, step.wake_at)
     }
 
+    /// The instances that must not start yet, because their volumes may belong to another instance.
+    ///
+    /// A stale view can list an instance that has long been replaced. It is trusted only for those that this
+    /// node has started and not seen end. A current view waits for the containers that it does not list.
+    fn withheld(&self, is_view_current: bool) -> BTreeSet<InstanceId> {
+        let with_volumes = self.assigned.instances.iter().filter(|assignment| !assignment.volumes.is_empty());
+        let mut ids: BTreeSet<InstanceId> = with_volumes.map(|assignment| assignment.instance.id).collect();
+
+        if !is_view_current {
+            ids.retain(|id| !self.memory.attempts.contains_key(id));
+        } else if !ids.is_empty() {
+            let listed: BTreeSet<InstanceId> =
+                self.assigned.instances.iter().map(|a| a.instance.id).collect();
+            if self.tracks.iter().all(|(id, track)| listed.contains(id) || !track.may_exist()) {
+                ids.clear();
+            }
+        }
+        ids
+    }
+
     /// Updates `memory`. Returns whether it changed and must be persisted before the actions run.
     fn remember(&mut self, actions: &[Action]) -> bool {
         let mut is_news = !actions.is_empty() && self.assigned.version > self.memory.acted;
         if is_news {
             self.memory.acted = self.assigned.version;
+            // Drop the instances that ended while no node process was there to forget them.
+            self.memory.attempts.retain(|id, _| self.tracks.contains_key(id));
         }
         for action in actions {
             is_news |= match action {

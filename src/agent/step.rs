@@ -44,6 +44,18 @@ pub fn step(
     may_stop: bool,
     now: Timestamp,
 ) -> Step {
+    step_withholding(assigned, tracks, confirmed, &BTreeSet::new(), may_stop, now)
+}
+
+/// Like [`step`], but starts none of the instances in `withheld`.
+pub(crate) fn step_withholding(
+    assigned: &Assignments,
+    tracks: &mut BTreeMap<InstanceId, Track>,
+    confirmed: &BTreeSet<InstanceId>,
+    withheld: &BTreeSet<InstanceId>,
+    may_stop: bool,
+    now: Timestamp,
+) -> Step {
     let mut step = Step::default();
     let mut known = BTreeSet::new();
     for assignment in &assigned.instances {
@@ -58,7 +70,7 @@ pub fn step(
                 let is_exclusive = assignment.process().is_some_and(|p| p.placement.exclusive);
                 let may_start =
                     !is_exclusive || confirmed.contains(&id) || is_planted(Bug::StartsUnconfirmed);
-                run(assignment, track, may_start, now, &mut step);
+                run(assignment, track, may_start && !withheld.contains(&id), now, &mut step);
             }
             Desired::Stop if may_stop => stop(track, &mut step),
             Desired::Stop => {}
@@ -107,7 +119,7 @@ fn run(assignment: &Assignment, track: &mut Track, may_start: bool, now: Timesta
                 step.report(id);
             }
         }
-        // A lease confirmation triggers the next step.
+        // A lease confirmation, a newer view or an exit triggers the next step.
         State::Idle { not_before } if not_before <= now && !may_start => {}
         State::Idle { not_before } if not_before <= now => {
             track.begin_attempt();
