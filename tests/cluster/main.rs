@@ -53,6 +53,7 @@ mod syncs;
 mod tasks;
 mod tenants;
 mod uptests;
+mod volume_rules;
 mod volume_safety;
 mod volumes;
 mod wire;

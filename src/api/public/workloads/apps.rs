@@ -201,7 +201,16 @@ impl v1::apps_server::Apps for Api {
             Ok(target::app(&view.state, &tenant, &target.app)?.key.clone())
         };
         let app = self.find(look).await?;
-        self.change(Action::Restart { app, process: target.process, slot: target.slot }).await
+        let reply = self
+            .change(Action::Restart { app: app.clone(), process: target.process, slot: target.slot })
+            .await?;
+
+        let postponed = crate::scheduler::explain::postponed(&self.store.view().state, &app);
+        let note = |unplaced| {
+            format!("warning: the old instance keeps running, and restarts once this is resolved: {unplaced}")
+        };
+        let notes = postponed.iter().map(note).collect();
+        Ok(reply.map(|reply| v1::ChangeReply { notes, ..reply }))
     }
 
     async fn stop(&self, request: Request<v1::AppRequest>) -> Result<Response<v1::ChangeReply>, Status> {

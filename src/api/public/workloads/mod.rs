@@ -17,6 +17,7 @@ pub(crate) mod show;
 pub(crate) mod target;
 pub(crate) mod volume_data;
 mod volume_lifecycle;
+mod volume_move;
 pub(crate) mod volume_warnings;
 pub mod volumes;
 mod watch;

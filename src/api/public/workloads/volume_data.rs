@@ -84,7 +84,9 @@ impl v1::volume_data_server::VolumeData for Api {
         let default = home.or_else(|| state.nodes.get(&self.node?)).filter(|_| target.node.is_empty());
         let node = default.map_or_else(|| nodes::find(&state, &target.node), Ok)?;
         let tar = to_chunks(messages, |message| message.data);
-        Ok(Response::new(self.replace_volume(&state, &record, node, async { Ok(tar) }).await?))
+        let location = self.replace_volume(&state, &record, node, async { Ok(tar) }).await?;
+        let notes = super::volume_move::warnings(&state, &record, node);
+        Ok(Response::new(v1::VolumeLocation { notes, ..location }))
     }
 
     async fn r#move(
@@ -95,20 +97,13 @@ impl v1::volume_data_server::VolumeData for Api {
         let state = self.view(false).await?.state;
         let record = existing(&state, &target.tenant, &target.volume)?;
         let node = nodes::find(&state, &target.node)?;
-        if node.id == record.node {
-            return Ok(Response::new(location(&record, node)));
-        }
-        check_readable(&state, &record)?;
-        let tar = async { Ok(self.host.export_volume(&record).await?) };
-        let mut location = self.replace_volume(&state, &record, node, tar).await?;
-        location.warnings.extend(copy_warnings::old_node(&state, record.node, &record.key));
-        Ok(Response::new(location))
+        Ok(Response::new(self.move_volumes(&state, &record, node, target.force).await?))
     }
 }
 
 impl Api {
     /// Makes `tar` the volume's content on `node`. `tar` is awaited only once the volume is unused.
-    async fn replace_volume(
+    pub(super) async fn replace_volume(
         &self,
         state: &ClusterState,
         old: &VolumeRecord,
@@ -162,12 +157,12 @@ impl Api {
     }
 }
 
-fn location(record: &VolumeRecord, node: &Node) -> v1::VolumeLocation {
+pub(super) fn location(record: &VolumeRecord, node: &Node) -> v1::VolumeLocation {
     v1::VolumeLocation {
         tenant: record.key.app.tenant.to_string(),
         volume: record.key.to_string(),
         node: node.name.to_string(),
-        warnings: Vec::new(),
+        ..Default::default()
     }
 }
 

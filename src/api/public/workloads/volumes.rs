@@ -146,12 +146,14 @@ pub(crate) fn find(
 pub(super) fn shown(state: &ClusterState, record: &VolumeRecord) -> v1::VolumeView {
     let node = state.nodes.get(&record.node);
     let app = state.app(&record.key.app);
-    let spec = app.and_then(|app| {
-        let release = target::release_of(state, app)?;
-        release.spec.processes.get(&record.process)
-    });
-    let mount = spec
-        .and_then(|spec| spec.mounts.iter().find(|mount| mount.volume() == Some(record.key.name.as_str())));
+    // The record names the process that created the volume, which may have been renamed since.
+    let processes = app.and_then(|app| target::release_of(state, app)).map(|release| &release.spec.processes);
+    let mut mounts = processes
+        .into_iter()
+        .flatten()
+        .flat_map(|(name, spec)| spec.mounts.iter().map(move |mount| (name, mount)));
+    let (process, mount) = mounts.find(|(_, mount)| mount.volume() == Some(record.key.name.as_str())).unzip();
+    let record = &VolumeRecord { process: process.unwrap_or(&record.process).clone(), ..record.clone() };
     let reserved_bytes = mount.and_then(|mount| match mount.source {
         Source::Volume { size_bytes, .. } => size_bytes,
         Source::Tmpfs { .. } | Source::Host { .. } => None,

@@ -11,6 +11,7 @@ pub async fn restart(args: TargetOnly, client: Client) -> anyhow::Result<()> {
     let (out, target) = begin(&args)?;
     let message = RestartRequest { tenant: String::new(), target: target.to_string() };
     let reply = client.apps().await?.restart(request(message)).await.map_err(from_status)?.into_inner();
+    reply.notes.iter().for_each(|note| out.note(note));
     end(&out, &target, &reply, "restarting", "has nothing to restart")
 }
 

@@ -41,7 +41,7 @@ pub enum VolumeDataVerb {
         #[arg(value_hint = ValueHint::FilePath)]
         file: PathBuf,
     },
-    /// Move a volume that is not in use to another node
+    /// Move a volume that is not in use to another node, with the other volumes of its instance
     #[command(
         after_help = "Example:\n  nodectl stop db && nodectl volume move db/data.1 node-2 && nodectl start db"
     )]
@@ -50,6 +50,9 @@ pub enum VolumeDataVerb {
         volume: Volume,
         /// The destination's name or id
         node: String,
+        /// Move it even if its instance could not start there
+        #[arg(long)]
+        force: bool,
     },
     /// Reattach a volume by copying it from a former node's data directory on this machine
     #[command(
@@ -118,9 +121,9 @@ pub async fn run(verb: VolumeDataVerb, client: Client) -> anyhow::Result<()> {
                 former_content(&from, &selected_tenant(&client).await?, &target.volume.qualified())?;
             import(service, target, pipe::produce(move |out| pack_former(&content, out))).await
         }
-        VolumeDataVerb::Move { volume, node } => {
+        VolumeDataVerb::Move { volume, node, force } => {
             let moved = service
-                .r#move(v1::VolumeLocation { volume: volume.qualified(), node, ..Default::default() })
+                .r#move(v1::VolumeLocation { volume: volume.qualified(), node, force, ..Default::default() })
                 .await;
             print_location(volume.output, moved.map_err(from_status)?.get_ref())
         }
@@ -236,6 +239,7 @@ fn pack_former(content: &File, out: &mut dyn Write) -> io::Result<()> {
 fn print_location(output: OutputArguments, location: &v1::VolumeLocation) -> anyhow::Result<()> {
     let out = Out::new(output);
     print_warnings(&location.warnings);
+    location.notes.iter().for_each(|note| out.note(note));
     if out.is_json() {
         return out.json(&serde_json::json!({ "volume": location.volume, "node": location.node }));
     }

@@ -36,11 +36,7 @@ pub fn confirm(out: &Out, plan: &PlanReply) -> anyhow::Result<()> {
         return match &plan.unplaced[..] {
             [] => Ok(()),
             unplaced => Err(Failure::new(format!("not deployed: {}", plain(&unplaced.join("; "))))
-                .hint(
-                    "nothing was changed; request fewer resources or add capacity \
-                     (`nodectl why`, `nodectl node ls`).\n--yes deploys anyway and waits for capacity \
-                     until the deadline",
-                )
+                .hint(unplaced_hint(unplaced))
                 .into()),
         };
     }
@@ -54,6 +50,17 @@ pub fn confirm(out: &Out, plan: &PlanReply) -> anyhow::Result<()> {
         return Ok(());
     }
     Err(Failure::new("nothing was changed").into())
+}
+
+/// More capacity elsewhere does not help an instance that its volumes pin to a node.
+fn unplaced_hint(unplaced: &[String]) -> &'static str {
+    let is_pinned = |line: &String| line.contains("its data is on") || line.contains("its volumes are on");
+    if unplaced.iter().all(is_pinned) {
+        return "nothing was changed; an instance runs only on the node that has its volumes \
+                (`nodectl volume ls`, `nodectl volume move`).\n--yes deploys anyway and waits until the deadline";
+    }
+    "nothing was changed; request fewer resources or add capacity (`nodectl why`, `nodectl node ls`).\n\
+     --yes deploys anyway and waits for capacity until the deadline"
 }
 
 /// Processes, routes and volume mounts that the new release does not have any more.
