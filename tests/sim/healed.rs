@@ -21,6 +21,10 @@ impl World {
         self.later(1000, WorldEvent::Look);
         self.facts.push(Fact::Tick);
         self.count_evictions();
+        if self.has_volumes() {
+            self.retire_removed_nodes();
+            self.count_volume_events();
+        }
         if self.now < self.faults.end_at {
             return;
         }
@@ -81,7 +85,7 @@ impl World {
             return Some(format!("node-{} is behind the log", node + 1));
         }
         let idle = |n: &crate::node::Node| n.agent.as_ref().is_some_and(|a| a.queue.is_idle());
-        let busy = self.nodes.iter().find(|n| !idle(n));
+        let busy = self.nodes.iter().find(|n| !n.is_retired && !idle(n));
         busy.map(|n| format!("{} still has something to report", n.name))
     }
 
@@ -161,7 +165,7 @@ impl World {
                 continue;
             }
             for (name, spec) in &release.spec.processes {
-                let wanted = app.count(name, spec) as usize;
+                let wanted = nodectl::scheduler::wanted(truth, app, name, spec) as usize;
                 let there = truth.instances_of(&app.key).filter(|i| i.process == *name).count();
                 let told = report.iter().any(|u| u.app == app.key && u.process == *name);
                 if there != wanted && !told {

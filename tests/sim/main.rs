@@ -31,6 +31,7 @@ mod server;
 mod setup;
 mod trace;
 mod traffic;
+mod volumes;
 mod world;
 
 use coverage::Coverage;

@@ -34,6 +34,8 @@ pub struct Node {
     /// On which side of a partition it is.
     pub side: u32,
     pub is_powered: bool,
+    /// It was removed from the cluster, and never boots again.
+    pub is_retired: bool,
     /// One for each time that the machine was started.
     pub boot: u64,
     /// One for each time that the process was started or ended.
@@ -87,6 +89,7 @@ impl Node {
             clock_off_ms: 0,
             side: 0,
             is_powered: true,
+            is_retired: false,
             boot: 1,
             life: 0,
             is_paused: false,
@@ -225,7 +228,7 @@ impl World {
     }
 
     pub fn boot(&mut self, node: usize) {
-        if self.nodes[node].is_powered {
+        if self.nodes[node].is_powered || self.nodes[node].is_retired {
             return;
         }
         self.note(|| format!("node-{} boots", node + 1));

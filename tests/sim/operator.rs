@@ -56,6 +56,9 @@ impl World {
     fn choose(&mut self) -> Option<Action> {
         let apps = self.operator.apps.clone();
         let app = self.rng.pick(&apps)?.clone();
+        if self.has_volumes() && self.rng.chance(300) {
+            return self.choose_volume_operation(app);
+        }
         let most = self.operator.most;
         Some(match self.rng.below(100) {
             0..30 => self.deploy(app, false),
@@ -186,6 +189,10 @@ impl World {
             };
             processes.insert(process("solo"), solo);
         }
+        if self.has_volumes() {
+            self.add_stateful_processes(&mut processes);
+        }
+        let rng = &mut self.rng;
         let share = |n: u64| if n < 3 { Share::Count(n as u32) } else { Share::Percent(n as u32 * 10) };
         let deploy = DeployPolicy {
             strategy: if rng.chance(150) { Strategy::Recreate } else { Strategy::Rolling },

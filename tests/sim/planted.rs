@@ -2,7 +2,8 @@
 //! it, within some seeds. Without the bug the same seeds are clean: `main.rs` runs them all.
 
 use crate::run::run;
-use nodectl::model::planted::{Bug, plant};
+use crate::volumes::{DEFAULT_SEEDS, FIRST_SEED};
+use nodectl::model::planted::{Bug, VolumeBug, plant, plant_volume_bug};
 
 /// Seeds that a bug may stay unnoticed for. All below the default number, which runs clean.
 const WITHIN: u64 = 199;
@@ -38,6 +39,19 @@ struct Planted;
 impl Drop for Planted {
     fn drop(&mut self) {
         plant(None);
+        plant_volume_bug(None);
+    }
+}
+
+#[test]
+fn planted_volume_bugs_are_noticed() {
+    for (bug, invariant) in
+        [(VolumeBug::IgnoresOtherProcesses, "one_writer"), (VolumeBug::StopsWithoutPlace, "successor")]
+    {
+        let _planted = Planted;
+        plant_volume_bug(Some(bug));
+        let failure = (FIRST_SEED..FIRST_SEED + DEFAULT_SEEDS).find_map(|seed| run(seed, false).err());
+        assert_eq!(failure.map(|failure| failure.invariant), Some(invariant), "{bug:?}");
     }
 }
 

@@ -51,6 +51,9 @@ pub fn world(seed: u64) -> World {
     if world.has_bad_nodes() {
         world.append("node-1", Action::RaiseFeatureLevel { level: 2 });
     }
+    if world.has_volumes() {
+        world.append("node-1", Action::RaiseFeatureLevel { level: 3 });
+    }
     for node in 0..nodes {
         world.later(node as u64, WorldEvent::StartProcess { node });
     }

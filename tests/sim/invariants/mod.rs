@@ -15,8 +15,10 @@ mod indexes;
 mod observed;
 mod one_attempt;
 mod one_deployment;
+mod one_writer;
 mod same_state;
 mod serving;
+mod successor;
 mod time;
 mod uptested;
 mod versions;
@@ -48,13 +50,22 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::<observed::Observed>::default(),
         Box::<one_attempt::OneAttempt>::default(),
         Box::<one_deployment::OneDeployment>::default(),
+        Box::<one_writer::OneWriter>::default(),
         Box::<same_state::SameState>::default(),
         Box::<serving::Serving>::default(),
+        Box::<successor::Successor>::default(),
         Box::<time::Time>::default(),
         Box::<uptested::Uptested>::default(),
         Box::<versions::Versions>::default(),
         Box::<wanted::Wanted>::default(),
     ]
+}
+
+pub fn spec_of<'a>(
+    state: &'a nodectl::model::ClusterState,
+    instance: &nodectl::model::instance::Instance,
+) -> Option<&'a nodectl::model::app::ProcessSpec> {
+    state.release(&instance.app, instance.release)?.spec.processes.get(&instance.process)
 }
 
 /// The instances that the command at the end of `after` has placed.
