@@ -165,7 +165,7 @@ impl v1::volume_lifecycle_server::VolumeLifecycle for Api {
     }
 }
 
-const EVICTED: &str = "its node no longer has the data, which it deletes early when its disk is low on space";
+const EVICTED: &str = "its data is not on its node: the disk ran low on space, or is not mounted";
 
 impl Api {
     async fn change_volumes(&self, change: VolumeChange) -> ChangeResult {
