@@ -70,6 +70,7 @@ async fn reflection_lists_the_public_services_and_their_files_in_both_versions()
                     "nodectl.v1.Uptests",
                     "nodectl.v1.Usage",
                     "nodectl.v1.VolumeData",
+                    "nodectl.v1.VolumeLifecycle",
                     "nodectl.v1.Volumes",
                 ]
             );
