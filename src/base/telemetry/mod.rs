@@ -42,8 +42,7 @@ pub fn start() {
 }
 
 /// The filter in `NODECTL_LOG`; `None` if it is unset or invalid.
-#[doc(hidden)]
-pub fn filter_from_env() -> Option<EnvFilter> {
+fn filter_from_env() -> Option<EnvFilter> {
     EnvFilter::try_new(with_crate_targets(&std::env::var("NODECTL_LOG").ok()?)).ok()
 }
 

@@ -38,15 +38,18 @@ pub(crate) fn visible_apps<'a>(
 }
 
 pub(crate) fn no_app(state: &ClusterState, tenant: &TenantName, name: &AppName) -> Fault {
-    let names = visible_apps(state, tenant).map(|app| app.key.app.as_str());
-    let hint = match nearest(name.as_str(), names) {
-        Some(near) => format!("did you mean {near}?"),
-        None if state.apps_of(tenant).next().is_none() => {
-            "no apps exist yet; create one with `nodectl deploy`".into()
-        }
-        None => "see `nodectl app ls`".into(),
-    };
+    let hint = missing_app_hint(state, tenant, name).unwrap_or_else(|| "see `nodectl app ls`".into());
     Fault::NotFound(format!("there is no app {name}: {hint}"))
+}
+
+/// Specific advice for a name that is no app's, if there is any.
+pub(super) fn missing_app_hint(state: &ClusterState, tenant: &TenantName, name: &AppName) -> Option<String> {
+    if state.apps_of(tenant).next().is_none() {
+        return Some("no apps exist yet; create one with `nodectl deploy`".into());
+    }
+
+    let names = visible_apps(state, tenant).map(|app| app.key.app.as_str());
+    nearest(name.as_str(), names).map(|near| format!("did you mean {near}?"))
 }
 
 /// The app's target release, else its serving release.

@@ -43,17 +43,15 @@ fn subject(state: &ClusterState, tenant: &TenantName, text: &str) -> Result<Subj
     auth::check_app(&key)?;
     let Some(app) = state.app(&key) else {
         let node = if process.is_none() { node() } else { None };
-        return node.ok_or_else(|| match target::no_app(state, tenant, &key.app) {
+        return node.ok_or_else(|| {
+            let name = &key.app;
             // The name could have meant an app or a node.
-            Fault::NotFound(text)
-                if sees_nodes && process.is_none() && text.ends_with("see `nodectl app ls`") =>
-            {
-                let name = &key.app;
-                Fault::NotFound(format!(
+            if sees_nodes && process.is_none() && target::missing_app_hint(state, tenant, name).is_none() {
+                return Fault::NotFound(format!(
                     "there is no app and no node {name}: see `nodectl app ls` and `nodectl node ls`"
-                ))
+                ));
             }
-            other => other,
+            target::no_app(state, tenant, name)
         });
     };
     let Some(process) = process else { return Ok(Subject::App(key)) };

@@ -209,7 +209,7 @@ async fn change(
         })?;
         return redeploy::follow(&out, &client, &reply.apps, &asked).await;
     }
-    say_changed(&out, &reply, asked.dry_run, &whose)?;
+    say_changed(&out, &reply, asked.dry_run, args.whose.set.as_deref())?;
     let how = match args.whose.set {
         Some(_) => format!("run nodectl config set {whose} --deploy again, or deploy each app"),
         None => "nodectl deploy".to_owned(),
@@ -222,9 +222,9 @@ async fn change(
     Ok(ended)
 }
 
-fn say_changed(out: &Out, reply: &ChangeConfigReply, dry_run: bool, whose: &str) -> anyhow::Result<()> {
+fn say_changed(out: &Out, reply: &ChangeConfigReply, dry_run: bool, set: Option<&str>) -> anyhow::Result<()> {
     let changed = match (&reply.changed_variables[..], dry_run) {
-        ([], false) if reply.number <= 1 && whose.starts_with("--set") => {
+        ([], false) if reply.number <= 1 && set.is_some() => {
             "the set has no variables yet".to_owned()
         }
         ([], _) => "already up to date".to_owned(),
@@ -233,7 +233,7 @@ fn say_changed(out: &Out, reply: &ChangeConfigReply, dry_run: bool, whose: &str)
     };
     out.line(changed)?;
     if reply.apps.is_empty() {
-        out.note(match whose.strip_prefix("--set ") {
+        out.note(match set {
             Some(set) => format!("no app uses it yet: add config = [\"{set}\"] to a manifest"),
             None => "the app does not exist yet; this applies to its first deploy".to_owned(),
         });
@@ -260,7 +260,7 @@ struct VariableView {
 
 async fn show(args: ShowArguments, client: Client) -> anyhow::Result<()> {
     let out = Out::new(args.output);
-    let (key, whose) = args.whose.choose(&out)?;
+    let (key, _) = args.whose.choose(&out)?;
     let message = ShowConfigRequest { key: Some(key) };
     let reply = client.config().await?.show(request(message)).await.map_err(from_status)?.into_inner();
     if out.is_json() {
@@ -303,7 +303,7 @@ async fn show(args: ShowArguments, client: Client) -> anyhow::Result<()> {
     if let (Some(release), false) = (reply.release, pending.is_empty()) {
         out.note(format!("not in v{release}, pending for the next release: {}", pending.join(", ")));
     }
-    match (whose.starts_with("--set"), reply.used_by.is_empty()) {
+    match (args.whose.set.is_some(), reply.used_by.is_empty()) {
         (true, true) => out.note("no app uses it"),
         (true, false) => out.note(format!("used by {}", reply.used_by.join(", "))),
         (false, _) => {}
