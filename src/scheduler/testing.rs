@@ -32,6 +32,12 @@ pub fn key(app: &str) -> AppKey {
     AppKey { tenant: TenantName::default_tenant(), app: AppName::new(app).expect("an app's name") }
 }
 
+impl Default for World {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
 impl World {
     pub fn new() -> Self {
         let mut world = World {
