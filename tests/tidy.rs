@@ -173,7 +173,7 @@ fn client_depends_on_no_linux_only_crate() {
 }
 
 #[test]
-fn pure_modules_name_no_clock_no_randomness_no_io() {
+fn pure_modules_use_no_clock_randomness_or_io() {
     let mut wrong = Vec::new();
     for (path, module_path, names) in sources_with_names() {
         if module_path.first().is_some_and(|module| PURE.contains(&module.as_str())) {
@@ -184,7 +184,7 @@ fn pure_modules_name_no_clock_no_randomness_no_io() {
 }
 
 #[test]
-fn unsafe_code_stands_in_the_runtime_alone() {
+fn unsafe_code_is_confined_to_runtime() {
     let mut files = Vec::new();
     sources(&root().join("src"), &mut files);
     let mut wrong = Vec::new();
@@ -198,7 +198,7 @@ fn unsafe_code_stands_in_the_runtime_alone() {
 }
 
 #[test]
-fn every_file_says_what_it_is() {
+fn every_file_has_a_module_doc_comment() {
     let mut files = Vec::new();
     sources(&root().join("src"), &mut files);
     sources(&root().join("tests"), &mut files);
@@ -217,7 +217,7 @@ fn test_code_is_left_out() {
 }
 
 #[test]
-fn banned_names_are_found_in_code_alone() {
+fn banned_names_are_ignored_in_comments_and_strings() {
     let hits = |source| banned_names(&names(source)).len();
     assert_eq!(hits("use std::collections::HashMap;"), 1);
     assert_eq!(hits("std::fs::read(path)"), 1);

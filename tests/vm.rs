@@ -81,7 +81,7 @@ fn a_disk_keeps_what_was_synced_when_the_power_is_cut() -> io::Result<()> {
 
 #[test]
 #[ignore = "long: just test-full"]
-fn the_container_network_holds_on_debians_kernel() -> io::Result<()> {
+fn container_network_tests_pass_on_the_debian_kernel() -> io::Result<()> {
     let Some(vm) = machine() else { return Ok(()) };
     let vm = vm
         .program_as(&tests(&["--lib"], "nodectl"), "unit-tests")?
@@ -147,7 +147,7 @@ fn limits_and_confinement_work_on_pure_cgroup_v2() -> io::Result<()> {
 
 #[test]
 #[ignore = "long: just test-full"]
-fn containers_hold_on_pure_cgroup_v2() -> io::Result<()> {
+fn runtime_tests_pass_on_pure_cgroup_v2() -> io::Result<()> {
     run_on_disk("runtime", "", 20)
 }
 
@@ -155,7 +155,7 @@ fn containers_hold_on_pure_cgroup_v2() -> io::Result<()> {
 /// takes seconds for each. `NODECTL_VM_OCI=` runs all of them, or those that it names.
 #[test]
 #[ignore = "long: just test-full"]
-fn the_oci_command_line_holds_on_pure_cgroup_v2() -> io::Result<()> {
+fn the_oci_tests_pass_on_pure_cgroup_v2() -> io::Result<()> {
     let most_telling = "limits_are_set device_rules users_are_mapped paths_are_masked calls_answer exec_gains volumes_of_one \
                         --include-ignored limits_above_the_callers";
     match std::env::var("NODECTL_VM_OCI") {
@@ -166,6 +166,6 @@ fn the_oci_command_line_holds_on_pure_cgroup_v2() -> io::Result<()> {
 
 #[test]
 #[ignore = "long: just test-full"]
-fn the_whole_holds_on_pure_cgroup_v2() -> io::Result<()> {
+fn end_to_end_tests_pass_on_pure_cgroup_v2() -> io::Result<()> {
     run_on_disk("cluster", "a_folder_is_served a_container_is_confined", 2)
 }

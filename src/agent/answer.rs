@@ -46,7 +46,7 @@ mod tests {
     use super::Answer;
 
     #[test]
-    fn a_server_status_says_more_than_the_status_of_the_answer() {
+    fn server_status_header_refines_the_http_probe_result() {
         let says = |what: &str| format!("GET / reports that it is {what}");
         for (status, header, expected) in [
             (200, None, Answer::Well),

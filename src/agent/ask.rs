@@ -118,7 +118,7 @@ mod tests {
 
     /// Endless 1xx responses would keep the node busy until the check times out.
     #[tokio::test]
-    async fn informational_answers_without_end_are_a_failed_check() {
+    async fn endless_1xx_responses_fail_the_probe() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let app = tokio::spawn(async move {

@@ -607,7 +607,7 @@ mod tests {
     use super::plain_cause;
 
     #[test]
-    fn a_program_that_is_missing_is_told_plainly() {
+    fn missing_or_non_executable_program_gets_a_short_error() {
         let long = "could not create the container: failed to create container: exec process failed with \
                     error error in executing process : executable ";
         for (why, told) in [

@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_start_has_a_fresh_word_for_itself_or_none() {
+    async fn start_requires_a_fresh_lease_for_the_instance() {
         let leases = Leases::default();
         leases.put(word(100, &[1]));
         assert!(fresh(&leases, 1).await.is_ok());

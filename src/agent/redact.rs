@@ -32,7 +32,7 @@ mod tests {
     use crate::model::ids::SecretName;
 
     #[test]
-    fn what_lines_quote_of_secrets_is_named_and_not_shown() {
+    fn secret_values_in_log_lines_are_replaced_by_their_names() {
         let given: Given =
             [("pw", "hunter2"), ("longer", "hunter2-more"), ("key", "BEGIN\nabcdef\nEND\n"), ("n", "no")]
                 .into_iter()

@@ -313,7 +313,7 @@ mod tests {
     use crate::model::ids::InstanceId;
 
     #[test]
-    fn what_is_remembered_reads_back_and_what_is_not_ours_is_nothing() {
+    fn agent_state_round_trips_and_an_invalid_file_reads_as_empty() {
         let folder = tempfile::tempdir().expect("a folder");
         let file = folder.path().join("acted");
         assert_eq!(read_memory(&file), Memory::default());
@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_that_stays_full_is_told_once_and_so_is_its_end() {
+    fn only_transitions_between_failure_and_recovery_are_logged() {
         let mut failing = false;
         let said: Vec<bool> = [false, true, true, true, false, false, true]
             .map(|fails| transition(&mut failing, fails).is_some())

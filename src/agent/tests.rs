@@ -123,7 +123,7 @@ impl Story {
 }
 
 #[test]
-fn an_assignment_is_started_and_is_ready_at_its_first_good_probe() {
+fn assigned_instance_starts_and_is_ready_after_first_successful_probe() {
     let mut story = Story::serving();
     assert_eq!(story.step(), [Action::Start { instance: ID, attempt: 1 }, Action::Report { instance: ID }]);
     assert_eq!(story.observed().phase, Phase::Preparing);
@@ -142,7 +142,7 @@ fn an_assignment_is_started_and_is_ready_at_its_first_good_probe() {
 
 /// Each report is a change for the whole cluster.
 #[test]
-fn a_check_that_says_something_else_each_time_is_reported_every_few_seconds() {
+fn changing_probe_messages_are_rate_limited() {
     let mut story = Story::serving();
     story.step();
     story.see(Seen::Started { address: address() });
@@ -157,7 +157,7 @@ fn a_check_that_says_something_else_each_time_is_reported_every_few_seconds() {
 }
 
 #[test]
-fn a_process_without_a_port_is_ready_when_it_has_run_for_a_moment() {
+fn process_without_a_port_is_ready_after_one_second() {
     let mut story = Story::new(ProcessSpec::default());
     story.step();
     story.see(Seen::Started { address: None });
@@ -170,7 +170,7 @@ fn a_process_without_a_port_is_ready_when_it_has_run_for_a_moment() {
 }
 
 #[test]
-fn a_process_without_a_port_that_ends_at_once_was_never_ready() {
+fn process_without_a_port_that_exits_immediately_is_never_ready() {
     let mut story = Story::new(ProcessSpec::default());
     for _ in 0..3 {
         story.step();
@@ -186,7 +186,7 @@ fn a_process_without_a_port_that_ends_at_once_was_never_ready() {
 }
 
 #[test]
-fn what_the_cluster_has_not_heard_is_said_again() {
+fn unacknowledged_report_is_resent() {
     let mut story = Story::serving();
     story.step();
     assert_eq!(story.step(), [Action::Report { instance: ID }]);
@@ -195,7 +195,7 @@ fn what_the_cluster_has_not_heard_is_said_again() {
 }
 
 #[test]
-fn an_exit_is_followed_by_a_growing_pause_and_a_new_attempt() {
+fn exited_instance_restarts_with_growing_backoff() {
     let mut story = Story::serving();
     story.bring_up();
     story.exit(1);
@@ -216,14 +216,14 @@ fn an_exit_is_followed_by_a_growing_pause_and_a_new_attempt() {
 }
 
 #[test]
-fn the_pause_grows_to_five_minutes_and_no_further() {
+fn restart_backoff_is_capped_at_five_minutes() {
     for (failures, seconds) in [(1, 1), (2, 2), (3, 4), (9, 256), (10, 300), (4_000_000_000, 300)] {
         assert_eq!(backoff(failures), Duration::from_secs(seconds), "{failures}");
     }
 }
 
 #[test]
-fn a_healthy_while_makes_earlier_failures_history() {
+fn healthy_period_resets_the_failure_count() {
     let mut story = Story::serving();
     for _ in 0..4 {
         story.step();
@@ -239,7 +239,7 @@ fn a_healthy_while_makes_earlier_failures_history() {
 }
 
 #[test]
-fn a_failed_start_is_tried_again_and_says_why() {
+fn failed_start_records_the_cause_and_is_retried() {
     let mut story = Story::serving();
     story.step();
     story.see(Seen::StartFailed { why: "no such file: /app/server".into() });
@@ -249,7 +249,7 @@ fn a_failed_start_is_tried_again_and_says_why() {
 }
 
 #[test]
-fn failing_probes_take_it_out_of_routing_first_and_kill_it_later() {
+fn failing_probes_mark_the_instance_unready_then_kill_it() {
     let mut story = Story::serving();
     story.bring_up();
     for failure in 1..=9 {
@@ -265,7 +265,7 @@ fn failing_probes_take_it_out_of_routing_first_and_kill_it_later() {
 }
 
 #[test]
-fn one_good_probe_brings_it_back() {
+fn one_successful_probe_restores_readiness() {
     let mut story = Story::serving();
     story.bring_up();
     for _ in 0..5 {
@@ -277,7 +277,7 @@ fn one_good_probe_brings_it_back() {
 }
 
 #[test]
-fn an_instance_that_never_answers_is_killed_after_its_grace() {
+fn unresponsive_instance_is_killed_after_startup_grace_period() {
     let mut story = Story::serving();
     story.step();
     story.see(Seen::Started { address: address() });
@@ -290,7 +290,7 @@ fn an_instance_that_never_answers_is_killed_after_its_grace() {
 }
 
 #[test]
-fn a_stop_is_done_once_reported_and_then_forgotten() {
+fn stopped_instance_is_reported_then_forgotten() {
     let mut story = Story::serving();
     story.bring_up();
     story.change(|instance| instance.desired = Desired::Stop);
@@ -308,7 +308,7 @@ fn a_stop_is_done_once_reported_and_then_forgotten() {
 }
 
 #[test]
-fn a_stop_while_it_is_being_made_waits_for_it() {
+fn stop_during_container_creation_waits_for_the_start() {
     let mut story = Story::serving();
     story.step();
     story.hear();
@@ -319,7 +319,7 @@ fn a_stop_while_it_is_being_made_waits_for_it() {
 }
 
 #[test]
-fn a_stop_in_backoff_has_nothing_to_stop() {
+fn stop_during_backoff_only_reports_stopped() {
     let mut story = Story::serving();
     story.bring_up();
     story.exit(1);
@@ -329,7 +329,7 @@ fn a_stop_in_backoff_has_nothing_to_stop() {
 }
 
 #[test]
-fn an_old_view_stops_nothing() {
+fn stale_view_does_not_stop_instances() {
     let mut story = Story::serving();
     story.bring_up();
     story.may_stop = false;
@@ -353,7 +353,7 @@ fn an_adopted_instance_stays_ready_without_a_gap() {
 }
 
 #[test]
-fn an_instance_that_did_not_outlive_its_node_is_started_as_a_new_attempt() {
+fn instance_lost_in_a_node_restart_starts_a_new_attempt() {
     let mut story = Story::serving();
     story.bring_up();
     story.tracks.clear();
@@ -362,7 +362,7 @@ fn an_instance_that_did_not_outlive_its_node_is_started_as_a_new_attempt() {
 }
 
 #[test]
-fn a_backoff_goes_on_after_a_restart_of_the_node() {
+fn backoff_continues_after_node_restart() {
     let mut story = Story::serving();
     story.bring_up();
     story.exit(1);
@@ -375,7 +375,7 @@ fn a_backoff_goes_on_after_a_restart_of_the_node() {
 }
 
 #[test]
-fn a_report_only_rises() {
+fn report_versions_are_monotonic() {
     let mut story = Story::serving();
     let mut last = (0, 0);
     let mut check = |story: &Story| {
@@ -397,7 +397,7 @@ fn a_report_only_rises() {
 }
 
 #[test]
-fn what_an_earlier_life_said_is_not_taken_for_newer_than_this_one() {
+fn new_report_supersedes_reports_from_before_agent_restart() {
     let mut story = Story::serving();
     story.bring_up();
     let old = story.observed();
@@ -418,7 +418,7 @@ fn what_an_earlier_life_said_is_not_taken_for_newer_than_this_one() {
 }
 
 #[test]
-fn adopted_with_an_old_view_it_is_ready_when_the_view_says_so() {
+fn instance_adopted_with_a_stale_view_is_ready_once_the_view_catches_up() {
     let mut story = Story::serving();
     story.bring_up();
     let heard = story.observed();
@@ -433,7 +433,7 @@ fn adopted_with_an_old_view_it_is_ready_when_the_view_says_so() {
 }
 
 #[test]
-fn an_attempt_whose_number_the_cluster_knows_from_before_is_started_under_a_higher_one() {
+fn outdated_attempt_is_restarted_with_a_higher_attempt_number() {
     let mut story = Story::serving();
     story.bring_up();
     story.tracks.clear();
@@ -470,7 +470,7 @@ fn an_older_view_does_not_replace_a_newer() {
 }
 
 #[test]
-fn what_is_adopted_before_the_view_knows_it_is_probed_once_it_does() {
+fn instance_adopted_before_its_assignment_is_probed_once_assigned() {
     let story = Story::serving();
     let at = |index| ViewVersion { incarnation: 1, index, own: 0 };
     let mut engine = engine(at(7));
@@ -490,7 +490,7 @@ fn what_is_adopted_before_the_view_knows_it_is_probed_once_it_does() {
 }
 
 #[test]
-fn a_clock_that_is_set_back_by_an_hour_makes_no_pause_longer() {
+fn clock_rollback_does_not_extend_backoff() {
     let story = Story::serving();
     let hour = Duration::from_secs(3600);
     let before = story.now.saturating_add(hour);
@@ -507,7 +507,7 @@ fn a_clock_that_is_set_back_by_an_hour_makes_no_pause_longer() {
 }
 
 #[test]
-fn a_pause_from_before_the_clock_was_set_back_is_no_longer_than_it_was() {
+fn clock_rollback_does_not_extend_backoff_restored_after_restart() {
     let mut story = Story::serving();
     story.bring_up();
     story.exit(1);
@@ -520,7 +520,7 @@ fn a_pause_from_before_the_clock_was_set_back_is_no_longer_than_it_was() {
 }
 
 #[test]
-fn an_attempt_that_an_earlier_life_began_is_not_begun_again() {
+fn attempt_number_is_not_reused_after_agent_restart() {
     let story = Story::serving();
     let memory = Memory { attempts: [(ID, 4)].into(), ..Memory::default() };
     let mut engine = Engine::new(memory.clone(), Duration::from_secs(10));
@@ -532,7 +532,7 @@ fn an_attempt_that_an_earlier_life_began_is_not_begun_again() {
 }
 
 #[test]
-fn an_old_view_forgets_nothing() {
+fn stale_view_does_not_forget_instances() {
     let mut story = Story::serving();
     story.bring_up();
     story.exit(1);
@@ -549,7 +549,7 @@ fn exclusive() -> ProcessSpec {
 }
 
 #[test]
-fn an_exclusive_process_is_started_and_restarted_on_the_servers_word_alone() {
+fn exclusive_process_starts_and_restarts_only_with_a_lease() {
     let mut story = Story::new(exclusive());
     assert_eq!(story.step(), [], "an assignment may be old");
     story.confirmed.insert(InstanceId(8));
@@ -571,7 +571,7 @@ fn an_exclusive_process_is_started_and_restarted_on_the_servers_word_alone() {
 }
 
 #[test]
-fn an_exclusive_process_that_a_reboot_ended_is_told_to_be_down_before_it_may_start() {
+fn exclusive_process_is_reported_down_after_reboot_without_a_lease() {
     let mut story = Story::new(exclusive());
     story.confirmed.insert(ID);
     story.bring_up();
@@ -587,7 +587,7 @@ fn an_exclusive_process_that_a_reboot_ended_is_told_to_be_down_before_it_may_sta
 }
 
 #[test]
-fn an_exclusive_process_that_is_to_stop_is_stopped_without_a_word() {
+fn exclusive_process_stops_without_a_lease() {
     let mut story = Story::new(exclusive());
     story.confirmed.insert(ID);
     story.bring_up();
@@ -597,7 +597,7 @@ fn an_exclusive_process_that_is_to_stop_is_stopped_without_a_word() {
 }
 
 #[test]
-fn the_servers_word_is_good_for_a_start_for_a_few_seconds() {
+fn lease_permits_a_start_for_only_a_few_seconds() {
     let story = Story::new(exclusive());
     let mut engine = Engine::new(Memory::default(), Duration::ZERO);
     engine.assign(story.assigned.clone());

@@ -127,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_message_too_long_for_a_header_is_cut_at_a_line() {
+    fn oversized_error_message_is_truncated_at_a_line_boundary() {
         let errors = (1..=500).map(|line| ManifestError {
             file: "nodectl.toml".into(),
             line,
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn one_long_line_is_cut_too() {
+    fn oversized_single_line_error_is_truncated() {
         let status = Status::from(Fault::Internal("é".repeat(100_000)));
         assert!(encoded_len(status.message()) <= MESSAGE_BYTES_MAX);
         assert!(status.message().ends_with("é …"));

@@ -116,7 +116,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn what_takes_long_is_told_once_and_waited_for() {
+    async fn slow_task_warns_once_and_still_completes() {
         for (long, expected) in [(Duration::from_secs(60), 0), (Duration::from_millis(1), 1)] {
             let mut told = 0;
             let work = async {

@@ -58,7 +58,7 @@ impl Workshop {
 }
 
 #[test]
-fn a_folder_becomes_an_image_of_server_and_site() {
+fn static_build_packages_the_server_and_the_site() {
     let Some(shop) = workshop() else { return };
     symlink("assets/app.js", shop.path("site/link.js")).unwrap();
     let long = format!("site/{}.txt", "long".repeat(40));
@@ -84,7 +84,7 @@ fn a_folder_becomes_an_image_of_server_and_site() {
 }
 
 #[test]
-fn equal_content_is_an_equal_image_whatever_times_and_modes() {
+fn image_digest_ignores_file_times_and_modes() {
     let Some(shop) = workshop() else { return };
     let first = shop.build().unwrap().manifest;
     let index = shop.path("site/index.html");
@@ -101,7 +101,7 @@ fn equal_content_is_an_equal_image_whatever_times_and_modes() {
 }
 
 #[test]
-fn what_is_no_site_is_refused_with_its_reason_and_leaves_nothing() {
+fn invalid_site_is_rejected_without_leftovers() {
     let Some(shop) = workshop() else { return };
     let before = shop.store.usage().unwrap();
     symlink("/etc/passwd", shop.path("site/link")).unwrap();

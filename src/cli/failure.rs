@@ -129,20 +129,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_the_server_says_about_the_request_is_shown_as_it_is() {
+    fn server_error_message_is_shown_verbatim() {
         let error = from_status(Status::not_found("there is no app \"shop\""));
         assert_eq!(error.to_string(), "there is no app \"shop\"");
     }
 
     #[test]
-    fn a_server_that_stops_comes_back_and_a_refusal_stays() {
+    fn unavailable_is_retryable_but_internal_and_precondition_errors_are_not() {
         assert!(may_pass(&Status::unavailable("stopping")));
         assert!(!may_pass(&Status::internal("a bug")));
         assert!(!may_pass(&Status::failed_precondition("no")));
     }
 
     #[test]
-    fn a_broken_pipe_is_no_failure() {
+    fn broken_pipe_is_detected_through_error_context() {
         let error = anyhow::Error::new(io::Error::from(io::ErrorKind::BrokenPipe)).context("writing");
         assert!(is_broken_pipe(&error));
     }

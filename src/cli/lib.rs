@@ -329,7 +329,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_tree_of_arguments_is_consistent() {
+    fn clap_command_definition_is_valid() {
         help::command().debug_assert();
     }
 }

@@ -213,14 +213,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn targets_read_back_as_they_were_written() {
+    fn targets_round_trip() {
         for text in ["shop", "shop/web", "shop/web.3", "a-1/b-2.0"] {
             assert_eq!(parse_target(text).expect(text).to_string(), text);
         }
     }
 
     #[test]
-    fn what_is_no_target_is_refused_with_what_it_should_be() {
+    fn invalid_target_error_explains_the_syntax() {
         for (text, part) in [
             ("", "is empty"),
             ("Shop", "a-z"),

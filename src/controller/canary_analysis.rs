@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn it_speaks_when_the_evidence_is_there_or_the_time_is_over() {
+    fn verdict_requires_enough_evidence_or_an_elapsed_window() {
         let good = counted(10_000, 10, 20);
         for (old, new, seconds, expected, why) in [
             (good, counted(500, 0, 0), 119, None, "good, and not looked at for long enough"),
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn who_waits_and_waits_has_had_no_answer() {
+    fn hanging_requests_count_as_errors() {
         let good = counted(10_000, 10, 0);
         let mute = Counted { waiting: 58, ..Counted::default() };
         let said = judge(&Canary::default(), &good, &mute, Duration::from_secs(9)).expect("it is sure");
@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn the_reason_has_the_numbers() {
+    fn verdict_reason_includes_the_measurements() {
         let (old, new) = (counted(10_000, 10, 0), counted(200, 50, 0));
         let said = judge(&Canary::default(), &old, &new, Duration::from_secs(7)).expect("it is sure");
         assert_eq!(said.reason, "errors 25% (before: 0.1%), must be below 1%; 200 requests in 7 s");
@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bound_within_a_bucket_divides_it() {
+    fn latency_threshold_is_interpolated_within_a_bucket() {
         let counted = counted(100, 0, 100);
         for (ms, expected) in [(100, 100.0), (250, 100.0), (375, 50.0), (500, 0.0), (900, 0.0)] {
             assert_eq!(slower(&counted, Duration::from_millis(ms)), expected, "{ms}");
@@ -272,7 +272,7 @@ mod tests {
     proptest! {
         /// A canary that performs no worse than the previous release never fails.
         #[test]
-        fn an_equal_is_acquitted(requests in 50u64..100_000, bad in 0.0..1.0f64, seconds in 0u64..500) {
+        fn canary_equal_to_the_baseline_never_fails(requests in 50u64..100_000, bad in 0.0..1.0f64, seconds in 0u64..500) {
             let errors = (requests as f64 * bad) as u64;
             let both = counted(requests, errors, errors);
             prop_assert_ne!(says(both, both, seconds), Some(false));
@@ -280,7 +280,7 @@ mod tests {
 
         /// More errors never turn a failing verdict into another result.
         #[test]
-        fn worse_is_not_better(
+        fn more_errors_never_clear_a_failing_verdict(
             old in 0u64..1000,
             requests in 50u64..5000,
             errors in 0u64..5000,

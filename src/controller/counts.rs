@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn a_window_has_what_all_nodes_counted_since_it_began() {
+    fn window_sums_counts_from_all_nodes() {
         let ledger = Ledger::default();
         for second in 0..=20 {
             ledger.record(NodeId(1), &sums(&[(OLD, 1000 + 10 * second)]), at(second));
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_counted_before_a_node_was_heard_is_left_out_but_not_the_beginning_of_a_release() {
+    fn first_report_is_a_baseline_but_new_releases_count_from_zero() {
         let ledger = Ledger::default();
         ledger.record(NodeId(1), &sums(&[(OLD, 1000)]), at(0));
         assert_eq!(seen(&ledger, OLD, 0), 0);
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn a_proxy_that_begins_again_loses_nothing_that_was_heard() {
+    fn proxy_counter_reset_loses_no_recorded_counts() {
         let ledger = Ledger::default();
         for (second, requests) in [(0, 100), (1, 150), (2, 20), (3, 30)] {
             ledger.record(NodeId(1), &sums(&[(OLD, requests)]), at(second));
@@ -203,7 +203,7 @@ mod tests {
 
     /// Waiting requests are a gauge for both releases, however long each has been running.
     #[test]
-    fn who_waits_is_who_waits_now() {
+    fn waiting_requests_are_a_gauge() {
         let ledger = Ledger::default();
         let say = |node, release, waiting, second| {
             let mut said = sums(&[(release, 100)]);
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn long_windows_are_kept_in_few_notes_and_trials_that_are_over_not_at_all() {
+    fn samples_are_bounded_and_finished_canaries_are_dropped() {
         let ledger = Ledger::default();
         for second in 0..10_000 {
             ledger.record(NodeId(1), &sums(&[(OLD, second)]), at(second));

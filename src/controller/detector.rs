@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn a_steady_node_is_suspected_soon_and_an_unsteady_one_later() {
+    fn jittery_heartbeats_delay_suspicion() {
         let (steady, last) = after(&[1000; 50]);
         let steady = suspected_after(&steady, last);
         let (shaky, last) = after(&[200, 2800].repeat(25));
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_speaks_again_is_trusted_and_its_absence_is_not_taken_for_lateness() {
+    fn heartbeat_clears_suspicion_and_the_outage_does_not_skew_intervals() {
         let (mut detector, last) = after(&[1000; 20]);
         let before = suspected_after(&detector, last);
         assert_eq!(detector.suspect(at(last + 60_000)).len(), 1);
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_never_spoke_has_as_long_as_any() {
+    fn node_without_heartbeats_is_suspected_after_the_maximum_timeout() {
         let mut detector = Detector::new(settings());
         detector.watch(NODE, at(0));
         assert_eq!(detector.suspect(at(3000)), []);
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_leader_waits_for_everybody_anew() {
+    fn new_leader_resets_all_heartbeat_timers() {
         let (mut detector, last) = after(&[1000; 20]);
         detector.suspect(at(last + 60_000));
         detector.restart(at(last + 60_000));
@@ -301,14 +301,14 @@ mod tests {
         #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
         #[test]
-        fn the_bounds_hold_whatever_was_heard(intervals in prop::collection::vec(0..20_000u64, 0..200)) {
+        fn suspicion_timeout_stays_within_bounds(intervals in prop::collection::vec(0..20_000u64, 0..200)) {
             let (mut detector, last) = after(&intervals);
             prop_assert_eq!(detector.suspect(at(last + 3000)), []);
             prop_assert_eq!(detector.suspect(at(last + 10_001)).len(), 1);
         }
 
         #[test]
-        fn the_longer_the_silence_the_larger_phi(
+        fn phi_grows_with_silence(
             intervals in prop::collection::vec(1..5000u64, 0..100), one in 0..20_000u64, more in 0..20_000u64,
         ) {
             let (detector, last) = after(&intervals);
@@ -318,7 +318,7 @@ mod tests {
         }
 
         #[test]
-        fn the_time_told_is_the_time_of_the_suspicion(intervals in prop::collection::vec(1..5000u64, 0..100)) {
+        fn next_deadline_is_exactly_the_suspicion_time(intervals in prop::collection::vec(1..5000u64, 0..100)) {
             let (detector, _) = after(&intervals);
             let told = detector.next_at().expect("trusted").unix_ms;
             let before = Timestamp::from_unix_ms(told - 1);
@@ -327,7 +327,7 @@ mod tests {
         }
 
         #[test]
-        fn heartbeats_in_any_order_and_repeated_never_panic_nor_suspect_the_present(
+        fn reordered_and_duplicate_heartbeats_cause_no_false_suspicion(
             times in prop::collection::vec((0..3u128, 0..100_000u64), 0..200),
         ) {
             let mut detector = Detector::new(settings());

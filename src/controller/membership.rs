@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_voter_is_replaced_after_a_while_and_only_by_one_that_has_caught_up() {
+    fn down_voter_is_replaced_after_a_delay_by_a_caught_up_learner() {
         let mut servers: Vec<_> = (1..=4).map(|id| server(id, "a")).collect();
         let now = members(1, &[1, 2, 3], &[4]);
         assert_eq!(next(&servers, &now), None);
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_is_gone_goes_even_if_it_led() {
+    fn removed_server_loses_its_vote_even_as_leader() {
         let servers: Vec<_> = [2, 3, 4].map(|id| server(id, "a")).into();
         let now = settle(&servers, members(1, &[1, 2, 3], &[4]));
         assert_eq!(voters(&now), [2, 3, 4]);
@@ -270,7 +270,7 @@ mod tests {
 
     /// Adding a voter next to a dead one raises the quorum to three of four, so losing it would lose quorum.
     #[test]
-    fn a_voter_that_is_gone_loses_its_vote_before_another_gets_one() {
+    fn removed_voter_is_demoted_before_a_learner_is_promoted() {
         let servers: Vec<_> = [1, 3, 4].map(|id| server(id, "a")).into();
         let now = members(1, &[1, 2, 3], &[4]);
         assert_eq!(next(&servers, &now), Some(Change::SetVoters([1, 3].into())));
@@ -278,14 +278,14 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_changed_before_the_last_change_is_committed() {
+    fn membership_change_waits_for_the_previous_one_to_commit() {
         let unsettled = Members { settled: false, ..members(1, &[1], &[]) };
         assert_eq!(next(&[server(1, "a"), server(2, "a")], &unsettled), None);
     }
 
     proptest! {
         #[test]
-        fn it_always_settles_and_never_on_fewer_zones_than_it_could(
+        fn membership_converges_with_maximum_zone_coverage(
             zones in proptest::collection::vec(0..4u8, 1..9),
             voting in proptest::collection::vec(any::<bool>(), 9),
             down in proptest::collection::vec(any::<bool>(), 9),

@@ -58,7 +58,7 @@ fn settle(controller: &mut Controller, world: &mut World, leads: Leadership, ste
 }
 
 #[test]
-fn a_lost_exclusive_process_is_replaced_by_the_leaders_own_clock_whatever_the_clusters_says() {
+fn exclusive_process_failover_uses_the_leaders_monotonic_clock() {
     let mut world = world();
     world.add_node("node-2", "b", Resources { cpu_milli: 8000, memory_bytes: 8_000_000_000, disk_bytes: 0 });
     let placement = Placement { exclusive: true, ..Placement::default() };
@@ -145,7 +145,7 @@ fn tried(errors: u64) -> (u64, DeploymentStatus, String) {
 }
 
 #[test]
-fn a_canary_ends_with_the_judges_verdict() {
+fn canary_is_promoted_or_reverted_by_its_analysis() {
     let (took, status, message) = tried(500);
     assert_eq!(status, DeploymentStatus::Reverted);
     assert!(took < 5, "half of the requests failed, and it took {took} s");
@@ -184,7 +184,7 @@ fn a_new_leader_plans_everything_once() {
 }
 
 #[test]
-fn leadership_that_came_back_starts_with_everything_again() {
+fn regained_leadership_triggers_a_full_replan() {
     let mut world = world();
     deploy(&mut world, "shop", 2);
     let mut controller = Controller::default();
@@ -195,7 +195,7 @@ fn leadership_that_came_back_starts_with_everything_again() {
 }
 
 #[test]
-fn what_was_refused_or_failed_is_planned_again() {
+fn rejected_or_failed_proposal_is_replanned() {
     let mut world = world();
     deploy(&mut world, "shop", 2);
     let mut controller = Controller::default();
@@ -211,7 +211,7 @@ fn what_was_refused_or_failed_is_planned_again() {
 }
 
 #[test]
-fn what_is_always_refused_does_not_fill_the_log() {
+fn repeatedly_rejected_proposals_are_rate_limited() {
     let mut world = world();
     deploy(&mut world, "shop", 2);
     let mut controller = Controller::default();
@@ -226,7 +226,7 @@ fn what_is_always_refused_does_not_fill_the_log() {
 }
 
 #[test]
-fn a_deadline_wakes_without_any_change() {
+fn deployment_deadline_wakes_the_controller_without_a_state_change() {
     let mut world = world();
     deploy(&mut world, "shop", 9);
     let mut controller = Controller::default();
@@ -246,7 +246,7 @@ fn a_deadline_wakes_without_any_change() {
 }
 
 #[test]
-fn room_that_comes_free_is_given_to_an_app_that_waits() {
+fn new_capacity_is_given_to_a_pending_app() {
     let mut world = world();
     let mut controller = Controller::default();
     deploy(&mut world, "shop", 100);
@@ -355,7 +355,7 @@ fn status(world: &World, id: u64) -> Option<DeploymentStatus> {
 }
 
 #[tokio::test]
-async fn the_loop_carries_a_deploy_through_failures_to_its_end() {
+async fn controller_loop_completes_a_deploy_despite_failures() {
     let store = MemoryStore::new();
     *store.fails.lock().expect("not poisoned") = 2;
     let shutdown = CancellationToken::new();

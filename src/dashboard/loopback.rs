@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_code_works_once_and_not_after_its_lifetime() {
+    fn login_code_is_single_use_and_expires() {
         let codes = Secrets::default();
         let (fresh, expired) = (codes.issue(CODE_LIFETIME), codes.issue(Duration::ZERO));
         assert!(!codes.take(&expired));

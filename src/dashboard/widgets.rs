@@ -210,7 +210,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn text_from_users_stays_text() {
+    fn user_text_is_escaped() {
         assert_eq!(prose("<b> `<i>`").0, "&lt;b&gt; <code>&lt;i&gt;</code>");
         assert_eq!(external_link("javascript:alert(1)", "runbook").0, "javascript:alert(1)");
         assert_eq!(url("do/x", &[("a", "b&c=\"d"), ("e", "")]), "/ui/do/x?a=b%26c%3D%22d");
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_have_few_digits() {
+    fn numbers_are_rounded_for_display() {
         assert_eq!(
             [0.0, 0.004, 0.25, 1.0, 9.96, 120.4].map(number),
             ["0", "0.004", "0.25", "1", "10", "120"]

@@ -250,7 +250,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_have_one_normal_form() {
+    fn image_names_are_normalized() {
         let hex = "a".repeat(64);
         for (typed, kept) in [
             ("shop", "shop:latest"),
@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn nonsense_is_refused_and_says_what_is_wrong() {
+    fn invalid_image_names_report_the_cause() {
         for (typed, problem) in [
             ("", "is empty"),
             ("Shop", "upper-case"),

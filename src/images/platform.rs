@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn images_rank_by_what_the_machine_runs() {
+    fn platforms_are_ranked_by_host_compatibility() {
         for (image, machine, rank) in [
             ("linux/amd64", "linux/amd64/v3", Some(2)),
             ("linux/amd64/v3", "linux/amd64/v3", Some(0)),
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn this_machine_runs_its_own_plain_architecture() {
+    fn host_supports_its_architecture_without_a_variant() {
         let machine = Platform::of_this_machine();
         let plain = Platform { variant: None, ..machine.clone() };
         assert!(plain.rank_on(&machine).is_some(), "{machine}");

@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn busy_tenants_and_refusals_displace_only_their_own_history() {
+    fn audit_log_eviction_is_fair_across_tenants_and_denials() {
         let (mut log, mut id) = (AuditLog::default(), 0);
         for (tenant, outcome, count) in [
             ("quiet", AuditOutcome::Ok, 3),

@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_proposed_twice_is_carried_out_once_and_answered_twice() {
+    fn duplicate_proposal_is_applied_once_with_the_same_reply() {
         let mut state = with_an_image();
         let (first, events) = state.apply(2, &remove(call(7, 1, 1)));
         assert_eq!((&first.result, events.len()), (&None, 1));
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn what_its_caller_gave_up_is_not_carried_out_later() {
+    fn abandoned_proposal_is_not_applied_later() {
         let mut state = with_an_image();
         state.apply(2, &Command { call: Some(call(7, 2, 2)), ..no_change() });
         let (late, events) = state.apply(3, &remove(call(7, 1, 1)));
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_remembered_has_bounds() {
+    fn deduplication_history_is_bounded() {
         let mut state = with_an_image();
         // Call 1 hangs.
         for number in 2..ENDED_KEPT as u64 + 10 {

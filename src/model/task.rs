@@ -196,7 +196,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_tenants_tasks_expire_only_its_own_history() {
+    fn task_history_is_evicted_per_tenant() {
         let mut state = ClusterState::default();
         for number in 0..=HISTORY_LENGTH as u64 + 1 {
             let task = Task {

@@ -175,7 +175,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_identity_has_one_spelling() {
+    fn identity_uri_must_be_canonical() {
         let identity = Identity { cluster: 7, role: Role::Worker, id: u128::MAX };
         let uri = identity.to_string();
         assert_eq!(Identity::parse(&uri), Some(identity));

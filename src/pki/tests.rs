@@ -56,7 +56,7 @@ async fn meet(client: ClientConfig, server: ServerConfig) -> Result<Option<Peer>
 }
 
 #[tokio::test]
-async fn members_meet_and_know_each_other() {
+async fn mtls_handshake_identifies_cluster_members() {
     let authority = authority();
     let (one, two) = (member(&authority, Role::Server, 1), member(&authority, Role::Worker, 2));
     let client = client_config(&two, Expect { roles: vec![Role::Server], id: Some(1) }).unwrap();
@@ -65,7 +65,7 @@ async fn members_meet_and_know_each_other() {
 }
 
 #[tokio::test]
-async fn strangers_are_refused_on_either_side() {
+async fn untrusted_certificates_are_rejected_by_client_and_server() {
     let (ours, theirs) = (authority(), authority());
     let good = member(&ours, Role::Server, 1);
     let other_authority = member(&theirs, Role::Server, 1);
@@ -101,7 +101,7 @@ async fn strangers_are_refused_on_either_side() {
 }
 
 #[tokio::test]
-async fn an_expired_member_may_ask_for_its_renewal_where_that_is_offered() {
+async fn recently_expired_certificate_is_accepted_for_renewal() {
     let authority = authority();
     let good = member(&authority, Role::Server, 1);
     let identity = Identity { cluster: CLUSTER, role: Role::Worker, id: 2 };
@@ -115,7 +115,7 @@ async fn an_expired_member_may_ask_for_its_renewal_where_that_is_offered() {
 }
 
 #[tokio::test]
-async fn a_client_reaches_whom_it_means_or_nobody() {
+async fn client_verifies_server_role_and_id() {
     let authority = authority();
     let me = member(&authority, Role::Operator, 9);
     let worker = member(&authority, Role::Worker, 2);
@@ -127,7 +127,7 @@ async fn a_client_reaches_whom_it_means_or_nobody() {
 }
 
 #[tokio::test]
-async fn a_joiner_checks_the_pin_before_it_says_anything() {
+async fn joining_node_verifies_the_ca_pin_during_the_handshake() {
     let (ours, theirs) = (authority(), authority());
     let token = Token::new(Kind::Server, clock::random_bytes(), ours.certificate()).unwrap();
     let server = member(&ours, Role::Server, 1);
@@ -154,7 +154,7 @@ async fn a_joiner_checks_the_pin_before_it_says_anything() {
 }
 
 #[test]
-fn a_token_is_read_back_whole_and_its_damage_is_named() {
+fn token_round_trips_and_malformed_tokens_are_rejected() {
     let token = Token::new(Kind::Worker, clock::random_bytes(), authority().certificate()).unwrap();
     let text = token.reveal();
     assert_eq!(text.parse::<Token>().unwrap(), token);
@@ -173,7 +173,7 @@ fn a_token_is_read_back_whole_and_its_damage_is_named() {
 }
 
 #[test]
-fn a_certificate_request_says_nothing_but_its_key() {
+fn only_the_public_key_is_taken_from_a_csr() {
     let authority = authority();
     let mut params = rcgen::CertificateParams::default();
     params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
@@ -207,7 +207,7 @@ fn a_certificate_request_says_nothing_but_its_key() {
 }
 
 #[test]
-fn a_keyring_gives_back_what_it_was_given_and_only_root_reads_it() {
+fn keyring_round_trips_with_owner_only_permissions() {
     use std::os::unix::fs::PermissionsExt;
     let dir = tempfile::tempdir().unwrap();
     let keyring = Keyring::open(&dir.path().join("keys")).unwrap();

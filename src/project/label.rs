@@ -20,7 +20,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_folder_name_becomes_a_label() {
+    fn directory_name_is_sanitized_to_a_dns_label() {
         for (name, label) in [
             ("My Site", Some("my-site")),
             ("shop", Some("shop")),

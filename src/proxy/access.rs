@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_source_is_accepted_only_where_every_container_is() {
+    fn unknown_source_is_accepted_only_by_unrestricted_apps() {
         for (declared_only, has_tenants, is_accepted) in
             [(false, false, true), (true, false, false), (false, true, false)]
         {
@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn a_denial_names_another_tenants_app_only_to_a_caller_that_knows_it() {
+    fn denial_names_a_cross_tenant_app_only_to_declared_dependents() {
         let (callee, shop) = (key("billing", "api"), key("store", "shop"));
         let access = Access::new(&callee, &CallerPolicy::default(), true);
         let mut caller = Caller { app: Some(shop.app), ..Caller::of_tenant(shop.tenant) };

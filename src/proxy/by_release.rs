@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn what_came_of_a_request_is_counted_once() {
+    fn request_outcome_is_counted_once() {
         let releases = ByRelease::default();
         releases.has(&[ONE].into());
         let now = Instant::now();
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_that_gave_up_has_had_no_answer_unless_it_was_still_uploading() {
+    fn client_timeout_counts_as_an_error_unless_still_uploading() {
         let releases = ByRelease::default();
         releases.has(&[ONE].into());
         let Some(long_ago) = Instant::now().checked_sub(GIVES_UP_AFTER) else { return };
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn who_waits_for_long_is_counted_until_it_ends() {
+    fn slow_request_counts_as_waiting_until_it_ends() {
         let cells = Cells::default();
         for second in [100, 100, 101, 103] {
             cells.begins(second);
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn releases_are_remembered_for_a_while_and_those_that_are_there_always() {
+    fn stats_are_kept_for_active_and_recent_releases() {
         let releases = ByRelease::default();
         let known = |releases: &ByRelease| releases.snapshot().keys().map(|r| r.0).collect::<Vec<_>>();
         (1..=20).for_each(|number| releases.has(&[ONE, ReleaseNumber(number)].into()));

@@ -168,7 +168,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn however_many_connections_one_container_wants_there_is_room_for_the_next() {
+    fn one_container_cannot_exhaust_the_connection_limit() {
         const MOST: usize = 100;
         let crowd = ContainerConnections::default();
         let mut entered = Vec::new();

@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn sums_survive_the_wire() {
+    fn stats_round_trip() {
         let key = convert::key_from_wire(&wire::Process {
             tenant: "default".into(),
             app: "shop".into(),

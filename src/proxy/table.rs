@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn rule_without_service_leads_to_one_without_backends() {
+    fn rule_for_a_missing_service_has_no_backends() {
         let rule =
             model::Rule { host: None, path: "/".into(), to: key("later"), options: Default::default() };
         let table = build(&RoutingTable { rules: vec![rule], ..Default::default() });
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_serves_its_own_apps_names_alone() {
+    fn virtual_ip_serves_only_its_own_apps_hosts() {
         let web = ProcessName::new("web").unwrap();
         let internal = model::internal::Internal {
             number: 7,

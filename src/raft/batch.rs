@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn beside_a_lone_one_a_batch_begins_and_beside_several_none() {
+    fn new_batch_starts_only_with_at_most_one_command_in_flight() {
         let batches = Batches::default();
         let mut kept = Vec::new();
         let mut join = |bytes| {
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn beside_a_batch_of_many_none_begins() {
+    fn no_batch_starts_while_a_large_batch_is_in_flight() {
         let batches = Batches::default();
         batches.queue().under_way = MANY;
         let (items, _kept): (Vec<_>, Vec<_>) = (0..2 * MANY).map(|_| waiting(1)).unzip();
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_is_bounded_and_whoever_has_gone_is_left_out() {
+    fn batch_is_size_limited_and_skips_cancelled_proposals() {
         let batches = Batches::default();
         let (first, _first) = waiting(1);
         let count = batches.join([first]).len();
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn whose_command_failed_is_told_before_those_of_the_others_are_applied() {
+    fn failed_proposals_are_answered_before_the_rest_is_applied() {
         let (batch, mut answers): (Vec<_>, Vec<_>) = (0..3).map(|_| waiting(1)).unzip();
         let done = answer_failed(batch, vec![Ok((7, Outcome::default())), Err(ProposeError::Unknown)]);
         assert_eq!(done.len(), 1);
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_next_batch_begins_once_as_many_have_come_or_soon() {
+    async fn linger_ends_when_enough_proposals_arrive_or_on_timeout() {
         let batches = Batches::default();
         let mut kept = Vec::new();
         let mut come = |many| {

@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sound_record_in_another_place_or_cut_short_is_damage() {
+    fn misplaced_or_truncated_record_is_corrupt() {
         let sound = Bytes::from(seal(Kind::Committed, b"here", &sample()));
         assert_eq!(open::<v1::CommittedRecord>(Kind::Committed, b"here", &sound), Ok(sample()));
         assert!(open::<v1::CommittedRecord>(Kind::Committed, b"there", &sound).is_err());
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_format_and_another_kind_are_told_apart_from_damage() {
+    fn unknown_format_or_kind_is_distinguished_from_corruption() {
         let record = Bytes::from(seal(Kind::Vote, b"", &sample()));
         assert!(matches!(open::<v1::CommittedRecord>(Kind::Committed, b"", &record), Err(Fault::Newer(_))));
         let mut newer = seal(Kind::Vote, b"", &sample());

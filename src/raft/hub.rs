@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_watcher_gets_everything_first_then_what_was_touched_since_it_looked() {
+    async fn subscriber_gets_full_state_then_accumulated_changes() {
         let hub = Hub::new(at(3));
         let mut subscription = hub.subscribe();
         let all = Touched { images: true, members: true, ..Touched::default() };
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_watcher_does_not_get_views_too_often() {
+    async fn view_notifications_are_rate_limited() {
         let hub = Hub::new(at(0));
         let mut subscription = hub.subscribe();
         let began = tokio::time::Instant::now();
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn who_waits_for_an_entry_is_told_once_it_is_reached_and_not_before() {
+    fn index_waiter_wakes_only_when_the_index_is_reached() {
         let hub = Hub::new(at(0));
         hub.reach(4);
         let mut context = Context::from_waker(Waker::noop());
@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_dropped_wait_loses_nothing_and_closing_comes_last() {
+    async fn cancelled_wait_loses_no_changes_and_close_is_delivered_last() {
         let hub = Hub::new(at(0));
         let mut subscription = hub.subscribe();
         let _ = poll(&mut subscription).await;

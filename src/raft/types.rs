@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_kept_of_an_entry_is_its_record_and_of_another_place_it_is_not() {
+    fn cached_entry_encoding_is_invalidated_when_the_index_changes() {
         let plain = seal_entry(&entry(5, "anna"));
         let mut kept = entry(5, "anna");
         assert_eq!(seal_in_place(&mut kept), plain);

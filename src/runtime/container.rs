@@ -440,7 +440,7 @@ mod tests {
 
     /// Regression test: about one container in ten thousand could not be removed until the node exited.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn what_is_asked_while_a_shim_ends_is_answered() {
+    async fn request_racing_shim_exit_gets_a_reply() {
         for round in 0..100_000 {
             let (requests, other_end) = mpsc::channel(8);
             let ends = tokio::spawn(async move { drop(other_end) });

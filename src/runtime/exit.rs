@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn exits_are_told_plainly() {
+    fn exit_reasons_are_human_readable() {
         assert_eq!(
             Exit::OutOfMemory { limit_bytes: 256 << 20 }.to_string(),
             "killed: out of memory (limit 256 MB)"
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn signals_are_read_as_images_write_them() {
+    fn image_stop_signals_are_parsed() {
         for (text, number) in
             [("SIGTERM", 15), ("term", 15), ("9", 9), ("SIGQUIT", 3), ("SIGRTMIN+3", 37), ("SIGWINCH", 28)]
         {

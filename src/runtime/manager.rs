@@ -482,7 +482,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hosts_name_the_container_itself() {
+    fn etc_hosts_includes_the_containers_own_name() {
         let extra = [("10.0.0.9".parse().expect("ip"), "db db.internal".to_owned())];
         let text = hosts("web-1", Some("10.0.0.2".parse().expect("ip")), &extra);
         assert!(text.contains("10.0.0.2\tweb-1\n") && text.contains("10.0.0.9\tdb db.internal\n"));

@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_hidden_comes_back_and_is_not_printed() {
+    fn secrets_round_trip_but_are_redacted_in_debug_output() {
         let variables = Variables::from(vec![("PASSWORD".to_owned(), "hunter2".to_owned())]);
         let content = Content::from(b"hunter2\xff".to_vec());
         assert_eq!(format!("{variables:?} {content:?}"), "[\"PASSWORD\"] 8 bytes");

@@ -270,7 +270,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(40))]
         #[test]
-        fn rebalancing_ends_even_and_never_lowers_capacity(
+        fn rebalancing_converges_without_lowering_capacity(
             counts in prop::collection::vec(1..8u32, 1..4),
             joining_zones in prop::collection::vec(0..3u8, 1..5),
         ) {

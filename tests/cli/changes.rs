@@ -5,7 +5,7 @@ use crate::node::{Node, Step};
 use nodectl::proto::v1::SetNodeModeReply;
 
 #[test]
-fn scale_names_processes_and_counts() {
+fn scale_sends_process_counts() {
     let node = Node::start();
     node.scripts.scale.answer(change(true));
     node.run(&["scale", "web=5", "worker=2", "-a", "shop"]).matches("scale", &[]);
@@ -19,7 +19,7 @@ fn scale_names_processes_and_counts() {
 }
 
 #[test]
-fn scale_acts_on_the_manifests_app_and_says_so() {
+fn scale_defaults_to_the_manifest_app() {
     let node = Node::start();
     node.write("nodectl.toml", "app = \"shop\"\n");
     node.scripts.scale.answer(change(false));
@@ -27,7 +27,7 @@ fn scale_acts_on_the_manifests_app_and_says_so() {
 }
 
 #[test]
-fn an_app_is_restarted_stopped_started_and_its_rollout_aborted() {
+fn restart_stop_start_and_abort_report_their_results() {
     let node = Node::start();
     let scripts = &node.scripts;
     for script in [&scripts.stop, &scripts.start, &scripts.cancel] {
@@ -64,7 +64,7 @@ fn a_rollout_is_promoted_paused_and_resumed() {
 }
 
 #[test]
-fn requests_are_divided_between_releases_and_shown() {
+fn traffic_sets_and_shows_release_weights() {
     let node = Node::start();
     node.scripts.traffic.answer(change(true));
     node.run(&["traffic", "v2=90", "v3=10", "-a", "shop"]).matches("traffic", &[]);
@@ -88,7 +88,7 @@ fn requests_are_divided_between_releases_and_shown() {
 }
 
 #[test]
-fn an_app_is_removed_only_by_name() {
+fn app_rm_requires_an_explicit_name() {
     let node = Node::start();
     node.write("nodectl.toml", "app = \"shop\"\n");
     node.scripts.remove.answer(change(true));
@@ -101,7 +101,7 @@ fn an_app_is_removed_only_by_name() {
 }
 
 #[test]
-fn a_removal_is_over_when_the_app_is_gone() {
+fn app_rm_waits_until_the_app_is_gone() {
     let node = Node::start();
     node.scripts.remove.answer(change(true));
     let mut leaving = healthy();
@@ -123,7 +123,7 @@ fn a_removal_is_over_when_the_app_is_gone() {
 }
 
 #[test]
-fn a_node_is_cordoned_drained_and_taken_back() {
+fn cordon_drain_and_uncordon_set_the_node_mode() {
     let node = Node::start();
     node.scripts.mode.answer(SetNodeModeReply { changed: true, staying: Vec::new() });
     for verb in ["cordon", "drain", "uncordon"] {
@@ -136,7 +136,7 @@ fn a_node_is_cordoned_drained_and_taken_back() {
 }
 
 #[test]
-fn a_drain_says_what_has_nowhere_to_go() {
+fn drain_reports_instances_that_cannot_move() {
     let node = Node::start();
     let sentence = "db/main.1 can't move off node-1 and stays there: its data is on one node";
     node.scripts.mode.answer(SetNodeModeReply { changed: true, staying: vec![sentence.into()] });
@@ -145,7 +145,7 @@ fn a_drain_says_what_has_nowhere_to_go() {
 }
 
 #[test]
-fn a_backup_that_breaks_off_leaves_no_file_and_the_one_there_was() {
+fn interrupted_backup_leaves_no_partial_file_and_keeps_the_old_one() {
     let node = Node::start();
     let key = nodectl::backup::RecoveryKey::generate();
     let header = nodectl::proto::v1::BackupHeader { nodes: 3, apps: 1, index: 42, ..Default::default() };

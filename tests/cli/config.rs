@@ -42,7 +42,7 @@ fn done() -> DeploymentProgress {
 }
 
 #[test]
-fn a_change_of_an_app_is_rolled_out_and_followed() {
+fn app_config_change_deploys_and_follows_the_rollout() {
     let node = Node::start();
     node.write("nodectl.toml", "app = \"shop\"\n");
     node.scripts.change_config.answer(changed(vec![rolled("shop", started(3))]));
@@ -58,7 +58,7 @@ fn a_change_of_an_app_is_rolled_out_and_followed() {
 }
 
 #[test]
-fn a_change_that_is_to_wait_says_what_takes_it() {
+fn no_deploy_flag_explains_how_to_apply_the_change() {
     let node = Node::start();
     node.scripts.change_config.answer(changed(vec![rolled("shop", What::Pending(true))]));
     node.run(&["config", "set", "LOG_LEVEL=debug", "-a", "shop", "--no-deploy"])
@@ -67,7 +67,7 @@ fn a_change_that_is_to_wait_says_what_takes_it() {
 }
 
 #[test]
-fn a_change_of_a_set_names_its_apps_and_rolls_them_if_asked() {
+fn config_set_change_lists_apps_and_deploys_on_request() {
     let node = Node::start();
     node.scripts.change_config.answer(changed(vec![
         rolled("blog", What::Pending(true)),
@@ -107,7 +107,7 @@ fn a_change_of_a_set_names_its_apps_and_rolls_them_if_asked() {
 }
 
 #[test]
-fn an_app_that_could_not_be_rolled_out_is_a_failure() {
+fn refused_rollout_fails_the_command() {
     let node = Node::start();
     let busy = "is being deployed: deploy it afterwards, or supersede the rollout with --deploy --force";
     node.scripts
@@ -123,7 +123,7 @@ fn an_app_that_could_not_be_rolled_out_is_a_failure() {
 }
 
 #[test]
-fn of_several_rollouts_one_that_fails_is_a_failure() {
+fn any_failed_rollout_fails_the_command() {
     let node = Node::start();
     node.scripts.change_config.answer(changed(vec![rolled("blog", started(4)), rolled("shop", started(5))]));
     let ended = |status, message| {
@@ -137,7 +137,7 @@ fn of_several_rollouts_one_that_fails_is_a_failure() {
 }
 
 #[test]
-fn a_rollout_that_runs_is_taken_over_as_the_advice_says() {
+fn force_flag_supersedes_a_running_rollout() {
     let node = Node::start();
     node.scripts.change_config.answer(changed(vec![rolled("shop", started(3))]));
     node.run(&["config", "set", "A=1", "-a", "shop", "--force", "--detach"]).matches("config-set-force", &[]);
@@ -146,7 +146,7 @@ fn a_rollout_that_runs_is_taken_over_as_the_advice_says() {
 }
 
 #[test]
-fn a_config_is_shown_with_where_each_variable_comes_from() {
+fn config_show_lists_variable_origins() {
     let node = Node::start();
     let value = |variable: &str, value: &str, origin: &str, pending| ConfigValue {
         is_secret: false,
@@ -171,7 +171,7 @@ fn a_config_is_shown_with_where_each_variable_comes_from() {
 }
 
 #[test]
-fn what_was_changed_is_remembered() {
+fn config_history_lists_changes() {
     let node = Node::start();
     let to = |before: Option<&str>, after: Option<&str>| ConfigChanged {
         before: before.map(str::to_owned),
@@ -204,7 +204,7 @@ fn what_was_changed_is_remembered() {
 }
 
 #[test]
-fn sets_are_listed_and_removed_unless_an_app_names_them() {
+fn config_sets_are_listed_and_removed_unless_in_use() {
     let node = Node::start();
     let view = ConfigSetView {
         name: "common".into(),

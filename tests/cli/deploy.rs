@@ -89,7 +89,7 @@ fn source(node: &Node) -> deploy_request::Source {
 }
 
 #[test]
-fn an_image_is_deployed_and_followed_to_its_end() {
+fn image_deploy_follows_the_rollout_to_completion() {
     let node = node(vec![running(), done()]);
     node.run(&["deploy", "--image", "shop:1.4", "--port", "8080", "--force"]).matches("deploy-image", &[]);
     let request = node.scripts.deploy.only_request();
@@ -99,7 +99,7 @@ fn an_image_is_deployed_and_followed_to_its_end() {
 }
 
 #[test]
-fn each_step_is_a_json_line_and_the_result_is_the_last() {
+fn json_output_has_one_line_per_step_and_ends_with_the_result() {
     let node = node(vec![running(), done()]);
     let run = node.run(&["deploy", "--image", "shop:1.4", "--name", "shop", "-o", "json"]);
     run.matches("deploy-json", &[]);
@@ -108,7 +108,7 @@ fn each_step_is_a_json_line_and_the_result_is_the_last() {
 }
 
 #[test]
-fn a_deploy_ends_with_where_its_tcp_services_answer() {
+fn deploy_prints_tcp_service_addresses() {
     let node = Node::start();
     node.scripts.plan.answer(plan());
     let inside = ["db.internal:5432", "db.internal:6432"].map(str::to_owned).into();
@@ -118,7 +118,7 @@ fn a_deploy_ends_with_where_its_tcp_services_answer() {
 }
 
 #[test]
-fn a_manifest_is_sent_as_it_is() {
+fn manifest_is_sent_verbatim() {
     let node = node(vec![done()]);
     let text = "app = \"shop\"\nimage = \"shop:1.4\"\nunknown = 1\n";
     node.write("nodectl.toml", text);
@@ -128,7 +128,7 @@ fn a_manifest_is_sent_as_it_is() {
 }
 
 #[test]
-fn a_manifests_error_is_shown_in_the_nodes_words() {
+fn manifest_error_from_the_server_is_shown_verbatim() {
     let node = Node::start();
     node.write("x/nodectl.toml", "app = \"shop\"\nimgae = \"shop:1.4\"\n");
     let message =
@@ -139,7 +139,7 @@ fn a_manifests_error_is_shown_in_the_nodes_words() {
 }
 
 #[test]
-fn a_folder_with_a_page_becomes_an_image_that_is_deployed() {
+fn static_site_directory_is_built_and_deployed() {
     let node = node(vec![done()]);
     node.write("My Site/index.html", "<h1>hi</h1>");
     node.write("My Site/.env", "SECRET=1");
@@ -163,7 +163,7 @@ fn a_folder_with_a_page_becomes_an_image_that_is_deployed() {
 }
 
 #[test]
-fn a_manifest_with_a_static_folder_deploys_what_was_just_sent() {
+fn static_manifest_deploys_the_image_just_built() {
     let node = node(vec![done()]);
     let text = "app = \"shop\"\n[build]\nstatic = \"public\"\n";
     node.write("x/nodectl.toml", text);
@@ -179,7 +179,7 @@ fn a_manifest_with_a_static_folder_deploys_what_was_just_sent() {
 }
 
 #[test]
-fn a_rollout_that_fails_says_what_still_serves_and_the_last_lines() {
+fn failed_rollout_shows_serving_release_and_log_tail() {
     let reason = "shop/web.1 exited with status 3 four times";
     let failed = progress(
         DeploymentStatus::Failed,
@@ -194,7 +194,7 @@ fn a_rollout_that_fails_says_what_still_serves_and_the_last_lines() {
 }
 
 #[test]
-fn every_other_end_is_a_failure_too() {
+fn failed_reverted_and_cancelled_rollouts_exit_with_1() {
     for (name, status, previous, message) in [
         ("deploy-first-failed", DeploymentStatus::Failed, None, "no instance became ready within 5 min"),
         ("deploy-reverted", DeploymentStatus::Reverted, Some(2), "2 of 3 instances failed their check"),
@@ -210,7 +210,7 @@ fn every_other_end_is_a_failure_too() {
 }
 
 #[test]
-fn what_had_to_make_room_meanwhile_was_not_untouched() {
+fn revert_after_old_instances_stopped_reports_serving_again() {
     let old = |ids: &[u32]| ids.iter().map(|slot| instance(*slot, 2, ready())).collect();
     let running = progress(DeploymentStatus::Running, Some(2), "", old(&[1, 2]));
     let reverted = progress(DeploymentStatus::Reverted, Some(2), "web.2 crashed", old(&[1]));
@@ -219,7 +219,7 @@ fn what_had_to_make_room_meanwhile_was_not_untouched() {
 }
 
 #[test]
-fn what_has_no_place_is_not_deployed_unless_somebody_says_so() {
+fn unschedulable_deploy_requires_confirmation() {
     let node = node(vec![done()]);
     let unplaced = vec!["2 of shop/web can't be placed: needs 3 GB of memory".to_owned()];
     node.scripts.plan.answer(PlanReply { unplaced, ..plan() });
@@ -232,7 +232,7 @@ fn what_has_no_place_is_not_deployed_unless_somebody_says_so() {
 }
 
 #[test]
-fn stages_are_told_as_they_come() {
+fn rollout_stages_are_printed_as_they_start() {
     let at = |stage: Stage, instances: Vec<Instance>| {
         let Step::Send(mut step) = progress(DeploymentStatus::Running, Some(2), "", instances) else {
             unreachable!("it sends")
@@ -259,7 +259,7 @@ fn stages_are_told_as_they_come() {
 }
 
 #[test]
-fn detached_it_returns_at_once() {
+fn detach_returns_without_watching() {
     let node = node(vec![Step::Hold]);
     node.run(&["deploy", "--image", "shop:1.4", "--detach"]).matches("deploy-detached", &[]);
     node.run(&["deploy", "--image", "shop:1.4", "--detach", "-o", "json"])
@@ -268,7 +268,7 @@ fn detached_it_returns_at_once() {
 }
 
 #[test]
-fn ctrl_c_leaves_the_rollout_running_and_says_how_to_go_on() {
+fn ctrl_c_leaves_the_rollout_running_and_prints_how_to_resume() {
     let node = node(vec![running(), Step::Hold]);
     let mut command = node.command(&["deploy", "--image", "shop:1.4"]);
     let child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("it runs");
@@ -280,7 +280,7 @@ fn ctrl_c_leaves_the_rollout_running_and_says_how_to_go_on() {
 }
 
 #[test]
-fn a_node_that_restarts_meanwhile_does_not_end_the_watch() {
+fn rollout_watch_survives_node_restart() {
     let mut node = node(vec![running(), Step::Hold]);
     node.scripts.watch_deployment.reply(vec![done()]);
     let mut command = node.command(&["deploy", "--image", "shop:1.4"]);
@@ -294,14 +294,14 @@ fn a_node_that_restarts_meanwhile_does_not_end_the_watch() {
 }
 
 #[test]
-fn a_name_beside_a_manifest_is_refused() {
+fn name_flag_conflicts_with_a_manifest() {
     let node = Node::start();
     node.write("nodectl.toml", "app = \"shop\"\n");
     node.run(&["deploy", "--name", "other"]).matches("deploy-name-and-manifest", &[]);
 }
 
 #[test]
-fn a_plan_says_what_changes_and_where_instances_would_be() {
+fn plan_shows_diff_and_placement() {
     use nodectl::proto::v1::{PlanDifference, PlanReply, PlannedPlace};
     let node = Node::start();
     node.write("nodectl.toml", "app = \"shop\"\nimage = \"shop:2\"\n");

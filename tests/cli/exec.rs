@@ -64,7 +64,7 @@ fn started(node: &Node) -> ExecStart {
 }
 
 #[test]
-fn both_outputs_and_the_exit_status_are_handed_through() {
+fn stdout_stderr_and_exit_status_are_forwarded() {
     let node = Node::start();
     node.run(&["exec", "shop/web.1", "both", "-l", "--", "-x"]).matches("exec-both", &[]);
     let start = started(&node);
@@ -73,7 +73,7 @@ fn both_outputs_and_the_exit_status_are_handed_through() {
 }
 
 #[test]
-fn flags_before_the_target_are_ours_and_a_double_dash_may_stand_before_the_command() {
+fn exec_parses_flags_before_the_target_and_an_optional_double_dash() {
     let node = Node::start();
     let mut command = node.command(&[
         "exec",
@@ -105,7 +105,7 @@ fn flags_before_the_target_are_ours_and_a_double_dash_may_stand_before_the_comma
 }
 
 #[test]
-fn standard_input_flows_through_to_its_end() {
+fn stdin_is_streamed_until_eof() {
     let node = Node::start();
     let mut command = node.command(&["exec", "-i", "shop", "cat"]);
     let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("it runs");
@@ -120,7 +120,7 @@ fn standard_input_flows_through_to_its_end() {
 }
 
 #[test]
-fn without_i_the_command_has_no_input() {
+fn stdin_is_not_attached_without_the_i_flag() {
     let node = Node::start();
     let mut command = node.command(&["exec", "shop", "cat"]);
     let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("it runs");
@@ -132,7 +132,7 @@ fn without_i_the_command_has_no_input() {
 }
 
 #[test]
-fn a_reader_that_goes_away_ends_the_command_as_a_pipe_would() {
+fn closed_stdout_exits_with_sigpipe_status() {
     let node = Node::start();
     let mut command = node.command(&["exec", "-i", "shop", "cat"]);
     let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("it runs");
@@ -147,7 +147,7 @@ fn a_reader_that_goes_away_ends_the_command_as_a_pipe_would() {
 }
 
 #[test]
-fn a_signal_reaches_the_command_and_its_status_comes_back() {
+fn signals_are_forwarded_and_exit_status_returned() {
     let node = Node::start();
     for signal in [Signal::SIGINT, Signal::SIGTERM, Signal::SIGUSR1] {
         let mut command = node.command(&["exec", "shop", "wait"]);
@@ -162,7 +162,7 @@ fn a_signal_reaches_the_command_and_its_status_comes_back() {
 }
 
 #[test]
-fn what_goes_wrong_is_told() {
+fn exec_errors_are_reported() {
     let node = Node::start();
     node.run(&["exec", "shop", "missing"]).matches("exec-missing", &[]);
     node.run(&["exec", "shop", "cut"]).matches("exec-cut", &[]);
@@ -171,7 +171,7 @@ fn what_goes_wrong_is_told() {
 }
 
 #[test]
-fn a_terminal_is_raw_is_resized_takes_ctrl_c_as_a_key_and_is_left_as_it_was() {
+fn tty_is_raw_forwards_resize_and_ctrl_c_and_is_restored() {
     let node = Node::start();
     let mut session = Session::start(&node, &["exec", "-it", "shop/web.1", "sh"]);
     assert_eq!(session.line(), "size 80x24");
@@ -191,7 +191,7 @@ fn a_terminal_is_raw_is_resized_takes_ctrl_c_as_a_key_and_is_left_as_it_was() {
 }
 
 #[test]
-fn the_terminal_is_restored_when_the_node_goes_away_or_the_client_is_asked_to_end() {
+fn tty_is_restored_on_disconnect_or_sigterm() {
     let mut node = Node::start();
     let mut session = Session::start(&node, &["exec", "-it", "shop/web.1", "sh"]);
     assert_eq!([session.line(), session.line()], ["size 80x24", "up"]);
@@ -210,7 +210,7 @@ fn the_terminal_is_restored_when_the_node_goes_away_or_the_client_is_asked_to_en
 }
 
 #[test]
-fn while_it_is_stopped_the_terminal_is_lent_back() {
+fn tty_is_restored_while_suspended() {
     let node = Node::start();
     let mut session = Session::start(&node, &["exec", "-it", "shop/web.1", "sh"]);
     assert_eq!([session.line(), session.line()], ["size 80x24", "up"]);

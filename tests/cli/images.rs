@@ -17,7 +17,7 @@ fn loading() -> Vec<Step<LoadProgress>> {
 }
 
 #[test]
-fn an_archive_arrives_whole_and_the_next_command_is_named() {
+fn load_uploads_the_archive_and_suggests_the_next_command() {
     let node = Node::start();
     node.scripts.load.reply(loading());
     let data: Vec<u8> = (0..1_000_003_u32).map(|n| (n / 7) as u8).collect();
@@ -32,7 +32,7 @@ fn an_archive_arrives_whole_and_the_next_command_is_named() {
 }
 
 #[test]
-fn standard_input_is_an_archive_too() {
+fn load_reads_an_archive_from_stdin() {
     let node = Node::start();
     node.scripts.load.reply(loading());
     let mut command = node.command(&["image", "load", "-"]);
@@ -45,7 +45,7 @@ fn standard_input_is_an_archive_too() {
 }
 
 #[test]
-fn a_layout_folder_is_packed_on_the_way() {
+fn load_packs_an_oci_layout_directory() {
     let node = Node::start();
     node.scripts.load.reply(loading());
     node.write("layout/oci-layout", "{\"imageLayoutVersion\":\"1.0.0\"}");
@@ -70,7 +70,7 @@ fn a_layout_folder_is_packed_on_the_way() {
 }
 
 #[test]
-fn what_is_no_archive_is_told_before_or_by_the_node() {
+fn load_reports_missing_or_invalid_archives() {
     let node = Node::start();
     node.run(&["image", "load", "missing.tar"]).matches("image-load-missing", &[]);
     node.write("site/index.html", "hi");
@@ -95,7 +95,7 @@ fn record() -> Option<ImageRecord> {
 }
 
 #[test]
-fn images_are_listed_with_what_uses_them() {
+fn image_ls_shows_releases_using_each_image() {
     let node = Node::start();
     let used_by = vec!["shop v3".into(), "shop v2".into()];
     let used = NamedImage { name: "shop:1.4".into(), image: record(), used_by, ..NamedImage::default() };
@@ -114,7 +114,7 @@ fn images_are_listed_with_what_uses_them() {
 }
 
 #[test]
-fn in_a_cluster_images_are_listed_with_the_nodes_that_hold_them() {
+fn image_ls_shows_holder_nodes_in_a_cluster() {
     let node = Node::start();
     let holders = vec!["node-1".into(), "node-3".into()];
     let image = NamedImage {
@@ -129,7 +129,7 @@ fn in_a_cluster_images_are_listed_with_the_nodes_that_hold_them() {
 }
 
 #[test]
-fn what_a_load_or_a_collection_could_not_do_everywhere_is_told() {
+fn load_and_gc_report_partial_results() {
     let node = Node::start();
     let notes = vec!["only node-1 holds it now".into()];
     let done = LoadProgress { stage: "done".into(), bytes: 12, images: vec![loaded_image()], notes };

@@ -34,7 +34,7 @@ fn node(instances: u32, entries: Vec<LogEntry>) -> Node {
 }
 
 #[test]
-fn the_lines_of_a_single_instance_stand_alone() {
+fn single_instance_logs_have_no_prefix() {
     let node = node(1, vec![entry(1, 0, "starting"), entry(1, 5_000_000, "listening on 8080")]);
     node.run(&["logs", "shop"]).matches("logs-one", &[]);
     node.run(&["logs", "shop/web.1", "--timestamps", "--tail", "20", "--previous"])
@@ -44,7 +44,7 @@ fn the_lines_of_a_single_instance_stand_alone() {
 }
 
 #[test]
-fn lines_of_several_instances_carry_their_names() {
+fn multi_instance_logs_are_prefixed_with_the_instance_name() {
     let mut error = entry(10, 2, "to standard error");
     error.stream = 2;
     let node = node(10, vec![entry(1, 0, "one"), error]);
@@ -53,7 +53,7 @@ fn lines_of_several_instances_carry_their_names() {
 }
 
 #[test]
-fn logs_of_an_app_that_is_gone_are_read_as_long_as_they_are_kept() {
+fn retained_logs_of_a_removed_app_are_readable() {
     let node = Node::start();
     node.scripts.status.fail(Status::not_found("there is no app \"shop\""));
     node.scripts.logs.reply(steps(vec![entry(1, 0, "one"), entry(2, 1, "two")]));
@@ -63,7 +63,7 @@ fn logs_of_an_app_that_is_gone_are_read_as_long_as_they_are_kept() {
 }
 
 #[test]
-fn pieces_of_a_long_line_are_put_together() {
+fn partial_lines_are_reassembled() {
     let piece = |slot, at, text: &str, partial| LogEntry { partial, ..entry(slot, at, text) };
     let node = node(
         2,
@@ -78,7 +78,7 @@ fn pieces_of_a_long_line_are_put_together() {
 }
 
 #[test]
-fn since_is_an_instant_or_an_age() {
+fn since_accepts_a_timestamp_or_a_duration() {
     let node = node(1, vec![]);
     node.run(&["logs", "shop/web.1", "--since", "2001-09-09T01:46:40Z"]);
     let before = now_ms();
@@ -90,7 +90,7 @@ fn since_is_an_instant_or_an_age() {
 }
 
 #[test]
-fn a_follow_goes_on_after_a_crash_without_a_line_lost_or_repeated() {
+fn follow_resumes_after_a_crash_without_lost_or_duplicate_lines() {
     let mut node = Node::start();
     node.scripts.logs.reply(
         [steps(vec![entry(1, 0, "one"), entry(1, 7, "two"), entry(1, 7, "two again")]), vec![Step::Hold]]
@@ -119,7 +119,7 @@ fn a_follow_goes_on_after_a_crash_without_a_line_lost_or_repeated() {
 }
 
 #[test]
-fn a_follow_waits_for_a_node_that_stops_and_ends_where_the_log_ends() {
+fn follow_reconnects_after_node_shutdown_and_ends_with_the_log() {
     let node = Node::start();
     let stops = Step::Fail(Status::unavailable("the node is stopping"));
     node.scripts.logs.reply(vec![Step::Send(entry(1, 0, "one")), stops]);
@@ -128,7 +128,7 @@ fn a_follow_waits_for_a_node_that_stops_and_ends_where_the_log_ends() {
 }
 
 #[test]
-fn a_reader_of_a_follow_that_goes_away_ends_it_quietly() {
+fn follow_exits_quietly_on_broken_pipe() {
     let lines =
         (0..5000).map(|n| entry(1, n, "a line that is long enough to fill a pipe before long")).collect();
     let node = node(1, lines);

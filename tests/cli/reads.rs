@@ -18,14 +18,14 @@ fn status_of_one_app_shows_its_instances() {
 }
 
 #[test]
-fn status_says_what_is_wrong_and_what_to_look_at() {
+fn status_shows_problems_and_next_steps() {
     let node = Node::start();
     node.scripts.status.answer(troubled());
     node.run(&["status", "shop"]).matches("status-trouble", &[]);
 }
 
 #[test]
-fn status_without_a_target_takes_the_manifests_app_and_says_so() {
+fn status_defaults_to_the_manifest_app() {
     let node = Node::start();
     node.scripts.status.answer(healthy());
     node.run(&["status"]).matches("status-all", &[]);
@@ -43,7 +43,7 @@ fn status_without_a_target_takes_the_manifests_app_and_says_so() {
 }
 
 #[test]
-fn a_manifest_that_names_no_app_is_told() {
+fn manifest_without_an_app_name_is_an_error() {
     let node = Node::start();
     node.write("nodectl.toml", "[env]\n");
     node.run(&["logs"]).matches("manifest-without-app", &[]);
@@ -52,7 +52,7 @@ fn a_manifest_that_names_no_app_is_told() {
 }
 
 #[test]
-fn an_empty_cluster_says_how_to_begin() {
+fn empty_lists_print_a_getting_started_hint() {
     let node = Node::start();
     node.scripts.apps.answer(ListAppsReply::default());
     node.scripts.images.answer(ListImagesReply::default());
@@ -77,7 +77,7 @@ fn apps_are_listed() {
 }
 
 #[test]
-fn status_watch_shows_each_state_and_goes_on_after_a_restart() {
+fn status_watch_reconnects_after_node_restart() {
     let mut node = Node::start();
     node.scripts.status.reply(vec![Step::Send(healthy()), Step::Hold]);
     let watch =
@@ -93,7 +93,7 @@ fn status_watch_shows_each_state_and_goes_on_after_a_restart() {
 }
 
 #[test]
-fn why_prints_the_nodes_sentences() {
+fn why_prints_the_server_explanation() {
     let node = Node::start();
     let lines =
         vec!["shop/web needs 64 GB of memory".into(), "the largest free is 22.9 GB, on node-1".into()];
@@ -138,7 +138,7 @@ fn events_are_shown_and_resumed_by_index() {
 }
 
 #[test]
-fn followed_events_go_on_after_a_restart_from_where_they_were() {
+fn event_follow_resumes_from_its_cursor_after_restart() {
     let mut node = Node::start();
     node.scripts.events.reply(vec![Step::Send(batch()), Step::Hold]);
     node.scripts.events.reply(vec![
@@ -155,7 +155,7 @@ fn followed_events_go_on_after_a_restart_from_where_they_were() {
 }
 
 #[test]
-fn nodes_are_listed_with_what_is_taken() {
+fn node_ls_shows_allocated_resources() {
     let node = Node::start();
     let mut other = node_view();
     let inner = other.node.as_mut().expect("a node");
@@ -172,7 +172,7 @@ fn nodes_are_listed_with_what_is_taken() {
 }
 
 #[test]
-fn the_cluster_is_shown() {
+fn cluster_status_is_printed() {
     let node = Node::start();
     node.scripts.cluster.answer(ClusterStatusReply {
         awaits_vote: false,
@@ -197,7 +197,7 @@ fn the_cluster_is_shown() {
 }
 
 #[test]
-fn what_the_node_refuses_is_told_in_its_words() {
+fn server_errors_are_printed_and_exit_with_1() {
     let node = Node::start();
     for (name, status) in [
         ("refused-not-found", Status::not_found("there is no app \"shop\": `nodectl app ls` lists them")),
@@ -217,7 +217,7 @@ fn what_the_node_refuses_is_told_in_its_words() {
 }
 
 #[test]
-fn a_reader_that_goes_away_is_no_error() {
+fn broken_pipe_is_not_an_error() {
     let node = Node::start();
     let lines = (0..20_000).map(|n| format!("line {n}")).collect();
     node.scripts.why.answer(WhyReply { lines });

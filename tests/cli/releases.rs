@@ -32,7 +32,7 @@ fn started() -> DeployReply {
 }
 
 #[test]
-fn releases_are_listed_newest_first_with_what_became_of_them() {
+fn releases_are_listed_newest_first_with_their_state() {
     let node = Node::start();
     let releases = vec![release(4, "reverted"), release(3, "serving"), release(2, "served"), release(1, "")];
     node.scripts.releases.answer(ReleasesReply { app: "shop".into(), releases });
@@ -64,7 +64,7 @@ fn a_rollback_is_followed_like_a_deploy() {
 }
 
 #[test]
-fn a_rollback_that_cannot_be_says_what_to_try() {
+fn failed_rollback_suggests_a_next_step() {
     let node = Node::start();
     let why = "app shop has no previous release: choose one from `nodectl releases shop`";
     node.scripts.rollback.fail(Status::failed_precondition(why));

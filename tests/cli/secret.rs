@@ -28,7 +28,7 @@ fn answer(changed: bool, apps: Vec<RolledApp>) -> SetSecretReply {
 }
 
 #[test]
-fn a_value_comes_from_standard_input_and_is_not_said_again() {
+fn secret_is_read_from_stdin_and_never_echoed() {
     let node = Node::start();
     node.scripts.set_secret.answer(answer(true, vec![pending("shop")]));
     let run = piped(&node, b"hunter2\n", &["secret", "set", "db-password"]);
@@ -55,7 +55,7 @@ fn a_value_comes_from_standard_input_and_is_not_said_again() {
 }
 
 #[test]
-fn at_a_terminal_a_value_is_typed_twice_and_never_seen() {
+fn tty_prompt_asks_twice_without_echo() {
     let node = Node::start();
     node.scripts.set_secret.answer(answer(true, vec![]));
     let mut session = Session::start(&node, &["secret", "set", "db"]);
@@ -71,7 +71,7 @@ fn at_a_terminal_a_value_is_typed_twice_and_never_seen() {
 }
 
 #[test]
-fn ctrl_c_and_a_slip_change_nothing_and_leave_the_terminal_as_it_was() {
+fn ctrl_c_or_mismatch_aborts_and_restores_the_tty() {
     for (typed, said) in [(&b"hunt\x03"[..], "nothing was changed"), (b"one\rtwo\r", "do not match")] {
         let node = Node::start();
         let mut session = Session::start(&node, &["secret", "set", "db"]);
@@ -85,7 +85,7 @@ fn ctrl_c_and_a_slip_change_nothing_and_leave_the_terminal_as_it_was() {
 }
 
 #[test]
-fn what_is_pasted_beyond_the_value_never_reaches_the_shell() {
+fn excess_pasted_input_never_reaches_the_shell() {
     // Once refused after both prompts, once at the first; a key is longer than what the terminal holds.
     let key = format!("-----BEGIN KEY-----\r{}", "AAAABBBBCCCC; rm -rf x\r".repeat(300));
     for paste in [key.as_bytes(), &[b"\x03", key.as_bytes()].concat()] {
@@ -105,7 +105,7 @@ fn what_is_pasted_beyond_the_value_never_reaches_the_shell() {
 }
 
 #[test]
-fn a_new_value_is_rolled_out_if_asked() {
+fn deploy_flag_rolls_out_the_new_secret() {
     let node = Node::start();
     let started = RollStarted { release: 3, deployment: 9, ..RollStarted::default() };
     let rolled = RolledApp { app: "shop".into(), what: Some(What::Started(started)) };
@@ -127,7 +127,7 @@ fn a_new_value_is_rolled_out_if_asked() {
 }
 
 #[test]
-fn secrets_are_listed_by_who_uses_which_version() {
+fn secret_ls_shows_versions_used_by_each_app() {
     let node = Node::start();
     let user = |app: &str, version| SecretUser { app: app.into(), version };
     let view = |name: &str, version, used_by| SecretView {
@@ -145,7 +145,7 @@ fn secrets_are_listed_by_who_uses_which_version() {
 }
 
 #[test]
-fn a_secret_is_removed_unless_an_app_uses_it_and_keys_are_replaced() {
+fn secret_rm_refuses_secrets_in_use_and_rotate_key_succeeds() {
     let node = Node::start();
     let why = "the secret db is in use by shop: take it out of their manifests, and deploy them";
     node.scripts.remove_secret.fail(Status::failed_precondition(why));

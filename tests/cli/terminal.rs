@@ -104,7 +104,7 @@ fn screen_of(node: &Node, args: &[&str], columns: u16, no_color: bool) -> String
 }
 
 #[test]
-fn colours_are_for_terminals_and_for_those_who_want_them() {
+fn color_is_used_only_on_a_tty_and_can_be_disabled() {
     let node = Node::start();
     node.scripts.status.answer(troubled());
     let screen = screen_of(&node, &["status", "shop"], 100, false);
@@ -130,7 +130,7 @@ fn a_table_fits_the_terminal() {
 }
 
 #[test]
-fn a_rollout_is_drawn_as_it_goes_and_wiped_at_its_end() {
+fn rollout_progress_is_drawn_live_on_a_tty() {
     let node = Node::start();
     let rollout = |status: DeploymentStatus, observed| {
         Step::Send(DeploymentProgress {
@@ -163,7 +163,7 @@ fn a_rollout_is_drawn_as_it_goes_and_wiped_at_its_end() {
 }
 
 #[test]
-fn a_person_is_asked_before_something_goes_that_was_there() {
+fn destructive_deploy_prompts_for_confirmation_on_a_tty() {
     let node = Node::start();
     let gone = |key: &str| PlanDifference { key: key.into(), before: Some("x".into()), ..Default::default() };
     let differences =
@@ -186,7 +186,7 @@ fn a_person_is_asked_before_something_goes_that_was_there() {
 }
 
 #[test]
-fn a_watched_status_is_drawn_over_the_last_one() {
+fn status_watch_redraws_the_screen() {
     let node = Node::start();
     node.scripts.status.reply(vec![Step::Send(healthy()), Step::Send(troubled())]);
     let screen = screen_of(&node, &["status", "shop", "--watch"], 100, true);

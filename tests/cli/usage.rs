@@ -13,7 +13,7 @@ fn run(args: &[&str]) -> Run {
 }
 
 #[test]
-fn alone_it_shows_the_first_minute() {
+fn no_arguments_prints_quick_start_help() {
     run(&[]).matches("help", &[]);
 }
 
@@ -63,7 +63,7 @@ fn every_verb_has_help_with_an_example() {
 }
 
 #[test]
-fn wrong_usage_ends_with_2_and_says_what_is_right() {
+fn usage_errors_exit_with_2_and_show_a_hint() {
     for (name, args) in [
         ("usage-unknown-verb", &["deplyo"][..]),
         ("usage-bad-target", &["logs", "web.1"]),
@@ -90,7 +90,7 @@ fn wrong_usage_ends_with_2_and_says_what_is_right() {
 }
 
 #[test]
-fn a_node_that_does_not_run_is_an_error_that_says_how_to_start_one() {
+fn unreachable_node_error_explains_how_to_start_one() {
     let folder = tempfile::tempdir().expect("a folder");
     let shown = folder.path().display().to_string();
     let at = format!("unix://{shown}/api.sock");
@@ -104,7 +104,7 @@ fn a_node_that_does_not_run_is_an_error_that_says_how_to_start_one() {
 }
 
 #[test]
-fn a_socket_of_somebody_else_is_told_apart_from_no_node() {
+fn socket_permission_error_is_distinguished_from_no_node() {
     if !nix::unistd::geteuid().is_root() {
         crate::skipped::skipped("needs root, to run as somebody else");
         return;
@@ -123,7 +123,7 @@ fn a_socket_of_somebody_else_is_told_apart_from_no_node() {
 }
 
 #[test]
-fn without_an_address_the_default_folder_is_tried() {
+fn default_socket_is_used_without_an_address() {
     let folder = tempfile::tempdir().expect("a folder");
     let run = Run::of(nodectl(folder.path(), &["node", "ls"]));
     assert_eq!(run.code, Some(1));
@@ -138,7 +138,7 @@ fn without_an_address_the_default_folder_is_tried() {
 }
 
 #[test]
-fn a_socket_with_a_path_beyond_what_an_address_holds_is_reached() {
+fn socket_path_longer_than_sun_path_works() {
     let deep: PathBuf = (0..6).map(|_| "a-folder-with-a-long-name").collect();
     let node = Node::start_at(&deep.join("api.sock"));
     assert!(node.address().len() > 120);
@@ -154,7 +154,7 @@ fn version_answers_without_a_node() {
 }
 
 #[test]
-fn completions_are_a_script_for_each_shell() {
+fn completions_are_generated_for_each_shell() {
     for shell in ["bash", "zsh", "fish"] {
         let run = run(&["completions", shell]);
         assert_eq!(run.code, Some(0));
@@ -165,7 +165,7 @@ fn completions_are_a_script_for_each_shell() {
 }
 
 #[test]
-fn the_unit_is_shown_without_touching_the_machine() {
+fn service_install_print_only_prints_the_unit() {
     let run = run(&["service", "install", "--print", "--data-dir", "/srv/node"]);
     run.matches("service-print", &[(env!("CARGO_BIN_EXE_nodectl"), "/usr/local/bin/nodectl")]);
 }

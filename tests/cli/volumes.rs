@@ -44,7 +44,7 @@ fn left() -> VolumeView {
 }
 
 #[test]
-fn volumes_are_listed_with_where_they_are_and_what_uses_them() {
+fn volume_ls_shows_node_and_user() {
     let node = Node::start();
     node.scripts.volumes.answer(ListVolumesReply { volumes: vec![volume(1), left()], index: 9 });
     node.run(&["volume", "ls"]).matches("volume-ls", &[]);
@@ -54,14 +54,14 @@ fn volumes_are_listed_with_where_they_are_and_what_uses_them() {
 }
 
 #[test]
-fn where_there_are_no_volumes_that_is_said() {
+fn volume_ls_reports_an_empty_list() {
     let node = Node::start();
     node.scripts.volumes.answer(ListVolumesReply::default());
     node.run(&["volume", "ls"]).matches("volume-ls-empty", &[]);
 }
 
 #[test]
-fn a_volume_is_inspected_also_where_its_node_cannot_be_asked() {
+fn volume_inspect_works_when_the_node_is_down() {
     let node = Node::start();
     node.scripts.inspect_volume.answer(InspectVolumesReply { volumes: vec![volume(1), left()] });
     node.run(&["volume", "inspect", "shop/data"]).matches("volume-inspect", &[]);
@@ -71,7 +71,7 @@ fn a_volume_is_inspected_also_where_its_node_cannot_be_asked() {
 }
 
 #[test]
-fn a_volume_is_removed_unless_something_uses_it() {
+fn volume_rm_refuses_volumes_in_use() {
     let node = Node::start();
     node.scripts.remove_volume.answer(change(true));
     node.run(&["volume", "rm", "shop/data.2"]).matches("volume-rm", &[]);
@@ -83,7 +83,7 @@ fn a_volume_is_removed_unless_something_uses_it() {
 }
 
 #[test]
-fn an_app_that_is_removed_says_what_of_it_stays() {
+fn app_rm_lists_retained_volumes() {
     let node = Node::start();
     node.scripts.remove.answer(change(true));
     node.scripts.status.fail(Status::not_found("there is no app shop"));

@@ -40,7 +40,7 @@ fn wait_until_asleep(status: impl Fn() -> Value) {
 }
 
 #[test]
-fn an_app_follows_its_load_sleeps_and_is_woken_by_http_and_tcp() {
+fn app_autoscales_to_zero_and_wakes_on_http_and_tcp() {
     on_own_network(|| {
         let node = Node::start();
         let archive = image::busybox(node.data.parent().unwrap(), "shop:1", &HTTPD);

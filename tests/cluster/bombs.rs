@@ -49,7 +49,7 @@ const BOMBS: [(&str, &str, &str, usize); 6] = [
 
 #[test]
 #[ignore = "long: just test-full"]
-fn a_bomb_goes_off_in_its_own_container() {
+fn resource_exhaustion_is_confined_to_its_container() {
     on_own_network(|| {
         let node = shop(1);
         let manifest = node.data.with_file_name("nodectl.toml");

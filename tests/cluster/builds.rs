@@ -129,7 +129,7 @@ fn a_dockerfile_is_built_cached_and_deployed() {
 }
 
 #[test]
-fn a_bad_build_fails_alone_and_names_the_cause() {
+fn failed_build_is_isolated_and_reports_the_cause() {
     on_own_network(|| {
         let mut project = Project::new();
         project.write("../outside/file", "private");

@@ -170,7 +170,7 @@ fn time_is_right(stage: &Stage) {
 
 #[test]
 #[ignore = "long: just test-full"]
-fn a_clock_that_is_set_by_an_hour_moves_neither_the_clusters_time_nor_an_instance() {
+fn one_hour_clock_jump_affects_neither_cluster_time_nor_instances() {
     if !cfg!(target_arch = "x86_64") {
         crate::skipped::skipped("needs x86-64, whose code it writes");
         return;

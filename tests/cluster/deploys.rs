@@ -105,7 +105,7 @@ const STRATEGIES: &[(&str, &[Kind])] = &[
 
 #[test]
 #[ignore = "long: just test-full"]
-fn no_request_fails_whatever_is_deployed_and_however() {
+fn no_request_fails_during_any_deploy_strategy_or_outcome() {
     with_nodes(3, |stage| {
         let folder = tempfile::tempdir().expect("a folder");
         load(stage, folder.path());
@@ -127,7 +127,7 @@ fn no_request_fails_whatever_is_deployed_and_however() {
 }
 
 #[test]
-fn a_deploy_goes_on_under_the_next_leader_and_fails_no_request() {
+fn deploy_survives_leader_failover_without_failed_requests() {
     with_nodes(3, |stage| {
         let folder = tempfile::tempdir().expect("a folder");
         load(stage, folder.path());
@@ -167,7 +167,7 @@ fn written(stage: &Stage) -> String {
 
 #[test]
 #[ignore = "long: just test-full"]
-fn a_release_command_runs_once_before_anything_of_its_release() {
+fn release_command_runs_once_before_new_instances_start() {
     with_nodes(3, |stage| {
         let folder = tempfile::tempdir().expect("a folder");
         load(stage, folder.path());

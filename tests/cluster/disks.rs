@@ -25,7 +25,7 @@ fn said(stage: &Stage, node: &str, what: &str) -> usize {
 
 #[test]
 #[ignore = "long: just test-full"]
-fn a_node_whose_disk_is_full_takes_no_part_and_catches_up_once_there_is_space() {
+fn node_with_a_full_disk_drops_out_and_catches_up_later() {
     // Room for the log's reserve several times over, and for the images.
     let size = 64 << 20;
     let disks = move |data: &std::path::Path| {
@@ -64,7 +64,7 @@ fn a_node_whose_disk_is_full_takes_no_part_and_catches_up_once_there_is_space() 
 
 #[test]
 #[ignore = "long: just test-full"]
-fn a_node_whose_disk_does_not_sync_takes_no_part_and_asks_it_no_second_time() {
+fn node_drops_out_after_failed_fsync_and_never_retries_it() {
     with_nodes_on(
         3,
         &[],
@@ -103,7 +103,7 @@ fn a_node_whose_disk_does_not_sync_takes_no_part_and_asks_it_no_second_time() {
 
 /// A machine that was cloned with its node: both would vote as one.
 #[test]
-fn a_copy_of_a_running_nodes_folder_refuses_to_start() {
+fn cloned_data_directory_refuses_to_start() {
     with_nodes(1, |stage| {
         let name = &stage.names()[0];
         let elsewhere = tempfile::tempdir().expect("a folder");

@@ -38,7 +38,7 @@ fn is_on(placed: &BTreeMap<(String, String), String>, app: &str, node: &str) -> 
 
 #[test]
 #[ignore = "long: just test-full"]
-fn a_drain_tells_what_has_nowhere_to_go_and_forces_it_only_at_the_deadline() {
+fn drain_reports_unmovable_instances_and_evicts_them_at_the_deadline() {
     with_nodes(2, |stage| {
         let folder = tempfile::tempdir().expect("a folder");
         let archive = image::busybox(folder.path(), "shop:1", &["sh", "-c", "while :; do sleep 1; done"]);

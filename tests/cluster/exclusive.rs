@@ -89,19 +89,19 @@ fn replaced_and_never_twice(stage: &Stage, harm: &str, mend: &str) {
 
 #[test]
 #[ignore = "long: just test-full"]
-fn an_exclusive_process_is_replaced_and_never_twice_while_its_node_stands_still() {
+fn exclusive_process_fails_over_without_overlap_when_its_node_is_paused() {
     with_nodes(3, |stage| replaced_and_never_twice(stage, "pause", "resume"));
 }
 
 #[test]
-fn an_exclusive_process_is_replaced_and_never_twice_while_its_node_is_cut_off() {
+fn exclusive_process_fails_over_without_overlap_when_its_node_is_partitioned() {
     with_nodes(3, |stage| replaced_and_never_twice(stage, "partition", "heal"));
 }
 
 /// Its shim's deadline does not need its node process: it ends by itself, and is not restarted.
 #[test]
 #[ignore = "long: just test-full"]
-fn without_a_majority_an_exclusive_process_ends_and_goes_on_with_one() {
+fn exclusive_process_stops_without_quorum_and_restarts_with_it() {
     with_nodes(3, |stage| {
         deploy(stage);
         let first = wait_for("the first run", SOON, || home(stage, "node-1"));

@@ -75,7 +75,7 @@ fn container_pids(node: &Node) -> Vec<i32> {
 }
 
 #[test]
-fn kill_9_of_the_node_fails_no_request_and_all_is_adopted() {
+fn node_sigkill_fails_no_request_and_containers_are_adopted() {
     on_own_network(|| {
         let mut node = shop(2);
         let containers = container_pids(&node);
@@ -104,7 +104,7 @@ fn kill_9_of_the_node_fails_no_request_and_all_is_adopted() {
 
 /// What systemd does to restart the service that `service install` writes.
 #[test]
-fn a_service_that_is_restarted_fails_no_request_and_restarts_no_container() {
+fn service_restart_keeps_containers_and_fails_no_request() {
     on_own_network(|| {
         let mut node = shop(2);
         node.kill();
@@ -124,7 +124,7 @@ fn a_service_that_is_restarted_fails_no_request_and_restarts_no_container() {
 }
 
 #[test]
-fn a_killed_container_is_restarted_and_no_request_meets_it() {
+fn killed_container_restarts_and_fails_only_in_flight_requests() {
     on_own_network(|| {
         let node = shop(3);
         let load = Load::start();
@@ -144,7 +144,7 @@ fn a_killed_container_is_restarted_and_no_request_meets_it() {
 }
 
 #[test]
-fn a_killed_shim_is_noticed_and_nothing_of_it_is_left() {
+fn killed_shim_is_detected_and_cleaned_up() {
     on_own_network(|| {
         let mut node = shop(1);
         let before = container_pids(&node);
@@ -167,7 +167,7 @@ fn a_killed_shim_is_noticed_and_nothing_of_it_is_left() {
 }
 
 #[test]
-fn a_killed_proxy_is_back_with_the_same_table() {
+fn killed_proxy_restarts_with_the_same_routing_table() {
     on_own_network(|| {
         let node = shop(1);
         let proxies: Vec<i32> = of_kind(&node, "proxy").into_keys().collect();
@@ -203,7 +203,7 @@ fn a_restart_of_all_instances_under_load_fails_no_request() {
 }
 
 #[test]
-fn a_second_interrupt_ends_at_once_and_what_runs_is_found_again() {
+fn second_sigint_exits_immediately_and_instances_recover_on_restart() {
     on_own_network(|| {
         // busybox as the first process ignores SIGTERM: a stop takes its whole grace.
         let mut node = shop(2);
@@ -226,7 +226,7 @@ fn a_second_interrupt_ends_at_once_and_what_runs_is_found_again() {
 }
 
 #[test]
-fn a_data_folder_that_takes_nothing_is_told_plainly_and_left_as_it_was() {
+fn full_or_read_only_data_directory_is_reported_and_left_unchanged() {
     on_own_network(|| {
         let disk = Disk::of_bytes(64 * 1024);
         let data = disk.path().join("data");
@@ -251,7 +251,7 @@ fn a_data_folder_that_takes_nothing_is_told_plainly_and_left_as_it_was() {
 
 #[test]
 #[ignore = "long: just test-full"]
-fn a_node_whose_store_fails_ends_and_leaves_what_it_runs() {
+fn store_failure_exits_the_node_but_keeps_containers_running() {
     on_own_network(|| {
         let disk = Disk::of_bytes(64 << 20);
         let mut node = Node::start_at(disk.path().join("data"));
@@ -288,7 +288,7 @@ fn a_node_whose_store_fails_ends_and_leaves_what_it_runs() {
 }
 
 #[test]
-fn an_interrupt_while_containers_start_leaves_none() {
+fn sigint_during_container_startup_leaves_no_containers() {
     on_own_network(|| {
         let mut node = shop(1);
         node.ok(&["scale", "web=20", "-a", "shop"]);

@@ -17,7 +17,7 @@ fn web(node: &Node) -> (u64, String) {
 }
 
 #[test]
-fn an_app_that_says_how_it_is_is_heard() {
+fn app_reported_health_status_is_honored() {
     on_own_network(|| {
         let node = Node::start();
         let dir = node.data.parent().expect("a folder");

@@ -57,7 +57,7 @@ fn pass(mut client: TcpStream, mut server: TcpStream, most: usize) -> usize {
 }
 
 #[test]
-fn who_does_not_hear_the_answer_joins_with_the_same_use_of_its_token() {
+fn retried_join_consumes_one_token_use() {
     on_own_network(|| {
         let mut first = node(1, &["init", "--zone", "a"]);
         let join = |n: u8, through: &str| {

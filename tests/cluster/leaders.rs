@@ -27,7 +27,7 @@ pub fn nothing_is_lost(stage: &Stage, acknowledged: &[String]) {
 }
 
 #[test]
-fn a_stage_that_is_stopped_or_killed_leaves_nothing() {
+fn stopped_or_killed_dev_cluster_leaves_nothing_behind() {
     with_nodes(3, |stage| {
         stage.kill_parent();
         wait_for("the machines to go with their parent", SOON, || match stage.traces() {
@@ -68,7 +68,7 @@ fn no_acknowledged_write_is_lost_when_leaders_are_killed() {
 /// What was on its way to the leader is asked of the next one, and carried out once.
 #[test]
 #[ignore = "long: just test-full"]
-fn no_write_through_the_others_fails_when_leaders_are_killed() {
+fn writes_through_followers_survive_leader_kills() {
     with_nodes(3, |stage| {
         let mut all = Vec::new();
         for how in ["kill", "kill --process", "kill"] {
@@ -91,13 +91,13 @@ fn no_write_through_the_others_fails_when_leaders_are_killed() {
 }
 
 #[test]
-fn a_leader_that_stood_still_serves_nothing_stale() {
+fn paused_leader_serves_no_stale_reads() {
     with_nodes(3, |stage| stood_still(stage, true));
 }
 
 #[test]
 #[ignore = "long: just test-full"]
-fn a_follower_that_stood_still_serves_nothing_stale() {
+fn paused_follower_serves_no_stale_reads() {
     with_nodes(3, |stage| stood_still(stage, false));
 }
 
@@ -151,7 +151,7 @@ fn stood_still(stage: &Stage, leader: bool) {
 }
 
 #[test]
-fn all_nodes_that_start_again_at_once_have_everything() {
+fn full_cluster_restart_loses_no_writes() {
     with_nodes(3, |stage| {
         let writers = Writers::start(sockets(stage));
         writers.wait_for_more(30);

@@ -19,7 +19,7 @@ fn goes_on(stage: &Stage, at: &str, voters: usize) {
 /// The majority of three needs two: who has left must still be there when its vote is taken away.
 #[test]
 #[ignore = "long: just test-full"]
-fn two_of_three_servers_leave_at_the_same_moment() {
+fn two_of_three_servers_can_leave_concurrently() {
     with_nodes(3, |stage| {
         stage.wait_for_voters(3);
         let leader = stage.leader();
@@ -35,7 +35,7 @@ fn two_of_three_servers_leave_at_the_same_moment() {
 }
 
 #[test]
-fn of_two_servers_the_leader_leaves() {
+fn leader_can_leave_a_two_server_cluster() {
     with_nodes(2, |stage| {
         stage.wait_for_voters(2);
         let leader = stage.leader();
@@ -47,7 +47,7 @@ fn of_two_servers_the_leader_leaves() {
 
 #[test]
 #[ignore = "long: just test-full"]
-fn a_server_that_was_removed_while_it_stood_still_stops_when_it_goes_on() {
+fn server_removed_while_paused_stops_on_resume() {
     with_nodes(4, |stage| {
         stage.wait_for_voters(3);
         let leader = stage.leader();

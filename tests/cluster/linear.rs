@@ -231,7 +231,7 @@ const fn read(value: u64) -> Call {
 }
 
 #[test]
-fn the_checker_accepts_what_can_be_ordered() {
+fn checker_accepts_linearizable_histories() {
     let unknown = Call::Write { value: 3, is_certain: false };
     let histories: [&[Event]; 4] = [
         &[event(0, 0, 10, write(1)), event(1, 5, 6, read(0)), event(1, 7, 8, read(1))],
@@ -298,7 +298,7 @@ fn invented(dice: &mut impl FnMut(u64) -> u64) -> Vec<Event> {
 }
 
 #[test]
-fn the_checker_says_what_stateright_says_of_short_histories() {
+fn checker_agrees_with_stateright_on_short_histories() {
     let mut state = 20_u64;
     let mut dice = |sides: u64| {
         // xorshift64 (Marsaglia, 2003).

@@ -125,7 +125,7 @@ fn node_with_db() -> (Node, Inside) {
 }
 
 #[test]
-fn an_app_finds_another_by_its_name_and_by_nothing_else() {
+fn apps_reach_each_other_by_internal_name() {
     on_own_network(|| {
         // Another name server of the machine's holds port 53.
         let _udp = std::net::UdpSocket::bind("0.0.0.0:53").expect("port 53");
@@ -197,7 +197,7 @@ fn an_app_finds_another_by_its_name_and_by_nothing_else() {
 }
 
 #[test]
-fn a_container_reaches_nothing_else_of_its_host() {
+fn container_cannot_reach_other_host_ports() {
     on_own_network(|| {
         let (_node, inside) = node_with_db();
         let _listening = std::net::TcpListener::bind("0.0.0.0:9999").expect("a port of the host's");
@@ -224,7 +224,7 @@ fn a_container_reaches_nothing_else_of_its_host() {
 }
 
 #[test]
-fn connections_outlive_the_node_and_are_cut_with_the_proxy_and_new_ones_work() {
+fn tcp_connections_survive_node_restart_and_reconnect_after_proxy_kill() {
     on_own_network(|| {
         let (mut node, inside) = node_with_db();
         let db = SocketAddr::from((inside.address("db"), 6000));
@@ -309,7 +309,7 @@ fn node_of(stage: &Stage, at: &str, app: &str, process: &str) -> Result<String, 
 
 /// An app that bears no second instance is stopped before the next is started.
 #[test]
-fn who_comes_while_a_service_is_replaced_waits_for_the_next() {
+fn connections_wait_while_a_service_is_recreated() {
     on_own_network(|| {
         let (node, inside) = node_with_db();
         let db = SocketAddr::from((inside.address("db"), 6000));
@@ -347,7 +347,7 @@ fn deploy_shop_and_db(stage: &Stage, dir: &Path) {
 
 #[test]
 #[ignore = "long: just test-full"]
-fn a_database_is_found_from_every_node_and_wherever_it_moves() {
+fn tcp_service_is_reachable_from_every_node_after_it_moves() {
     with_nodes(3, |stage| {
         let dir = tempfile::tempdir().expect("a folder");
         deploy_shop_and_db(stage, dir.path());
@@ -406,7 +406,7 @@ fn a_database_is_found_from_every_node_and_wherever_it_moves() {
 
 #[test]
 #[ignore = "long: just test-full"]
-fn a_connection_to_a_node_that_is_lost_is_cut_and_not_ended() {
+fn connection_to_a_lost_node_is_reset() {
     with_nodes(3, |stage| {
         let dir = tempfile::tempdir().expect("a folder");
         deploy_shop_and_db(stage, dir.path());

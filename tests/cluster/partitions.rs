@@ -51,19 +51,19 @@ fn isolated(stage: &Stage, how: &str) {
 }
 
 #[test]
-fn a_leader_that_is_cut_off_in_silence_neither_splits_the_cluster_nor_serves_what_is_old() {
+fn leader_isolated_by_packet_drop_causes_no_split_brain_or_stale_reads() {
     with_nodes(3, |stage| isolated(stage, "partition LEADER"));
 }
 
 #[test]
 #[ignore = "long: just test-full"]
-fn a_leader_that_is_cut_off_with_errors_neither_splits_the_cluster_nor_serves_what_is_old() {
+fn leader_isolated_by_packet_reject_causes_no_split_brain_or_stale_reads() {
     with_nodes(3, |stage| isolated(stage, "partition LEADER --reject"));
 }
 
 #[test]
 #[ignore = "long: just test-full"]
-fn a_leader_that_is_not_heard_and_one_that_hears_nobody_split_nothing() {
+fn one_way_leader_partitions_cause_no_split_brain() {
     with_nodes(3, |stage| {
         isolated(stage, "partition LEADER --one-way");
         isolated(stage, "partition OTHERS from LEADER --one-way");
@@ -72,7 +72,7 @@ fn a_leader_that_is_not_heard_and_one_that_hears_nobody_split_nothing() {
 
 #[test]
 #[ignore = "long: just test-full"]
-fn two_nodes_that_meet_only_through_a_third_keep_the_cluster() {
+fn partial_partition_keeps_the_cluster_available() {
     with_nodes(3, |stage| {
         for reject in ["", " --reject"] {
             let writers = Writers::start(sockets(stage));
@@ -90,7 +90,7 @@ fn two_nodes_that_meet_only_through_a_third_keep_the_cluster() {
 
 #[test]
 #[ignore = "long: just test-full"]
-fn without_a_quorum_a_node_answers_stale_reads_and_refuses_writes_with_the_names_of_the_missing() {
+fn without_quorum_stale_reads_work_and_write_errors_list_missing_servers() {
     with_nodes(3, |stage| {
         let runtime = load::runtime();
         // The leader alone is left, then one that followed.
@@ -139,7 +139,7 @@ fn without_a_quorum_a_node_answers_stale_reads_and_refuses_writes_with_the_names
 
 #[test]
 #[ignore = "long: just test-full"]
-fn a_node_comes_back_with_its_disk_and_with_an_empty_one() {
+fn node_rejoins_with_its_disk_or_an_empty_one() {
     with_nodes(3, |stage| {
         let writers = Writers::start(sockets(stage));
         let raft_id = |node: &str| {
@@ -176,7 +176,7 @@ fn a_node_comes_back_with_its_disk_and_with_an_empty_one() {
 
 #[test]
 #[ignore = "long: just test-full"]
-fn servers_leave_and_others_come_while_writes_go_on() {
+fn membership_changes_lose_no_concurrent_writes() {
     with_nodes(3, |stage| {
         stage.stop();
         let sockets = (1..=5).map(|n| stage.socket(&format!("node-{n}"))).collect();
@@ -205,7 +205,7 @@ fn servers_leave_and_others_come_while_writes_go_on() {
 
 #[test]
 #[ignore = "long: just test-full"]
-fn all_nodes_find_each_other_at_new_addresses_with_one_hint_each() {
+fn cluster_reforms_after_all_addresses_change() {
     with_nodes(3, |stage| {
         let writers = Writers::start(sockets(stage));
         writers.wait_for_more(20);
@@ -281,7 +281,7 @@ async fn race(server: &str, token: &Token, n: usize) -> Result<bool, String> {
 }
 
 #[test]
-fn of_a_hundred_who_race_with_a_single_use_token_one_joins() {
+fn concurrent_joins_with_a_single_use_token_admit_one_node() {
     with_nodes(3, |stage| {
         let made =
             stage.ok_at("node-2", &["token", "create", "--kind", "worker", "--uses", "1", "-o", "json"]);
@@ -314,7 +314,7 @@ fn of_a_hundred_who_race_with_a_single_use_token_one_joins() {
 }
 
 #[test]
-fn a_node_that_was_removed_is_cut_off_on_the_connections_that_it_has() {
+fn removed_node_is_rejected_on_existing_connections() {
     with_nodes(3, |stage| {
         let node = stage.followers()[0].clone();
         let other = stage.followers()[1].clone();

@@ -153,7 +153,7 @@ fn deploy_pulls_a_missing_image_and_keeps_it_until_told_to_pull() {
 }
 
 #[test]
-fn a_login_serves_the_cluster_and_only_one_node_asks_the_registry() {
+fn registry_login_is_cluster_wide_and_only_one_node_pulls() {
     if !has_programs(&["docker-registry", "skopeo"]) {
         return;
     }

@@ -44,7 +44,7 @@ fn ready_instances(stage: &Stage, at: &str) -> Result<usize, String> {
 }
 
 #[test]
-fn one_server_that_is_left_goes_on_with_all_that_it_has() {
+fn cluster_recovers_from_one_surviving_server() {
     with_nodes(3, |stage| {
         deploy(stage, 3);
         wait_for("three instances", SOON, || match ready_instances(stage, "node-1")? {
@@ -91,7 +91,7 @@ fn one_server_that_is_left_goes_on_with_all_that_it_has() {
 }
 
 #[test]
-fn a_cluster_goes_on_from_a_backup_elsewhere_and_its_former_nodes_are_out() {
+fn restore_from_backup_works_elsewhere_and_excludes_former_nodes() {
     on_own_network(|| {
         let mut stage = Stage::start(3, &[]);
         stage.wait_for_voters(3);

@@ -48,7 +48,7 @@ fn read_lines(path: &Path) -> Vec<String> {
 }
 
 #[test]
-fn who_follows_logs_and_events_loses_and_repeats_nothing_over_a_kill_9_of_the_node() {
+fn log_and_event_follow_survive_node_sigkill_without_gaps_or_duplicates() {
     on_own_network(|| {
         let mut node = Node::start();
         let talk =

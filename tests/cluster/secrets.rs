@@ -122,7 +122,7 @@ fn servers(stage: &Stage, node: &str) -> Vec<i32> {
 }
 
 #[test]
-fn a_secret_reaches_its_containers_and_lies_nowhere_in_the_clear() {
+fn secret_reaches_containers_and_is_never_stored_in_plaintext() {
     with_nodes(3, |stage| {
         stage.wait_for_voters(3);
         let unknown = tempfile::tempdir().expect("a folder");
@@ -219,7 +219,7 @@ fn a_secret_reaches_its_containers_and_lies_nowhere_in_the_clear() {
 }
 
 #[test]
-fn a_node_alone_keeps_secrets_and_configs_through_its_death() {
+fn single_node_keeps_secrets_and_configs_across_a_crash() {
     on_own_network(|| {
         let mut node = Node::start();
         piped(node.command(&["secret", "set", "db-password"]), PLANTED);
@@ -330,7 +330,7 @@ impl Thief {
 
 #[test]
 #[ignore = "long: just test-full"]
-fn a_worker_has_the_secrets_of_what_it_runs_and_gets_no_others() {
+fn worker_receives_only_the_secrets_of_its_instances() {
     with_nodes(6, |stage| {
         let worker = worker(stage);
         stage.ok_at("node-1", &["node", "label", &worker, "only=worker"]);
@@ -387,7 +387,7 @@ fn a_worker_has_the_secrets_of_what_it_runs_and_gets_no_others() {
 /// A password in the address of a database that does not answer: the app's own log has it, what everybody may
 /// see of the app does not.
 #[test]
-fn last_lines_name_the_secrets_that_they_quote() {
+fn log_tails_redact_secret_values() {
     with_nodes(1, |stage| {
         set(stage, "node-1", "db-password", PLANTED, &[]);
         let folder = tempfile::tempdir().expect("a folder");

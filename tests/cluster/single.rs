@@ -41,7 +41,7 @@ pub fn ready_instances(node: &Node) -> Vec<serde_json::Value> {
 
 /// Orders and bundles have the containers' environment, with its secrets, in the clear.
 #[test]
-fn what_containers_are_started_with_is_in_memory_and_never_on_a_disk() {
+fn container_launch_state_is_kept_on_tmpfs() {
     on_own_network(|| {
         let mut node = shop(1);
         let run = Path::new("/run/nodectl").join(node.tag());
@@ -58,7 +58,7 @@ fn what_containers_are_started_with_is_in_memory_and_never_on_a_disk() {
 }
 
 #[test]
-fn a_folder_is_served_from_a_container_and_found_again_after_a_restart() {
+fn a_folder_is_served_as_a_static_site_across_restart() {
     on_own_network(|| {
         let mut node = Node::start_with(site());
         let page = get("site.localhost", "/").unwrap();
@@ -80,7 +80,7 @@ fn a_folder_is_served_from_a_container_and_found_again_after_a_restart() {
 }
 
 #[test]
-fn an_unknown_host_is_told_so_and_a_stopped_app_is_unavailable() {
+fn unknown_host_gets_404_and_stopped_app_gets_503() {
     on_own_network(|| {
         let node = shop(1);
         let page = get("nobody.localhost", "/").unwrap();
@@ -108,7 +108,7 @@ fn an_unknown_host_is_told_so_and_a_stopped_app_is_unavailable() {
 
 /// Those who wait have 10 s; what the old one takes to finish is not counted.
 #[test]
-fn nobody_is_turned_away_while_an_old_instance_finishes_a_long_request() {
+fn requests_queue_while_an_old_instance_drains_a_long_request() {
     on_own_network(|| {
         let node = shop(1);
         let manifest = node.data.parent().unwrap().join("next.toml");
@@ -150,7 +150,7 @@ fn requests_are_spread_over_all_instances() {
 }
 
 #[test]
-fn exec_hands_through_output_input_and_status() {
+fn exec_forwards_stdio_and_exit_status() {
     on_own_network(|| {
         let node = shop(1);
         let output = node.run(&["exec", "shop/web.1", "--", "sh", "-c", "echo out; echo err >&2; exit 7"]);
@@ -170,7 +170,7 @@ fn exec_hands_through_output_input_and_status() {
 }
 
 #[test]
-fn a_command_that_cannot_be_executed_ends_as_in_a_shell() {
+fn exec_failure_exits_with_126_or_127() {
     on_own_network(|| {
         let node = shop(2);
         for (command, code, said) in [
@@ -193,7 +193,7 @@ fn a_command_that_cannot_be_executed_ends_as_in_a_shell() {
 }
 
 #[test]
-fn an_entrypoint_that_is_not_there_is_told_plainly() {
+fn missing_entrypoint_gets_a_clear_error() {
     on_own_network(|| {
         let node = Node::start();
         let archive = image::busybox(node.data.parent().unwrap(), "bad:1", &["/app/server", "--port"]);
@@ -247,7 +247,7 @@ fn logs_come_with_both_streams_and_outlive_the_instance() {
 }
 
 #[test]
-fn an_app_that_never_listens_fails_its_deployment_with_its_last_words() {
+fn app_that_never_listens_fails_deployment_with_its_log_tail() {
     on_own_network(|| {
         let node = Node::start();
         let dir = node.data.parent().unwrap();
@@ -268,7 +268,7 @@ fn an_app_that_never_listens_fails_its_deployment_with_its_last_words() {
 }
 
 #[test]
-fn an_app_that_never_listens_has_one_grace_and_is_told_what_to_check() {
+fn app_that_never_listens_fails_after_one_grace_period_with_hints() {
     on_own_network(|| {
         let node = Node::start();
         let dir = node.data.parent().unwrap();
@@ -292,7 +292,7 @@ fn an_app_that_never_listens_has_one_grace_and_is_told_what_to_check() {
 }
 
 #[test]
-fn a_second_deploy_is_refused_or_takes_over_and_the_first_is_told() {
+fn concurrent_deploy_is_rejected_unless_forced_to_supersede() {
     on_own_network(|| {
         let node = shop(1);
         let dir = node.data.parent().unwrap();
@@ -341,7 +341,7 @@ fn a_bad_release_leaves_the_good_one_serving() {
 }
 
 #[test]
-fn what_the_node_writes_is_for_nobody_else() {
+fn data_directory_files_are_owner_only() {
     use std::os::unix::fs::MetadataExt;
     on_own_network(|| {
         let node = shop(1);
@@ -373,7 +373,7 @@ fn what_the_node_writes_is_for_nobody_else() {
 }
 
 #[test]
-fn what_does_not_fit_is_explained_with_numbers() {
+fn insufficient_capacity_is_explained_with_numbers() {
     on_own_network(|| {
         let node = Node::start();
         let dir = node.data.parent().unwrap();
@@ -412,7 +412,7 @@ fn what_does_not_fit_is_explained_with_numbers() {
 }
 
 #[test]
-fn faults_of_the_surroundings_are_said_plainly() {
+fn environment_errors_get_clear_messages() {
     on_own_network(|| {
         let node = shop(1);
         let folder = node.data.to_str().unwrap().to_owned();

@@ -65,7 +65,7 @@ fn reign(stage: &Stage) -> (String, u64) {
 
 #[test]
 #[ignore = "long: just test-full"]
-fn on_lan_timing_links_of_50_ms_depose_no_leader() {
+fn lan_timing_keeps_the_leader_with_50_ms_latency() {
     with_nodes(3, |stage| {
         stage.chaos("slow node-1 node-2 node-3 --delay 50ms");
         let slow = stage.addresses()["node-1"];
@@ -112,7 +112,7 @@ fn on_lan_timing_links_of_50_ms_depose_no_leader() {
 
 #[test]
 #[ignore = "long: just test-full"]
-fn on_wan_timing_links_of_200_ms_that_lose_three_packets_in_ten_lose_no_write() {
+fn wan_timing_loses_no_writes_with_200_ms_latency_and_30_percent_loss() {
     with_nodes_and(3, &["--timing", "wan"], |stage| {
         stage.chaos("slow node-1 node-2 node-3 --delay 200ms --loss 30%");
         let (_, first) = reign(stage);

@@ -125,7 +125,7 @@ fn kill_at_each_moment(stage: &Stage, node: &str, size: u64) {
 
 #[test]
 #[ignore = "long: just test-full"]
-fn a_node_that_joins_under_writes_and_is_killed_over_its_snapshot_has_everything_in_the_end() {
+fn joiner_killed_during_snapshot_transfer_catches_up() {
     with_nodes(1, |stage| {
         let folder = tempfile::tempdir().expect("a folder");
         let archive = image::busybox(folder.path(), "shop:1", &["sleep", "1000"]);

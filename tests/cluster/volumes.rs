@@ -36,7 +36,7 @@ fn wait_for_start(what: &str, n: u32, mut read: impl FnMut() -> Result<String, S
 }
 
 #[test]
-fn data_outlives_restarts_deploys_the_node_process_and_the_app() {
+fn volume_data_survives_restarts_deploys_and_app_removal() {
     on_own_network(|| {
         let folder = tempfile::tempdir().expect("a folder");
         let mut node = Node::start();

@@ -20,7 +20,7 @@ fn roles(node: &Node) -> Vec<String> {
 }
 
 #[test]
-fn of_two_machines_and_a_witness_either_machine_may_be_lost() {
+fn two_nodes_and_a_witness_tolerate_losing_either_node() {
     on_own_network(|| {
         let mut first = node(1, &["init", "--zone", "a"]);
         let token = first.json(&["token", "create"]);

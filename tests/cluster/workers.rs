@@ -141,7 +141,7 @@ const OWN: &str = "the-value-of-an-app-that-runs-here";
 const FOREIGN: &str = "the-value-of-an-app-that-runs-elsewhere";
 
 #[test]
-fn a_worker_does_what_any_node_does_and_holds_nothing_of_others() {
+fn worker_runs_apps_and_holds_no_data_of_other_nodes() {
     with_nodes(6, |stage| {
         let worker = worker(stage);
         let address = stage.addresses()[&worker];
@@ -221,7 +221,7 @@ fn secrets(keys: &Path) -> BTreeMap<String, Vec<u8>> {
 
 #[test]
 #[ignore = "long: just test-full"]
-fn a_worker_that_reaches_no_server_serves_and_restarts_what_dies() {
+fn disconnected_worker_keeps_serving_and_restarts_instances() {
     with_nodes(6, |stage| {
         let worker = worker(stage);
         goes_on_alone(stage, worker);
@@ -231,7 +231,7 @@ fn a_worker_that_reaches_no_server_serves_and_restarts_what_dies() {
 /// It has the state, and nobody who would take a change of it.
 #[test]
 #[ignore = "long: just test-full"]
-fn a_server_without_a_quorum_serves_and_restarts_what_dies() {
+fn server_without_quorum_keeps_serving_and_restarts_instances() {
     with_nodes(3, |stage| goes_on_alone(stage, "node-2".to_owned()));
 }
 

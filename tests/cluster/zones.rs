@@ -39,7 +39,7 @@ fn placed(stage: &Stage, at: &str) -> Result<BTreeMap<String, usize>, String> {
 }
 
 #[test]
-fn the_loss_of_a_zone_fails_only_what_was_on_its_way_there() {
+fn zone_loss_fails_only_in_flight_requests() {
     with_nodes(3, |stage| {
         deploy(stage, 6);
         let visitors = 4;

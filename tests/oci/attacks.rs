@@ -58,7 +58,7 @@ fn attacked(attacker: &Scene, mut ours: Child) {
 
 /// CVE-2019-5736, through `exec`.
 #[test]
-fn exec_leaves_the_binary_out_of_reach() {
+fn container_cannot_overwrite_the_runtime_binary_via_exec() {
     if is_other_runtime() {
         return;
     }
@@ -73,7 +73,7 @@ fn exec_leaves_the_binary_out_of_reach() {
 
 /// CVE-2019-5736, through `run` of an image whose program is the runtime, beside the attacker.
 #[test]
-fn run_leaves_the_binary_out_of_reach() {
+fn container_cannot_overwrite_the_runtime_binary_via_run() {
     if is_other_runtime() {
         return;
     }
@@ -93,7 +93,7 @@ fn run_leaves_the_binary_out_of_reach() {
 
 /// Where there is no way out of reach nothing is run.
 #[test]
-fn without_a_way_out_of_reach_nothing_runs() {
+fn run_is_refused_if_the_runtime_binary_cannot_be_protected() {
     if is_other_runtime() || cannot_run() {
         return;
     }
@@ -107,7 +107,7 @@ fn without_a_way_out_of_reach_nothing_runs() {
 
 /// CVE-2024-21626: the working folder is a descriptor that a careless caller has left open.
 #[test]
-fn a_working_folder_never_leads_outside() {
+fn cwd_cannot_escape_through_a_leaked_fd() {
     if cannot_run() {
         return;
     }
@@ -145,7 +145,7 @@ const LEAKING: [&str; 4] = ["sh", "-c", "exec 7</; exec \"$@\"", "sh"];
 /// CVE-2024-21626, its third attack: what execve closes is still open while it looks for the program and its
 /// interpreter. A program of the host would run in the container, which could then write to it by /proc/PID/exe.
 #[test]
-fn no_program_of_the_host_is_reached_by_a_descriptor() {
+fn host_program_cannot_be_executed_through_a_leaked_fd() {
     if is_other_runtime() {
         return;
     }
@@ -183,7 +183,7 @@ fn no_program_of_the_host_is_reached_by_a_descriptor() {
 
 /// An image names its working folder, and one that is missing is made.
 #[test]
-fn a_working_folder_is_not_made_outside() {
+fn missing_cwd_is_not_created_outside_the_rootfs() {
     if is_other_runtime() {
         return;
     }
@@ -196,7 +196,7 @@ fn a_working_folder_is_not_made_outside() {
 
 /// CVE-2025-52565 and its like: a root whose devices are links, and no /dev that is laid over them.
 #[test]
-fn devices_that_are_links_lead_nowhere() {
+fn symlinked_devices_do_not_touch_the_host() {
     if cannot_run() {
         return;
     }
@@ -247,7 +247,7 @@ fn exec_gains_no_capabilities() {
 /// config.md, "Linux Process", noNewPrivileges: with it a set-uid program makes nobody root, and
 /// without it, it does: so the former says something.
 #[test]
-fn set_uid_programs_are_as_the_configuration_says() {
+fn setuid_follows_no_new_privileges() {
     if cannot_run() {
         return;
     }

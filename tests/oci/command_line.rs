@@ -27,7 +27,7 @@ fn exec(scene: &Scene, args: &[&str]) -> Answer {
 
 /// podman asks for the version so, and shows what it is told.
 #[test]
-fn it_has_a_name_of_its_own() {
+fn binary_works_when_invoked_as_nodectl_oci() {
     if is_other_runtime() {
         return;
     }
@@ -46,7 +46,7 @@ fn it_has_a_name_of_its_own() {
 
 /// features.md: what is supported, as JSON.
 #[test]
-fn it_says_what_it_supports() {
+fn features_lists_supported_functionality() {
     if is_other_runtime() {
         return;
     }
@@ -63,7 +63,7 @@ fn it_says_what_it_supports() {
 
 /// `--systemd-cgroup` is refused with a reason; a log has errors as JSON.
 #[test]
-fn errors_say_why_and_are_logged() {
+fn errors_give_a_reason_and_are_logged_as_json() {
     if is_other_runtime() {
         return;
     }
@@ -83,7 +83,7 @@ fn errors_say_why_and_are_logged() {
 
 /// runc(8), "run": the status of the container's process, and nothing is left.
 #[test]
-fn run_ends_with_the_status_of_the_process() {
+fn run_exits_with_the_process_status() {
     if cannot_run() {
         return;
     }
@@ -102,7 +102,7 @@ fn run_ends_with_the_status_of_the_process() {
 
 /// runc(8), "create": `--pid-file`, `--preserve-fds`, `--no-pivot`, `--no-new-keyring`.
 #[test]
-fn creating_knows_the_callers_flags() {
+fn create_supports_runc_flags() {
     if cannot_run() {
         return;
     }
@@ -143,7 +143,7 @@ fn creating_knows_the_callers_flags() {
 /// sd_listen_fds(3): descriptors come along if they are meant for this process, and are counted anew;
 /// a count for another process, or none at all, is nothing.
 #[test]
-fn descriptors_of_a_socket_unit_come_along() {
+fn socket_activation_fds_are_passed_through() {
     if is_other_runtime() {
         return;
     }
@@ -168,7 +168,7 @@ fn descriptors_of_a_socket_unit_come_along() {
 
 /// runc(8), "exec": in the container's namespaces and control group, with its limits on privilege.
 #[test]
-fn exec_is_confined_as_the_container_is() {
+fn exec_has_the_same_confinement_as_the_container() {
     if cannot_run() {
         return;
     }
@@ -196,7 +196,7 @@ fn exec_is_confined_as_the_container_is() {
 
 /// config.md, "Linux Process", execCPUAffinity; and config-linux.md, "Personality": as the container's own.
 #[test]
-fn exec_runs_where_it_is_told_and_as_what_the_container_is() {
+fn exec_applies_cpu_affinity_and_personality() {
     if is_other_runtime() {
         return;
     }
@@ -213,7 +213,7 @@ fn exec_runs_where_it_is_told_and_as_what_the_container_is() {
 
 /// runc(8), "exec": what a process of a file does not say is as for the container's own.
 #[test]
-fn exec_takes_after_the_container() {
+fn exec_inherits_unset_process_fields_from_the_container() {
     if cannot_run() {
         return;
     }
@@ -237,7 +237,7 @@ fn exec_takes_after_the_container() {
 
 /// runc(8), "exec": its flags, and its status.
 #[test]
-fn exec_does_what_it_is_told() {
+fn exec_honors_its_flags_and_returns_the_status() {
     if cannot_run() {
         return;
     }
@@ -333,7 +333,7 @@ fn exec_gets_a_terminal() {
 
 /// A terminal at which somebody sits is not given away: a process that stays could read what is typed there later.
 #[test]
-fn the_callers_terminal_stays_the_callers() {
+fn callers_tty_is_not_passed_into_the_container() {
     if is_other_runtime() {
         return;
     }
@@ -388,7 +388,7 @@ fn the_callers_terminal_stays_the_callers() {
 
 /// A user of a user namespace opens /dev/stdout again, which images link their logs to.
 #[test]
-fn streams_belong_to_the_containers_user() {
+fn stdio_is_owned_by_the_container_user() {
     if is_other_runtime() {
         return;
     }
@@ -412,7 +412,7 @@ fn streams_belong_to_the_containers_user() {
 
 /// What waits for a command is no process of the container: it takes none of its memory, and is not killed for it.
 #[test]
-fn who_waits_for_a_command_is_outside() {
+fn exec_helper_stays_outside_the_container() {
     if cannot_run() {
         return;
     }
@@ -457,7 +457,7 @@ fn containers_and_their_processes_are_listed() {
 
 /// runc(8), "pause" and "resume": processes stand still; SIGKILL ends them all the same.
 #[test]
-fn a_paused_container_stands_still() {
+fn pause_freezes_and_resume_thaws_the_container() {
     if cannot_run() {
         return;
     }
@@ -485,7 +485,7 @@ fn a_paused_container_stands_still() {
 
 /// runc(8), "update": limits of a running container.
 #[test]
-fn limits_can_be_changed() {
+fn update_changes_resource_limits() {
     if cannot_run() {
         return;
     }
@@ -519,7 +519,7 @@ fn a_container_can_be_deleted_by_force() {
 
 /// `spec` writes what `run` then takes.
 #[test]
-fn a_new_configuration_can_be_run() {
+fn spec_generates_a_runnable_config() {
     if cannot_run() {
         return;
     }

@@ -8,7 +8,7 @@ use std::process::Stdio;
 
 /// config.md, "Specification version": SemVer, and compatible with the runtime's.
 #[test]
-fn versions_of_another_kind_are_refused() {
+fn incompatible_oci_versions_are_rejected() {
     if cannot_run() {
         return;
     }
@@ -70,7 +70,7 @@ fn invalid_values_are_refused() {
 
 /// config.md, "Root": path relative to the bundle or absolute; readonly.
 #[test]
-fn the_root_is_where_it_is_said_to_be_and_read_only_if_said_so() {
+fn root_path_and_readonly_are_honored() {
     if cannot_run() {
         return;
     }
@@ -89,7 +89,7 @@ fn the_root_is_where_it_is_said_to_be_and_read_only_if_said_so() {
 
 /// config.md, "Process": cwd, env and args as they stand; "User": uid, gid, umask, additionalGids.
 #[test]
-fn the_process_is_as_described() {
+fn process_args_env_cwd_and_user_are_applied() {
     if cannot_run() {
         return;
     }
@@ -111,7 +111,7 @@ fn the_process_is_as_described() {
 
 /// config.md, "Process": "args [...] similar to execvp(3)": found by PATH, also by its default.
 #[test]
-fn programs_are_found_by_path() {
+fn program_is_resolved_through_path_variable() {
     if cannot_run() {
         return;
     }
@@ -129,7 +129,7 @@ fn programs_are_found_by_path() {
 /// config.md, "POSIX process", rlimits: as they are asked for, though nobody may raise one in a user namespace.
 #[test]
 #[ignore = "needs CAP_SYS_RESOURCE: just test-full runs it in the VM"]
-fn limits_above_the_callers_hold_in_a_user_namespace() {
+fn limits_above_the_callers_hard_rlimit_apply_in_a_user_namespace() {
     if cannot_run() {
         return;
     }
@@ -150,7 +150,7 @@ fn limits_above_the_callers_hold_in_a_user_namespace() {
 
 /// config.md, "Linux Process": rlimits, each at most once; oomScoreAdj; noNewPrivileges.
 #[test]
-fn limits_and_scores_are_set() {
+fn rlimits_and_oom_score_are_applied() {
     if cannot_run() {
         return;
     }
@@ -173,7 +173,7 @@ fn limits_and_scores_are_set() {
 
 /// config.md, "Linux Process", capabilities: each set as it stands; unknown ones are warned of.
 #[test]
-fn each_set_of_capabilities_is_as_described() {
+fn capability_sets_are_applied() {
     if cannot_run() {
         return;
     }
@@ -202,7 +202,7 @@ fn each_set_of_capabilities_is_as_described() {
 
 /// config.md, "Hostname" and "Domainname".
 #[test]
-fn the_container_has_its_names() {
+fn hostname_and_domainname_are_set() {
     if cannot_run() {
         return;
     }
@@ -257,7 +257,7 @@ fn mounts_are_made_in_order_and_with_their_options() {
 /// config.md, "Linux mount options": `exec`, `suid` and `dev` MUST be implemented, so they hold for what is bound from a
 /// mount that has the opposite. In a mount namespace of this thread's own.
 #[test]
-fn a_bind_mount_allows_what_it_is_told_to() {
+fn bind_mount_options_override_source_flags() {
     if is_other_runtime() {
         return;
     }
@@ -290,7 +290,7 @@ fn a_bind_mount_allows_what_it_is_told_to() {
 /// config.md, "Mounts": "Path values for bind mounts are either absolute or relative to the bundle", whoever
 /// calls from wherever; the source is OPTIONAL.
 #[test]
-fn sources_of_mounts_are_of_the_bundle() {
+fn relative_mount_sources_resolve_against_the_bundle() {
     if cannot_run() {
         return;
     }
@@ -312,7 +312,7 @@ fn sources_of_mounts_are_of_the_bundle() {
 /// What other runtimes do with a tmpfs, and podman counts on: it has the mode of the folder that it hides, and
 /// one that is made for it is everybody's; with `tmpcopyup` it is read-only only once it has its files.
 #[test]
-fn a_tmpfs_is_as_what_it_hides() {
+fn tmpfs_inherits_the_mode_of_the_covered_directory() {
     if cannot_run() {
         return;
     }
@@ -340,7 +340,7 @@ fn a_tmpfs_is_as_what_it_hides() {
 
 /// config.md, "Linux mount options": `nosymfollow`, since Linux 5.10.
 #[test]
-fn links_in_a_mount_are_not_followed_where_that_is_asked_for() {
+fn nosymfollow_option_is_honored() {
     if cannot_run() {
         return;
     }
@@ -356,7 +356,7 @@ fn links_in_a_mount_are_not_followed_where_that_is_asked_for() {
 /// config.md, "Linux mount options": `sync`, `dirsync`, and `async`, of which the last counts. What else is said of
 /// the mount stays.
 #[test]
-fn file_systems_write_as_they_are_told() {
+fn sync_dirsync_and_async_options_are_honored() {
     if cannot_run() {
         return;
     }
@@ -382,7 +382,7 @@ fn file_systems_write_as_they_are_told() {
 
 /// A root needs no /dev.
 #[test]
-fn a_root_without_devices_will_do() {
+fn container_runs_without_a_dev_mount() {
     if cannot_run() {
         return;
     }
@@ -393,7 +393,7 @@ fn a_root_without_devices_will_do() {
 
 /// Images name working folders that they don't have: containerd leaves the making to the runtime.
 #[test]
-fn a_working_folder_that_is_missing_is_made() {
+fn missing_cwd_is_created() {
     if cannot_run() {
         return;
     }
@@ -409,7 +409,7 @@ fn a_working_folder_that_is_missing_is_made() {
 
 /// In a user namespace whose users and groups are not mapped alike it belongs to its root, and so do places for mounts.
 #[test]
-fn what_is_made_in_the_root_is_its_roots() {
+fn created_paths_are_owned_by_the_user_namespace_root() {
     if cannot_run() {
         return;
     }
@@ -429,7 +429,7 @@ fn what_is_made_in_the_root_is_its_roots() {
 
 /// Callers show what the runtime writes: it has to be the reason, and not only that there is one.
 #[test]
-fn errors_name_what_is_wrong() {
+fn mount_error_names_the_missing_source() {
     if is_other_runtime() {
         return;
     }
@@ -442,7 +442,7 @@ fn errors_name_what_is_wrong() {
 
 /// config.md, "Mounts": what can't be mounted is an error.
 #[test]
-fn mounts_that_cannot_be_made_are_refused() {
+fn invalid_mounts_are_rejected() {
     if cannot_run() {
         return;
     }
@@ -460,7 +460,7 @@ fn mounts_that_cannot_be_made_are_refused() {
 
 /// A volume must not take the place of what the kernel is told through, because a link of the image leads there.
 #[test]
-fn a_link_of_the_image_takes_no_mount_into_proc() {
+fn image_symlink_cannot_redirect_a_mount_into_proc() {
     if is_other_runtime() {
         return;
     }
@@ -473,7 +473,7 @@ fn a_link_of_the_image_takes_no_mount_into_proc() {
 
 /// config.md, "Linux mount options": shared, slave, private, unbindable, and their recursive forms.
 #[test]
-fn mounts_have_the_propagation_that_is_asked_for() {
+fn mount_propagation_options_are_honored() {
     if cannot_run() {
         return;
     }
@@ -532,7 +532,7 @@ fn a_terminal_is_handed_to_the_console_socket() {
 
 /// config.md, "User": the groups are additionalGids; the caller's own are nobody's there.
 #[test]
-fn the_callers_groups_stay_outside() {
+fn callers_supplementary_groups_are_not_inherited() {
     if cannot_run() {
         return;
     }

@@ -13,7 +13,7 @@ fn bind(source: &str, destination: &str) -> serde_json::Value {
 /// config.md, "Mounts": in the listed order, so what is bound at /dev is all that is there, and what comes after it
 /// is above it. The default devices are not made in what is the host's.
 #[test]
-fn what_is_bound_at_dev_is_left_as_it_is() {
+fn bind_mounted_dev_is_left_unmodified() {
     if cannot_run() {
         return;
     }
@@ -48,7 +48,7 @@ fn a_device_can_be_bound_over_another() {
 /// config-linux.md, "Rootfs Mount Propagation": what is unmounted in the making must not be on the host, too. In a
 /// mount namespace of this thread's own, whose mounts are shared.
 #[test]
-fn the_hosts_dev_and_what_is_on_it_stay_mounted() {
+fn binding_host_dev_does_not_unmount_host_submounts() {
     if cannot_run() {
         return;
     }
@@ -78,7 +78,7 @@ fn the_hosts_dev_and_what_is_on_it_stay_mounted() {
 }
 
 #[test]
-fn a_process_can_write_to_nowhere() {
+fn stdio_can_be_dev_null() {
     if cannot_run() {
         return;
     }
@@ -93,7 +93,7 @@ fn a_process_can_write_to_nowhere() {
 
 /// execve(2), ENOEXEC: it is not given to a shell instead.
 #[test]
-fn what_is_no_program_here_is_not_executed() {
+fn enoexec_does_not_fall_back_to_a_shell() {
     if cannot_run() {
         return;
     }
@@ -114,7 +114,7 @@ fn what_is_no_program_here_is_not_executed() {
 
 /// On v1 systemd knows by its own tree what belongs to a unit, and would end the container with its caller's.
 #[test]
-fn a_container_is_not_of_its_callers_unit() {
+fn container_leaves_the_callers_systemd_cgroup() {
     if cannot_run() || !std::path::Path::new("/sys/fs/cgroup/systemd/cgroup.procs").exists() {
         return;
     }
@@ -143,7 +143,7 @@ fn dev_can_be_read_only() {
 
 /// config.md, "Mounts": `sync` is for /dev, too, and takes nothing from it.
 #[test]
-fn dev_can_write_at_once() {
+fn dev_accepts_the_sync_option() {
     if cannot_run() {
         return;
     }
@@ -163,7 +163,7 @@ fn dev_can_write_at_once() {
 /// config.md, "Mounts": a folder that is bound below /dev may have the devices already that are asked for, and it and
 /// what is in it stay as they are.
 #[test]
-fn a_bound_folder_keeps_its_devices() {
+fn existing_devices_in_a_bind_mount_are_kept() {
     if cannot_run() {
         return;
     }

@@ -36,7 +36,7 @@ fn points(scene: &Scene) -> Vec<String> {
 /// createContainer in the container's, poststart and poststop in the runtime's. runtime.md, "State": from
 /// step 2 of the lifecycle on, which is before any hook, the container is `created`.
 #[test]
-fn hooks_run_in_order_and_know_the_state() {
+fn hooks_run_in_order_and_receive_the_state() {
     if cannot_run() {
         return;
     }
@@ -96,7 +96,7 @@ fn hooks_run_in_order_and_know_the_state() {
 /// runtime.md, "Lifecycle", steps 3 to 5: a prestart, createRuntime or createContainer hook that
 /// fails is an error, and the container is destroyed with its poststop hooks told.
 #[test]
-fn a_failing_hook_of_the_creation_ends_it() {
+fn failing_create_hook_aborts_creation() {
     if cannot_run() {
         return;
     }
@@ -131,7 +131,7 @@ fn a_failing_start_hook_keeps_the_process_from_running() {
 /// runtime.md, "Lifecycle", step 9: "If any poststart hook fails, the runtime MUST log a warning, but the remaining
 /// hooks and lifecycle continue as if the hook had succeeded".
 #[test]
-fn a_failing_hook_after_the_start_is_warned_of() {
+fn failing_poststart_hook_only_warns() {
     if cannot_run() {
         return;
     }
@@ -145,7 +145,7 @@ fn a_failing_hook_after_the_start_is_warned_of() {
 
 /// For a configuration from before 1.2, as other runtimes do.
 #[test]
-fn a_failing_hook_after_the_start_stops_the_container() {
+fn failing_poststart_hook_stops_the_container_before_spec_1_2() {
     if is_other_runtime() {
         return;
     }
@@ -162,7 +162,7 @@ fn a_failing_hook_after_the_start_stops_the_container() {
 /// runtime.md, "Lifecycle", step 13: poststop hooks that fail are warned of, "but the remaining hooks and
 /// lifecycle continue as if the hook had succeeded".
 #[test]
-fn failing_hooks_after_the_end_are_warned_of() {
+fn failing_poststop_hook_only_warns() {
     if cannot_run() {
         return;
     }
@@ -186,7 +186,7 @@ fn failing_hooks_after_the_end_are_warned_of() {
 /// config.md: `env` has "the same semantics as environ", `args` has the name first, and `timeout`
 /// is "the number of seconds before aborting the hook", greater than zero.
 #[test]
-fn hooks_have_their_own_environment_name_and_time() {
+fn hook_env_args_and_timeout_are_honored() {
     if cannot_run() {
         return;
     }
@@ -220,7 +220,7 @@ fn hooks_have_their_own_environment_name_and_time() {
 /// As in runc, which the specification leaves to it: a startContainer hook that names no environment has
 /// that of the container's process, and one that does has its own alone.
 #[test]
-fn start_hooks_take_after_the_process() {
+fn start_container_hook_inherits_the_process_environment() {
     if cannot_run() {
         return;
     }

@@ -6,7 +6,7 @@ use std::fs;
 
 /// runtime.md, "State": which properties there are at which point.
 #[test]
-fn the_state_follows_the_container_through_its_life() {
+fn state_reflects_each_lifecycle_phase() {
     if cannot_run() {
         return;
     }
@@ -33,7 +33,7 @@ fn the_state_follows_the_container_through_its_life() {
 /// runtime.md, "Query State": "This operation MUST generate an error if it is not provided the ID"
 /// and where "a container does not exist".
 #[test]
-fn what_does_not_exist_has_no_state_and_takes_no_orders() {
+fn operations_on_a_missing_container_fail() {
     if cannot_run() {
         return;
     }
@@ -49,7 +49,7 @@ fn what_does_not_exist_has_no_state_and_takes_no_orders() {
 /// runtime.md, "Create": "If the ID provided is not unique across all containers within the scope of
 /// the runtime [...] the implementation MUST generate an error and a new container MUST NOT be created".
 #[test]
-fn an_id_names_one_container() {
+fn duplicate_container_id_is_rejected() {
     if cannot_run() {
         return;
     }
@@ -68,7 +68,7 @@ fn an_id_names_one_container() {
 /// runtime.md, "Create": the user's program "MUST NOT be run at this time", and "any changes made
 /// to the config.json file after this operation will not have an effect on the container".
 #[test]
-fn creating_runs_nothing_and_settles_everything() {
+fn create_freezes_the_config_without_running_the_process() {
     if cannot_run() {
         return;
     }
@@ -87,7 +87,7 @@ fn creating_runs_nothing_and_settles_everything() {
 /// runtime.md, "Create": errors leave no container; config.md: config.json must be there, be JSON,
 /// and have what is required.
 #[test]
-fn a_bundle_that_is_none_is_refused_and_leaves_nothing() {
+fn invalid_bundle_is_rejected_without_leftovers() {
     if cannot_run() {
         return;
     }
@@ -107,7 +107,7 @@ fn a_bundle_that_is_none_is_refused_and_leaves_nothing() {
 
 /// A creation that is killed before it has a name leaves a folder, which the next one removes.
 #[test]
-fn what_a_killed_creation_left_is_swept_away() {
+fn leftovers_of_a_killed_create_are_removed() {
     if is_other_runtime() {
         return;
     }
@@ -181,7 +181,7 @@ fn signals_reach_the_process() {
 /// runtime.md, "Kill": to what is neither created nor running it "MUST have no effect on the
 /// container and MUST generate an error".
 #[test]
-fn a_stopped_container_takes_no_signal() {
+fn kill_fails_on_a_stopped_container() {
     if cannot_run() {
         return;
     }
@@ -198,7 +198,7 @@ fn a_stopped_container_takes_no_signal() {
 /// runtime.md, "Delete": of what is not stopped it "MUST have no effect on the container and MUST
 /// generate an error". As by other runtimes, what was never started can go.
 #[test]
-fn what_runs_is_not_deleted() {
+fn delete_fails_on_a_running_container() {
     if cannot_run() {
         return;
     }
@@ -219,7 +219,7 @@ fn what_runs_is_not_deleted() {
 /// runtime.md, "Delete": "resources associated with the container, but not created by this container,
 /// MUST NOT be deleted".
 #[test]
-fn deleting_removes_what_creating_made_and_no_more() {
+fn delete_removes_only_what_create_made() {
     if cannot_run() {
         return;
     }
@@ -276,7 +276,7 @@ fn has_ended(scene: &Scene) -> bool {
 
 /// A container whose maker was killed is stopped, and can be deleted as any.
 #[test]
-fn a_creation_that_is_killed_leaves_what_can_be_deleted() {
+fn container_can_be_deleted_after_create_is_killed() {
     if is_other_runtime() {
         return;
     }
@@ -299,7 +299,7 @@ fn a_creation_that_is_killed_leaves_what_can_be_deleted() {
 
 /// A creation that a hook holds up is not waited for, either.
 #[test]
-fn force_ends_a_creation() {
+fn force_delete_aborts_a_pending_create() {
     if is_other_runtime() {
         return;
     }
@@ -313,7 +313,7 @@ fn force_ends_a_creation() {
 
 /// A creation that is told to end leaves nothing, and ends by the signal.
 #[test]
-fn a_creation_that_is_interrupted_is_undone() {
+fn interrupted_create_is_rolled_back() {
     if is_other_runtime() {
         return;
     }
@@ -334,7 +334,7 @@ fn a_creation_that_is_interrupted_is_undone() {
 
 /// A shell starts what it runs in the background with SIGINT ignored: the user's Ctrl-C is for others.
 #[test]
-fn a_creation_in_the_background_does_not_hear_an_interrupt() {
+fn create_respects_an_ignored_sigint() {
     if is_other_runtime() {
         return;
     }
@@ -355,7 +355,7 @@ fn a_creation_in_the_background_does_not_hear_an_interrupt() {
 /// A start that is killed once the process runs leaves a running container, not one that waits for
 /// its start; its lock keeps nobody from the container while hooks run.
 #[test]
-fn what_runs_is_running_whatever_became_of_its_start() {
+fn container_stays_running_if_start_is_killed() {
     if is_other_runtime() {
         return;
     }
@@ -381,7 +381,7 @@ fn what_runs_is_running_whatever_became_of_its_start() {
 
 /// A start that waits for a hook is not waited for: its process is killed.
 #[test]
-fn force_does_not_wait_for_a_start() {
+fn force_delete_does_not_wait_for_start() {
     if is_other_runtime() {
         return;
     }
@@ -400,7 +400,7 @@ fn force_does_not_wait_for_a_start() {
 
 /// What is frozen is deleted by force; what waits for its start is not frozen.
 #[test]
-fn what_is_paused_can_be_deleted() {
+fn paused_container_can_be_force_deleted() {
     if is_other_runtime() {
         return;
     }
@@ -450,7 +450,7 @@ impl Drop for Neighbour {
 
 /// A control group with processes is somebody's: it is refused, as by runc, and nobody is killed.
 #[test]
-fn a_control_group_with_processes_is_not_taken() {
+fn nonempty_cgroup_is_rejected() {
     if cannot_run() {
         return;
     }
@@ -469,7 +469,7 @@ fn a_control_group_with_processes_is_not_taken() {
 
 /// runtime.md, "Delete": what was there before the container stays, and so does who came there since.
 #[test]
-fn a_control_group_that_was_there_stays() {
+fn preexisting_cgroup_survives_delete() {
     if is_other_runtime() {
         return;
     }

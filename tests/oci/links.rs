@@ -18,7 +18,7 @@ fn link(scene: &Scene, name: &str, leads_to: &str) {
 /// `podman run --read-only` has the image's /tmp copied to a tmpfs, with owners and modes. In a volume that would be a
 /// set-uid program of root's on the host. That a volume is a tmpfs itself must not mislead.
 #[test]
-fn what_is_copied_up_never_gets_into_a_volume() {
+fn tmpcopyup_never_writes_into_a_volume() {
     if is_other_runtime() {
         return;
     }
@@ -39,7 +39,7 @@ fn what_is_copied_up_never_gets_into_a_volume() {
 }
 
 #[test]
-fn one_mask_does_not_hide_the_way_to_another() {
+fn masking_one_path_does_not_unmask_another() {
     if is_other_runtime() {
         return;
     }
@@ -54,7 +54,7 @@ fn one_mask_does_not_hide_the_way_to_another() {
 
 /// CVE-2025-52881: the image's own /proc says that the way leads out again, and is hidden by then.
 #[test]
-fn what_an_image_has_in_proc_takes_no_volume_there() {
+fn symlink_in_image_proc_cannot_redirect_a_volume_into_proc() {
     if is_other_runtime() {
         return;
     }
@@ -69,7 +69,7 @@ fn what_an_image_has_in_proc_takes_no_volume_there() {
 
 /// The host's processes are in sight here, and with them its root.
 #[test]
-fn a_link_in_a_bound_dev_has_no_mount_point_made_on_the_host() {
+fn symlink_in_bound_dev_creates_no_mount_point_on_the_host() {
     if is_other_runtime() {
         return;
     }
@@ -88,7 +88,7 @@ fn a_link_in_a_bound_dev_has_no_mount_point_made_on_the_host() {
 
 /// The bare image does not show where this leads.
 #[test]
-fn a_link_in_one_volume_takes_no_other_into_proc() {
+fn symlink_in_a_volume_cannot_redirect_another_into_proc() {
     if is_other_runtime() {
         return;
     }
@@ -106,7 +106,7 @@ fn a_link_in_one_volume_takes_no_other_into_proc() {
 
 /// Old Debian and Ubuntu have these.
 #[test]
-fn links_in_a_dev_that_is_hidden_do_not_count() {
+fn symlinks_in_a_covered_dev_are_ignored() {
     if is_other_runtime() {
         return;
     }
@@ -119,7 +119,7 @@ fn links_in_a_dev_that_is_hidden_do_not_count() {
 }
 
 #[test]
-fn a_read_only_copy_is_not_left_writable_elsewhere() {
+fn displaced_read_only_tmpcopyup_mount_is_rejected() {
     if is_other_runtime() {
         return;
     }
@@ -134,7 +134,7 @@ fn a_read_only_copy_is_not_left_writable_elsewhere() {
 
 /// `podman run --read-only --tmpfs /run/app`.
 #[test]
-fn a_copy_within_a_copy_has_the_images_files() {
+fn nested_tmpcopyup_has_the_image_files() {
     if is_other_runtime() {
         return;
     }
@@ -149,7 +149,7 @@ fn a_copy_within_a_copy_has_the_images_files() {
 
 /// Images with systemd have such a resolv.conf, and a /var/lock that leads into what is mounted over.
 #[test]
-fn a_destination_is_made_where_a_dangling_link_leads() {
+fn mount_destination_is_created_at_a_dangling_symlink_target() {
     if is_other_runtime() {
         return;
     }
@@ -168,7 +168,7 @@ fn a_destination_is_made_where_a_dangling_link_leads() {
 }
 
 #[test]
-fn a_volumes_link_is_followed_back_up_and_never_over_proc() {
+fn volume_symlinks_resolve_dotdot_but_cannot_cover_proc() {
     if is_other_runtime() {
         return;
     }

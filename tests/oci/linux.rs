@@ -14,7 +14,7 @@ fn is_v1() -> bool {
 /// config-linux.md, "Default Devices", and runtime-linux.md, "Dev symbolic links": present in each
 /// container.
 #[test]
-fn default_devices_and_links_are_there() {
+fn default_devices_and_symlinks_exist() {
     if cannot_run() {
         return;
     }
@@ -153,7 +153,7 @@ fn users_are_mapped() {
 
 /// config-linux.md, "Devices": nodes with their type, numbers, mode and owner.
 #[test]
-fn devices_are_made() {
+fn configured_devices_are_created() {
     if cannot_run() {
         return;
     }
@@ -171,7 +171,7 @@ fn devices_are_made() {
 /// Folders made for devices are root's: whoever else may write there could put a file in a device's place. Of
 /// two entries for one path the later counts.
 #[test]
-fn folders_of_devices_are_roots() {
+fn device_directories_are_writable_only_by_root() {
     if cannot_run() {
         return;
     }
@@ -183,7 +183,7 @@ fn folders_of_devices_are_roots() {
 
 /// Whoever may make devices still reaches none but the usual ones: not the host's console.
 #[test]
-fn the_hosts_console_is_out_of_reach() {
+fn host_console_is_inaccessible() {
     if cannot_run() {
         return;
     }
@@ -203,7 +203,7 @@ fn the_hosts_console_is_out_of_reach() {
 
 /// config-linux.md, "Allowed Device list": rules decide what can be opened, on either kind of control groups.
 #[test]
-fn device_rules_hold() {
+fn device_rules_are_enforced() {
     if cannot_run() {
         return;
     }
@@ -262,7 +262,7 @@ fn limits_are_set_in_the_named_control_group() {
 
 /// config-linux.md, "Cgroups Path": a relative path has a place of the runtime's; without a path, too.
 #[test]
-fn a_relative_group_has_a_place() {
+fn relative_or_missing_cgroups_path_is_accepted() {
     if cannot_run() {
         return;
     }
@@ -297,7 +297,7 @@ fn a_relative_group_has_a_place() {
 
 /// A container sees its own control groups, and a read-only mount of them is one.
 #[test]
-fn the_control_group_mount_is_the_containers_own() {
+fn cgroup_mount_shows_only_the_containers_cgroup() {
     if is_other_runtime() || !is_v1() {
         return;
     }
@@ -316,7 +316,7 @@ fn the_control_group_mount_is_the_containers_own() {
 
 /// config-linux.md, "Sysctl": set in the container's namespaces; what would be the host's is refused.
 #[test]
-fn sysctls_are_the_containers_alone() {
+fn only_namespaced_sysctls_are_allowed() {
     if cannot_run() {
         return;
     }
@@ -361,7 +361,7 @@ fn paths_are_masked_and_read_only() {
 /// config-linux.md, "Readonly Paths": "will set the provided paths as readonly", and nothing else; whoever stands in one
 /// can't write there either.
 #[test]
-fn what_is_read_only_can_still_be_executed() {
+fn readonly_paths_remain_executable() {
     if cannot_run() {
         return;
     }
@@ -379,7 +379,7 @@ fn what_is_read_only_can_still_be_executed() {
 
 /// The same: it is read-only for the container, and not for others whose mounts it shares.
 #[test]
-fn what_is_read_only_inside_stays_writable_outside() {
+fn readonly_paths_stay_writable_on_the_host() {
     if cannot_run() {
         return;
     }
@@ -409,7 +409,7 @@ fn what_is_read_only_inside_stays_writable_outside() {
 /// config-linux.md, "Masked Paths": "will mask over the provided paths inside the container so that they cannot be
 /// read", whatever leads there, and what was put there while it was made.
 #[test]
-fn what_a_link_leads_to_is_masked_once_all_is_mounted() {
+fn masked_paths_resolve_symlinks_after_all_mounts() {
     if cannot_run() {
         return;
     }
@@ -436,7 +436,7 @@ fn what_a_link_leads_to_is_masked_once_all_is_mounted() {
 /// A folder that is its owner's alone, of a group that the user namespace does not have: root inside may look, the user
 /// may not, whatever he is capable of.
 #[test]
-fn a_folder_that_is_closed_to_the_user_can_be_fixed_and_worked_in() {
+fn inaccessible_directory_works_as_cwd_and_readonly_path_parent() {
     if cannot_run() {
         return;
     }
@@ -458,7 +458,7 @@ fn a_folder_that_is_closed_to_the_user_can_be_fixed_and_worked_in() {
 
 /// config-linux.md, "Rootfs Mount Propagation".
 #[test]
-fn the_root_has_the_propagation_that_is_asked_for() {
+fn rootfs_propagation_is_honored() {
     if cannot_run() {
         return;
     }
@@ -480,7 +480,7 @@ fn the_root_has_the_propagation_that_is_asked_for() {
 /// config-linux.md, "Namespaces": "If a namespace type is not specified in the namespaces array, the container MUST
 /// inherit the runtime namespace of that type". In one of this thread's own, which stays as it was.
 #[test]
-fn without_a_mount_namespace_it_has_the_callers() {
+fn mount_namespace_is_inherited_when_not_listed() {
     if cannot_run() {
         return;
     }
@@ -529,7 +529,7 @@ fn the_personality_is_set() {
 
 /// What this runtime does not do is refused by its name (config.md, "Valid values").
 #[test]
-fn what_is_not_supported_is_refused_by_name() {
+fn unsupported_features_are_rejected_naming_the_field() {
     if is_other_runtime() {
         return;
     }
@@ -555,7 +555,7 @@ fn what_is_not_supported_is_refused_by_name() {
 
 /// config-linux.md, "Mount Label": for SELinux. Without it there is nothing to set, and a warning.
 #[test]
-fn a_label_for_mounts_is_left_out_where_there_is_no_selinux() {
+fn mount_label_is_ignored_without_selinux() {
     if is_other_runtime() {
         return;
     }
@@ -571,7 +571,7 @@ fn a_label_for_mounts_is_left_out_where_there_is_no_selinux() {
 /// A root whose /dev, /proc or /sys is a link is refused, and nothing on the host is touched
 /// (CVE-2026-41579).
 #[test]
-fn links_in_the_root_lead_nowhere() {
+fn symlinked_dev_proc_or_sys_is_rejected() {
     if is_other_runtime() {
         return;
     }
@@ -588,7 +588,7 @@ fn links_in_the_root_lead_nowhere() {
 
 /// What another runtime wrote where a hierarchy was unmounted. In a mount namespace of the runtime's own.
 #[test]
-fn a_plain_folder_among_the_hierarchies_is_no_control_group() {
+fn plain_directory_under_cgroup_root_is_not_a_hierarchy() {
     if is_other_runtime() || !std::path::Path::new("/sys/fs/cgroup/systemd/tasks").exists() {
         return;
     }

@@ -9,7 +9,7 @@ use std::path::Path;
 /// runtime.md, "Create": "MUST create a new container", each time. Without a mount at /dev it is the root's own, in which
 /// an image or the last container has left something; that stays.
 #[test]
-fn a_root_without_a_mount_at_dev_can_be_used_again() {
+fn rootfs_without_a_dev_mount_is_reusable() {
     if cannot_run() {
         return;
     }
@@ -35,7 +35,7 @@ fn a_root_without_a_mount_at_dev_can_be_used_again() {
 
 /// config.md, "Root": `readonly` is from the start of the process on; the devices are there by then.
 #[test]
-fn it_can_be_in_a_read_only_root() {
+fn rootfs_dev_works_with_a_read_only_root() {
     if cannot_run() {
         return;
     }
@@ -50,7 +50,7 @@ fn it_can_be_in_a_read_only_root() {
 /// config.md, "CreateContainer Hooks": they run once the root is prepared, so what they put in /dev stays there; and a
 /// process can work in a folder of it.
 #[test]
-fn hooks_find_it_and_the_process_can_work_in_it() {
+fn rootfs_dev_is_usable_by_hooks_and_as_cwd() {
     if cannot_run() {
         return;
     }
@@ -69,7 +69,7 @@ fn hooks_find_it_and_the_process_can_work_in_it() {
 
 /// What is made in it is root's, whatever the umask and the process's user are: the next container finds it, too.
 #[test]
-fn folders_of_its_devices_are_roots() {
+fn rootfs_dev_directories_are_owned_by_root() {
     if cannot_run() {
         return;
     }
@@ -90,7 +90,7 @@ fn folders_of_its_devices_are_roots() {
 /// CVE-2024-21626 and its like: an image's links lead neither devices nor the working folder to the host, whose
 /// processes are in sight here.
 #[test]
-fn its_links_lead_nowhere_on_the_host() {
+fn rootfs_dev_symlinks_cannot_reach_the_host() {
     if cannot_run() {
         return;
     }
@@ -114,7 +114,7 @@ fn its_links_lead_nowhere_on_the_host() {
 /// config-linux.md, "Rootfs Mount Propagation": where what is mounted in the root is to be on the host, too, the host's
 /// own /dev would be mounted in. In a mount namespace of this thread's own.
 #[test]
-fn the_hosts_is_not_covered() {
+fn shared_rootfs_dev_is_rejected_to_protect_the_host() {
     if is_other_runtime() {
         return;
     }
@@ -145,7 +145,7 @@ fn the_hosts_is_not_covered() {
 
 /// What is bound over a device leaves nothing behind, and needs nothing written where the device is there.
 #[test]
-fn a_device_can_be_bound_over_its_own() {
+fn device_can_be_bind_mounted_over_rootfs_dev() {
     if cannot_run() {
         return;
     }
@@ -165,7 +165,7 @@ fn a_device_can_be_bound_over_its_own() {
 /// A link of the image takes a volume's place to /dev: its devices would be made in the volume, and what is written to it
 /// would be lost.
 #[test]
-fn a_volume_is_not_taken_for_it() {
+fn volume_symlinked_to_dev_is_rejected() {
     if is_other_runtime() || cannot_run() {
         return;
     }

@@ -7,7 +7,7 @@ use std::process::Command;
 
 /// config.md, "Linux Process": scheduler and ioPriority.
 #[test]
-fn the_process_is_scheduled_as_described() {
+fn scheduler_and_io_priority_are_applied() {
     if cannot_run() {
         return;
     }
@@ -22,7 +22,7 @@ fn the_process_is_scheduled_as_described() {
 
 /// config.md, "Linux mount options": those that begin with `r` hold for all that is mounted below, too.
 #[test]
-fn recursive_options_hold_below() {
+fn recursive_mount_options_apply_to_submounts() {
     if cannot_run() {
         return;
     }
@@ -40,7 +40,7 @@ fn recursive_options_hold_below() {
 /// config-linux.md, "Network Devices": moved into the container's network, under the name that is asked
 /// for.
 #[test]
-fn network_devices_are_handed_over() {
+fn network_devices_move_into_the_container() {
     if cannot_run() {
         return;
     }

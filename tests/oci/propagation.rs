@@ -36,7 +36,7 @@ fn mount_marked(place: &Path) {
 }
 
 #[test]
-fn an_image_mounts_nothing_on_the_host_through_a_volume_that_is_not_shared() {
+fn mounts_do_not_propagate_to_the_host_through_unshared_volumes() {
     for how in ["rprivate", "rslave", "runbindable"] {
         on_a_shared_host(|scene, host| {
             mount_marked(&host.join("etc"));
@@ -55,7 +55,7 @@ fn an_image_mounts_nothing_on_the_host_through_a_volume_that_is_not_shared() {
 }
 
 #[test]
-fn volumes_of_one_source_have_each_its_own_propagation() {
+fn volumes_of_one_source_have_independent_propagation() {
     on_a_shared_host(|scene, host| {
         mount_marked(&host.join("early"));
         for how in ["rshared", "rslave", "rprivate"] {
@@ -87,7 +87,7 @@ fn volumes_of_one_source_have_each_its_own_propagation() {
 
 /// Such a container's mounts don't end with a namespace: they are unmounted, and that propagates.
 #[test]
-fn the_end_of_one_without_a_mount_namespace_unmounts_nothing_of_the_hosts() {
+fn cleanup_without_a_mount_namespace_keeps_host_mounts() {
     if is_other_runtime() {
         return;
     }
@@ -103,7 +103,7 @@ fn the_end_of_one_without_a_mount_namespace_unmounts_nothing_of_the_hosts() {
 /// `podman run --systemd=always` binds the top of a hierarchy over the container's own group. If that reached the host,
 /// all its processes would seem to be the container's. A plain folder stands in for it here.
 #[test]
-fn what_is_mounted_over_its_control_group_stays_inside() {
+fn mount_over_the_container_cgroup_does_not_propagate_to_the_host() {
     on_a_shared_host(|scene, host| {
         let is_v1 = Path::new("/sys/fs/cgroup/pids").exists();
         let place = if is_v1 { "/sys/fs/cgroup/pids" } else { "/sys/fs/cgroup" };
@@ -119,7 +119,7 @@ fn what_is_mounted_over_its_control_group_stays_inside() {
 
 /// Whoever has mounted it there.
 #[test]
-fn a_group_that_is_mounted_over_a_containers_is_not_killed_with_it() {
+fn delete_spares_a_cgroup_mounted_over_the_containers() {
     if is_other_runtime() {
         return;
     }
@@ -138,7 +138,7 @@ fn a_group_that_is_mounted_over_a_containers_is_not_killed_with_it() {
 }
 
 #[test]
-fn private_volumes_may_be_more_than_open_files_and_of_its_own_proc() {
+fn private_volumes_can_exceed_the_fd_limit_and_bind_proc_self() {
     on_a_shared_host(|scene, host| {
         for at in 0..100 {
             scene.mount(

@@ -90,7 +90,7 @@ fn shared(scene: &mut Scene, destination: &str) -> PathBuf {
 
 /// The destination of a mount lies in the shared folder: what is made there would be made on the host.
 #[test]
-fn a_mount_point_that_turns_into_a_link_leads_nowhere() {
+fn mount_point_symlink_swap_cannot_reach_the_host() {
     if cannot_run() {
         return;
     }
@@ -106,7 +106,7 @@ fn a_mount_point_that_turns_into_a_link_leads_nowhere() {
 
 /// The root itself is shared, with another container for one. Devices and links would be made where the link leads.
 #[test]
-fn a_dev_that_turns_into_a_link_leads_nowhere() {
+fn dev_symlink_swap_cannot_reach_the_host() {
     if cannot_run() {
         return;
     }
@@ -128,7 +128,7 @@ fn a_dev_that_turns_into_a_link_leads_nowhere() {
 /// What is mounted moves with its folder. At its old place nothing is found to mask or to make read-only, and at the new
 /// one the kernel's switches would be open. A hook stands for who hits the right moment.
 #[test]
-fn a_mount_that_is_moved_away_keeps_no_path_from_its_mask() {
+fn moving_a_mount_cannot_bypass_masked_or_readonly_paths() {
     if is_other_runtime() {
         return;
     }
@@ -156,7 +156,7 @@ fn a_mount_that_is_moved_away_keeps_no_path_from_its_mask() {
 
 /// What masks a path is /dev/null, and here others may put something else in its place.
 #[test]
-fn a_mask_that_turns_into_a_link_uncovers_nothing() {
+fn dev_null_symlink_swap_cannot_unmask_paths() {
     if is_other_runtime() {
         return;
     }
@@ -186,7 +186,7 @@ fn a_mask_that_turns_into_a_link_uncovers_nothing() {
 /// What the runtime writes to /proc it writes to the kernel, whatever an image's links have put over
 /// it (CVE-2025-52881).
 #[test]
-fn settings_of_the_kernel_are_written_to_the_kernel() {
+fn sysctl_writes_cannot_be_redirected_by_image_symlinks() {
     if cannot_run() {
         return;
     }

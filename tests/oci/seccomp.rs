@@ -15,7 +15,7 @@ fn with_profile(script: &str, no_new_privileges: bool, profile: Value) -> Scene 
 /// The action that is not the default applies to the named calls alone, with `errnoRet`; with and
 /// without no_new_privs.
 #[test]
-fn calls_answer_as_the_profile_says() {
+fn denied_calls_answer_with_the_profile_errno() {
     if cannot_run() {
         return;
     }
@@ -38,7 +38,7 @@ fn calls_answer_as_the_profile_says() {
 
 /// An allow-list: what it does not name is refused, also when the runtime itself would still need it.
 #[test]
-fn an_allow_list_allows_what_it_lists() {
+fn allowlist_permits_only_listed_syscalls() {
     if cannot_run() {
         return;
     }
@@ -94,7 +94,7 @@ fn an_allow_list_allows_what_it_lists() {
 
 /// Killing actions kill; arguments decide where an entry names some.
 #[test]
-fn actions_and_arguments_decide() {
+fn kill_actions_and_argument_filters_are_enforced() {
     if cannot_run() {
         return;
     }
@@ -121,7 +121,7 @@ fn actions_and_arguments_decide() {
 
 /// What can't be expressed is refused by name, and nothing runs.
 #[test]
-fn what_cannot_be_expressed_is_refused() {
+fn unsupported_profile_is_rejected() {
     if is_other_runtime() {
         return;
     }
@@ -138,7 +138,7 @@ fn what_cannot_be_expressed_is_refused() {
 /// config-linux.md: "errnoRet [...] When the action does not support an errno, the runtime MUST print
 /// and error and fail".
 #[test]
-fn an_error_number_that_means_nothing_is_an_error() {
+fn errno_on_a_non_errno_action_is_rejected() {
     if cannot_run() {
         return;
     }
@@ -173,7 +173,7 @@ const SEND: libc::Ioctl = 0xc018_2101_u32 as libc::Ioctl;
 /// config-linux.md, "Seccomp", `listenerPath` and "The Container Process State": an agent gets a descriptor
 /// before the container is created, and decides about the calls that are its.
 #[test]
-fn an_agent_decides_about_the_calls_that_are_its() {
+fn seccomp_agent_handles_notified_syscalls() {
     if is_other_runtime() {
         return;
     }

@@ -82,7 +82,7 @@ fn somebody_works_at(desk: &Desk, child: &mut Child) {
 }
 
 #[test]
-fn run_shows_the_containers_terminal() {
+fn run_attaches_the_container_tty() {
     if cannot_run() {
         return;
     }
@@ -98,7 +98,7 @@ fn run_shows_the_containers_terminal() {
 
 /// Where all of the host's /dev is the container's, its terminal is one of the host's.
 #[test]
-fn a_terminal_is_there_with_the_hosts_dev() {
+fn tty_works_with_host_dev_mounted() {
     if cannot_run() {
         return;
     }
@@ -120,7 +120,7 @@ fn a_terminal_is_there_with_the_hosts_dev() {
 /// An image may have anything at /dev/console, where the terminal is mounted: nobody waits for its pipe, and nobody
 /// opens its device.
 #[test]
-fn a_terminal_covers_what_is_at_its_console() {
+fn tty_is_mounted_over_any_existing_dev_console() {
     if is_other_runtime() || cannot_run() {
         return;
     }
@@ -155,7 +155,7 @@ fn a_terminal_covers_what_is_at_its_console() {
 }
 
 #[test]
-fn exec_shows_the_commands_terminal() {
+fn exec_attaches_the_command_tty() {
     if cannot_run() {
         return;
     }
@@ -177,7 +177,7 @@ fn exec_shows_the_commands_terminal() {
 
 /// Nobody would copy between the terminals.
 #[test]
-fn who_is_left_alone_has_no_terminal_without_a_socket() {
+fn detached_tty_requires_a_console_socket() {
     if cannot_run() {
         return;
     }

@@ -33,7 +33,7 @@ impl Begun {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_only_instance_is_replaced_again_and_again_and_no_request_fails() {
+async fn repeated_single_instance_replacement_fails_no_request() {
     let limits = Limits { instance_timeout: DEADLINE, ..limits() };
     let mut mesh = Mesh::with(&["a", "a", "b"], limits).await;
     let mut app = App::start("0").await;

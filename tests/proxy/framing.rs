@@ -105,7 +105,7 @@ async fn ambiguous_requests_are_answered_400_closed_and_never_forwarded() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn body_that_goes_wrong_under_way_ends_its_request_and_hides_none() {
+async fn malformed_body_gets_400_and_smuggles_no_request() {
     let app = App::start("one").await;
     let proxy = Proxy::start().await;
     proxy.serve(table(1, &[("shop", &[(1, app.address)])])).await;
@@ -126,7 +126,7 @@ async fn body_that_goes_wrong_under_way_ends_its_request_and_hides_none() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn body_that_the_client_does_not_finish_is_its_own_fault() {
+async fn incomplete_request_body_gets_400() {
     let app = App::start("one").await;
     let proxy = Proxy::start().await;
     proxy.serve(table(1, &[("shop", &[(1, app.address)])])).await;
@@ -146,7 +146,7 @@ async fn body_that_the_client_does_not_finish_is_its_own_fault() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn cut_anywhere_the_verdict_is_the_same() {
+async fn framing_verdict_is_independent_of_packet_boundaries() {
     let app = App::start("one").await;
     let proxy = Proxy::start().await;
     proxy.serve(table(1, &[("shop", &[(1, app.address)])])).await;
@@ -168,7 +168,7 @@ async fn cut_anywhere_the_verdict_is_the_same() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn request_before_a_bad_one_is_answered() {
+async fn pipelined_request_before_a_malformed_one_is_answered() {
     let app = App::start("one").await;
     let proxy = Proxy::start().await;
     proxy.serve(table(1, &[("shop", &[(1, app.address)])])).await;

@@ -53,7 +53,7 @@ async fn gate_closes_under_load_without_one_failed_request() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn gate_waits_for_what_is_in_flight_or_for_the_time_given() {
+async fn gate_close_waits_for_in_flight_requests_or_timeout() {
     let app = App::start("one").await;
     let proxy = Proxy::start().await;
     proxy.serve(table(1, &[("shop", &[(1, app.address)])])).await;

@@ -16,7 +16,7 @@ async fn failures(proxy: &Proxy, app: &str, requests: usize) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_instance_that_fails_where_others_do_not_gets_nothing_for_a_while() {
+async fn outlier_instance_is_temporarily_ejected() {
     let apps = [App::start("one").await, App::start("two").await, App::start(FAILING).await];
     let proxy = Proxy::start().await;
     let [one, two, failing] = apps.each_ref().map(|app| app.address);

@@ -81,7 +81,7 @@ fn signal(mesh: &Mesh, at: usize, signal: Signal) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn node_that_is_killed_costs_no_idempotent_request() {
+async fn killed_node_fails_no_idempotent_request() {
     let (apps, mut mesh) = trio().await;
     let loads = [Load::start(&mesh, 4, "GET"), Load::start(&mesh, 2, "PUT"), Load::start(&mesh, 2, "POST")];
     until("both are busy", async || apps.iter().all(|app| app.seen() > 50)).await;
@@ -109,7 +109,7 @@ async fn node_that_is_killed_costs_no_idempotent_request() {
 
 /// Of a short answer a client sees all or nothing: where it breaks off, another instance is asked.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn short_answer_that_breaks_off_is_asked_of_another() {
+async fn truncated_short_response_is_retried_on_another_instance() {
     let app = App::start("two").await;
     let half = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = half.local_addr().unwrap();
@@ -136,7 +136,7 @@ async fn short_answer_that_breaks_off_is_asked_of_another() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn node_that_hangs_costs_no_idempotent_request_and_is_trusted_when_it_is_back() {
+async fn hung_node_fails_no_idempotent_request_and_is_reused_on_recovery() {
     let (apps, mesh) = trio().await;
     let loads = [Load::start(&mesh, 4, "GET"), Load::start(&mesh, 2, "PUT")];
     until("both are busy", async || apps.iter().all(|app| app.seen() > 50)).await;
@@ -168,7 +168,7 @@ async fn node_that_hangs_costs_no_idempotent_request_and_is_trusted_when_it_is_b
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn node_that_the_cluster_takes_for_lost_is_left_out_at_once() {
+async fn node_marked_down_is_skipped_immediately() {
     let (apps, mut mesh) = trio().await;
     let all: &[Listed] = &[(1, 1, apps[0].address), (2, 2, apps[1].address)];
     mesh.serve_changed(0, &[("shop", all)], |table| {
@@ -185,7 +185,7 @@ async fn node_that_the_cluster_takes_for_lost_is_left_out_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn own_zone_is_asked_first_and_others_when_it_is_gone() {
+async fn local_zone_is_preferred_with_fallback_to_others() {
     let apps = [App::start("near").await, App::start("far").await];
     let mut mesh = Mesh::start(&["a", "a", "b"]).await;
     mesh.serve(&[("shop", &[(1, 1, apps[0].address), (2, 2, apps[1].address)])]).await;
@@ -213,7 +213,7 @@ async fn own_zone_is_asked_first_and_others_when_it_is_gone() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn proxy_that_died_is_back_with_its_identity_on_the_same_sockets() {
+async fn restarted_proxy_keeps_its_identity_and_sockets() {
     let app = App::start("one").await;
     let mut mesh = Mesh::start(&["a", "b"]).await;
     mesh.serve(&[("shop", &[(1, 1, app.address)])]).await;

@@ -93,7 +93,7 @@ async fn gate_on_another_node_closes_under_load_without_one_failed_request() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn proxy_that_ends_in_good_order_costs_no_request() {
+async fn graceful_proxy_shutdown_fails_no_request() {
     let apps = [App::start("one").await, App::start("two").await];
     let mut mesh = Mesh::start(&["a", "a", "a"]).await;
     mesh.serve(&[("shop", &[(1, 1, apps[0].address), (2, 2, apps[1].address)])]).await;
@@ -106,7 +106,7 @@ async fn proxy_that_ends_in_good_order_costs_no_request() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn upload_that_was_admitted_is_finished_behind_a_closing_gate() {
+async fn admitted_upload_completes_while_the_gate_closes() {
     let app = App::start("one").await;
     let mut mesh = Mesh::start(&["a", "b"]).await;
     mesh.serve(&[("shop", &[(1, 1, app.address)])]).await;
@@ -129,7 +129,7 @@ async fn upload_that_was_admitted_is_finished_behind_a_closing_gate() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_an_owner_has_refused_is_not_asked_again_before_a_newer_table() {
+async fn refused_remote_instance_is_skipped_until_a_newer_table() {
     let app = App::start("two").await;
     let gone = App::start("one").await;
     let mut mesh = Mesh::start(&["a", "b"]).await;
@@ -155,7 +155,7 @@ async fn what_an_owner_has_refused_is_not_asked_again_before_a_newer_table() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn instance_that_its_owner_does_not_know_yet_is_waited_for() {
+async fn request_waits_until_the_remote_proxy_knows_the_instance() {
     let app = App::start("one").await;
     let mut mesh = Mesh::start(&["a", "b"]).await;
     mesh.serve(&[]).await;

@@ -94,7 +94,7 @@ async fn hop(to: SocketAddr, config: ClientConfig) -> Result<StatusCode, String>
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nobody_but_the_proxies_of_the_clusters_nodes_gets_in() {
+async fn hop_listener_accepts_only_cluster_proxies() {
     let app = App::start("one").await;
     let mut mesh = Mesh::start(&["a", "b"]).await;
     mesh.serve(&[("shop", &[(1, 1, app.address)])]).await;
@@ -147,7 +147,7 @@ async fn nobody_but_the_proxies_of_the_clusters_nodes_gets_in() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn node_that_is_removed_is_cut_off_on_live_connections_too() {
+async fn removed_node_loses_its_open_connections() {
     let app = App::start("one").await;
     let apps: &[(&str, &[Listed])] = &[("shop", &[(1, 1, app.address)])];
     // By the owner, who takes no more of its hops; by the one that asks, who makes no more.
@@ -177,7 +177,7 @@ async fn node_that_is_removed_is_cut_off_on_live_connections_too() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn another_node_at_an_address_is_not_taken_for_the_one_that_was_meant() {
+async fn wrong_node_at_a_peer_address_is_rejected() {
     let app = App::start("one").await;
     let mut mesh = Mesh::start(&["a", "b", "c"]).await;
     let apps: &[(&str, &[Listed])] = &[("shop", &[(1, 2, app.address)])];
@@ -207,7 +207,7 @@ async fn another_node_at_an_address_is_not_taken_for_the_one_that_was_meant() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn certificates_are_renewed_under_load_and_without_them_nothing_goes() {
+async fn certificates_renew_under_load_and_hops_fail_after_expiry() {
     let app = App::start("one").await;
     let mut mesh = Mesh::start(&["a", "b"]).await;
     mesh.serve(&[("shop", &[(1, 1, app.address)])]).await;
@@ -270,7 +270,7 @@ async fn certificates_are_renewed_under_load_and_without_them_nothing_goes() {
 
 /// By hand, since a proxy of ours lets go of such a connection itself.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn owner_ends_a_connection_whose_certificate_is_over_after_what_it_does() {
+async fn connection_with_an_expired_certificate_is_drained_then_closed() {
     let app = App::start("one").await;
     let mut mesh = Mesh::start(&["a", "b"]).await;
     mesh.serve(&[("shop", &[(1, 1, app.address)])]).await;
@@ -302,7 +302,7 @@ async fn owner_ends_a_connection_whose_certificate_is_over_after_what_it_does() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_an_identity_nobody_is_accepted_and_then_who_waited_is() {
+async fn hop_listener_accepts_only_after_it_has_an_identity() {
     let mesh = Mesh::start(&["a"]).await;
     let hops = vec!["127.0.0.1:0".parse().unwrap()];
     let proxy = Proxy::with_hops(Limits::default(), hops).await;
@@ -323,7 +323,7 @@ async fn without_an_identity_nobody_is_accepted_and_then_who_waited_is() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_only_connects_keeps_no_peer_out_and_is_closed() {
+async fn idle_connections_are_closed_and_do_not_block_peers() {
     let app = App::start("one").await;
     let mut mesh = Mesh::start(&["a", "b"]).await;
     let mut silent = Vec::new();
@@ -342,7 +342,7 @@ async fn who_only_connects_keeps_no_peer_out_and_is_closed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn node_takes_its_proxy_back_with_its_hops_or_has_it_replaced_for_others() {
+async fn proxy_is_adopted_unless_its_hop_addresses_changed() {
     let app = App::start("one").await;
     let mut mesh = Mesh::start(&["a", "b"]).await;
     let apps: &[(&str, &[Listed])] = &[("shop", &[(1, 1, app.address)])];

@@ -26,7 +26,7 @@ async fn in_flight(mesh: &Mesh) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn any_node_serves_an_app_on_another() {
+async fn any_node_proxies_to_a_remote_instance() {
     let app = App::start("one").await;
     let mut mesh = Mesh::start(&["a", "b", "c"]).await;
     mesh.serve(&[("shop", &[(1, 1, app.address)])]).await;
@@ -74,7 +74,7 @@ async fn bodies_of_every_size_arrive_whole_both_ways() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn backend_sees_who_asked_the_first_proxy_and_nothing_of_the_hop() {
+async fn backend_sees_the_client_address_and_no_hop_headers() {
     let (_app, mesh) = pair().await;
     let seen = raw(
         mesh.address(0),
@@ -104,7 +104,7 @@ async fn backend_sees_who_asked_the_first_proxy_and_nothing_of_the_hop() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_only_proxies_say_comes_from_no_app_and_reaches_no_client() {
+async fn internal_headers_are_stripped_from_responses() {
     let (_app, mesh) = pair().await;
     for at in 0..2 {
         let answer = get(mesh.address(at), "shop.localhost", "/forged").await;
@@ -119,7 +119,7 @@ async fn what_only_proxies_say_comes_from_no_app_and_reaches_no_client() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn answers_without_bodies_pass_as_they_are() {
+async fn bodyless_responses_pass_unchanged() {
     let (_app, mesh) = pair().await;
     for at in [1, 0] {
         for (sent, status, has) in [
@@ -139,7 +139,7 @@ async fn answers_without_bodies_pass_as_they_are() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn streams_of_both_directions_trailers_and_early_answers_pass() {
+async fn bidirectional_streams_trailers_and_early_responses_cross_a_hop() {
     let (_app, mesh) = pair().await;
     let mut client = client(mesh.address(0)).await;
     // Like a bidirectional gRPC call.
@@ -189,7 +189,7 @@ async fn streams_of_both_directions_trailers_and_early_answers_pass() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn upgraded_connections_pass_half_close_and_end() {
+async fn upgraded_connections_forward_half_close_and_reset() {
     let (_app, mesh) = pair().await;
     for protocol in ["websocket", "something/9"] {
         let mut stream = TcpStream::connect(mesh.address(0)).await.unwrap();
@@ -231,7 +231,7 @@ async fn upgraded_connections_pass_half_close_and_end() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn client_that_goes_away_is_missed_by_the_app() {
+async fn client_disconnect_cancels_the_backend_request() {
     let (_app, mesh) = pair().await;
     for sent in [
         // It waits for the head, uploads, and reads an answer without end.
@@ -252,7 +252,7 @@ async fn client_that_goes_away_is_missed_by_the_app() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn reader_that_stops_stops_the_sender_and_nobody_else() {
+async fn backpressure_stalls_only_the_affected_stream() {
     let (_app, mesh) = pair().await;
     let mut client = client(mesh.address(0)).await;
     let (send, receive) = tokio::sync::mpsc::channel(1);
@@ -284,7 +284,7 @@ async fn reader_that_stops_stops_the_sender_and_nobody_else() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn readers_that_stop_cost_little_memory_and_hold_up_nobody() {
+async fn stalled_readers_use_bounded_memory_and_block_no_others() {
     let (_app, mesh) = pair().await;
     let rss = |proxy: &Proxy| {
         let pid = proxy.supervisor().pid().unwrap();
@@ -315,7 +315,7 @@ async fn readers_that_stop_cost_little_memory_and_hold_up_nobody() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn owners_troubles_are_told_and_other_instances_asked() {
+async fn remote_backend_failures_are_retried_or_reported() {
     let app = App::start("two").await;
     let refusing = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
     let limits = nodectl::proxy::Limits { response_timeout: Duration::from_millis(500), ..limits() };

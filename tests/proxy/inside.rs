@@ -30,7 +30,7 @@ async fn resolve(port: u16) -> u8 {
 }
 
 #[tokio::test]
-async fn sockets_inside_are_kept_with_the_proxy_and_replaced_with_the_gateway() {
+async fn internal_listeners_survive_adoption_and_follow_gateway_changes() {
     let mut proxy = Proxy::start().await;
     proxy.supervisor().shutdown().await;
     let config = Config { inside: inside(GATEWAY), ..proxy.config.clone() };
@@ -60,7 +60,7 @@ async fn sockets_inside_are_kept_with_the_proxy_and_replaced_with_the_gateway() 
 }
 
 #[tokio::test]
-async fn who_was_not_led_to_it_is_cut() {
+async fn direct_connection_to_the_internal_listener_is_reset() {
     let proxy = Proxy::start().await;
     proxy.supervisor().shutdown().await;
     let config = Config { inside: inside("127.0.0.79"), limits: Limits::default(), ..proxy.config.clone() };

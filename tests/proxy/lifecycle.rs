@@ -7,7 +7,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn proxy_serves_on_without_its_node_and_is_adopted_by_the_next() {
+async fn proxy_outlives_the_node_process_and_is_adopted() {
     let app = App::start("one").await;
     let mut proxy = Proxy::start().await;
     proxy.serve(table(5, &[("shop", &[(1, app.address)])])).await;
@@ -48,7 +48,7 @@ async fn next(events: &mut tokio::sync::broadcast::Receiver<Event>) -> Event {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn killed_proxy_is_back_with_the_same_table_and_serves_who_waited() {
+async fn killed_proxy_restarts_with_its_table_and_serves_queued_connections() {
     let app = App::start("one").await;
     let proxy = Proxy::start().await;
     proxy.serve(table(1, &[("shop", &[(1, app.address)])])).await;
@@ -73,7 +73,7 @@ async fn killed_proxy_is_back_with_the_same_table_and_serves_who_waited() {
 
 /// A node that came back a moment ago does not know its table yet.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn adopted_proxy_that_dies_before_the_first_table_sends_nobody_away() {
+async fn adopted_proxy_crash_before_the_first_table_drops_no_connections() {
     let app = App::start("one").await;
     let mut proxy = Proxy::start().await;
     proxy.serve(table(5, &[("shop", &[(1, app.address)])])).await;
@@ -96,7 +96,7 @@ async fn adopted_proxy_that_dies_before_the_first_table_sends_nobody_away() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn adopted_proxy_that_dies_before_the_first_table_is_ended_by_a_shutdown() {
+async fn shutdown_works_after_adopted_proxy_crash_before_the_first_table() {
     let mut proxy = Proxy::start().await;
     proxy.serve(table(5, &[("shop", &[])])).await;
     let pid = proxy.supervisor().pid().unwrap();
@@ -174,7 +174,7 @@ async fn shutdown_lets_requests_finish() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn port_in_use_is_told_before_anything_is_started() {
+async fn port_conflict_is_reported_before_spawning_the_proxy() {
     let held = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let folder = tempfile::tempdir().unwrap();
     let mut config = config(&folder.path().join("proxy"), Limits::default());
@@ -185,7 +185,7 @@ async fn port_in_use_is_told_before_anything_is_started() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn folder_with_a_very_long_path_will_do() {
+async fn very_long_directory_path_works() {
     let folder = tempfile::tempdir().unwrap();
     let long = folder.path().join("x".repeat(100)).join("y".repeat(100));
     let config = config(&long, Limits::default());
@@ -198,7 +198,7 @@ async fn folder_with_a_very_long_path_will_do() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn other_addresses_replace_the_proxy_that_runs() {
+async fn changed_listen_addresses_replace_the_running_proxy() {
     let mut proxy = Proxy::start().await;
     let pid = proxy.supervisor().pid().unwrap();
     drop(proxy.supervisor.take());
@@ -212,7 +212,7 @@ async fn other_addresses_replace_the_proxy_that_runs() {
 }
 
 #[test]
-fn proxy_started_by_hand_says_who_starts_it() {
+fn manually_started_proxy_exits_with_an_explanation() {
     let output = std::process::Command::new(env!("CARGO_BIN_EXE_nodectl"))
         .arg("proxy")
         .stdin(std::process::Stdio::null())
@@ -224,7 +224,7 @@ fn proxy_started_by_hand_says_who_starts_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn program_that_is_no_proxy_is_an_error_and_leaves_no_process() {
+async fn invalid_proxy_binary_is_a_startup_error() {
     let folder = tempfile::tempdir().unwrap();
     let mut config = config(&folder.path().join("proxy"), Limits::default());
     for (program, expected) in [("/bin/false", "exited during startup"), ("/nowhere", "could not start")] {

@@ -48,7 +48,7 @@ async fn slow_heads_idle_clients_and_stalled_bodies_are_closed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn waiting_for_a_slow_backend_is_not_idleness() {
+async fn slow_backend_does_not_trigger_the_idle_timeout() {
     let app = App::start("one").await;
     let limits = Limits { idle_timeout: Duration::from_millis(200), ..Limits::default() };
     let proxy = Proxy::with(Limits { response_timeout: Duration::from_secs(1), ..limits }).await;
@@ -78,7 +78,7 @@ async fn head_that_is_too_large_is_answered_431() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn clients_beyond_the_limit_wait_for_a_place() {
+async fn clients_beyond_the_connection_limit_wait() {
     let app = App::start("one").await;
     let limits = Limits { max_connections: 4, ..Limits::default() };
     let proxy = Proxy::with(limits).await;
@@ -103,7 +103,7 @@ async fn clients_beyond_the_limit_wait_for_a_place() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn slow_heads_in_all_places_do_not_keep_others_out() {
+async fn slowloris_clients_do_not_block_others() {
     let app = App::start("one").await;
     let hour = Duration::from_secs(3600);
     let limits = Limits { max_connections: 4, head_timeout: hour, idle_timeout: hour, ..Limits::default() };
@@ -121,7 +121,7 @@ async fn slow_heads_in_all_places_do_not_keep_others_out() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn upload_that_nobody_wants_still_gets_its_answer() {
+async fn unrouted_upload_still_receives_its_404() {
     let proxy = Proxy::start().await;
     proxy.serve(table(1, &[])).await;
     let mut upload = b"POST / HTTP/1.1\r\nHost: nobody.localhost\r\nContent-Length: 8000000\r\n\r\n".to_vec();
@@ -156,7 +156,7 @@ async fn one_hanging_app_does_not_keep_others_from_being_served() {
 
 /// RFC 9110, 15.2: "a client MUST be able to parse one or more 1xx responses", and some send them without end.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn informational_answers_without_end_are_an_error() {
+async fn endless_1xx_responses_yield_502() {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let app = tokio::spawn(async move {

@@ -56,7 +56,7 @@ async fn requests_of_any_method_wait_for_the_first_instance() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_leaves_makes_room_and_who_finds_none_is_told_at_once() {
+async fn full_queue_returns_503_and_disconnects_free_slots() {
     let proxy = Proxy::with(patient()).await;
     proxy.serve(expecting(table(1, &[("shop", &[])]))).await;
     let mut clients = Vec::new();
@@ -83,7 +83,7 @@ async fn who_leaves_makes_room_and_who_finds_none_is_told_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nobody_waits_longer_than_there_is_hope() {
+async fn queued_request_gets_503_on_timeout_or_when_no_instance_is_expected() {
     let proxy = Proxy::start().await;
     proxy.serve(expecting(table(1, &[("shop", &[])]))).await;
     let began = Instant::now();
@@ -108,7 +108,7 @@ async fn nobody_waits_longer_than_there_is_hope() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_app_that_is_started_again_elsewhere_is_waited_for_where_the_client_came_in() {
+async fn request_queues_at_the_ingress_proxy_while_the_app_moves() {
     let old = App::start("old").await;
     let mut mesh = Mesh::with(&["a", "b", "c"], patient()).await;
     mesh.serve(&[("shop", &[(1, 1, old.address)])]).await;
@@ -134,7 +134,7 @@ async fn an_app_that_is_started_again_elsewhere_is_waited_for_where_the_client_c
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn however_many_instances_have_refused_it_a_request_waits_for_the_next() {
+async fn request_waits_for_a_new_instance_after_any_number_of_refusals() {
     let gone = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     let proxy = Proxy::with(patient()).await;
     let old: Vec<_> = (1..=40).map(|instance| (instance, gone)).collect();

@@ -47,7 +47,7 @@ async fn expect(proxy: &Proxy, cases: &[(&str, &str, &str)]) {
 }
 
 #[tokio::test]
-async fn first_rule_whose_conditions_hold_takes_the_request() {
+async fn first_matching_rule_wins() {
     let conditions = [
         "host='a', percent=0",
         "host='a', path='/api', methods=['post']",
@@ -165,7 +165,7 @@ async fn sticky_client_keeps_its_instance_until_that_fails() {
 }
 
 #[tokio::test]
-async fn compression_holds_nothing_back_and_leaves_event_streams_alone() {
+async fn compression_flushes_promptly_and_skips_event_streams() {
     use tokio::io::AsyncWriteExt;
     let (proxy, app) = (Proxy::start().await, tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap());
     let listed = table(1, &[("shop", &[(1, app.local_addr().unwrap())])]);
@@ -206,7 +206,7 @@ async fn compression_holds_nothing_back_and_leaves_event_streams_alone() {
 }
 
 #[tokio::test]
-async fn access_log_has_requests_and_always_the_cause_of_failures() {
+async fn access_log_records_requests_and_always_records_failures() {
     let (proxy, _app) = start(
         "{host='a'}, {host='quiet', access_log=false}, {host='late', timeout='50ms', access_log=false}",
     )

@@ -37,7 +37,7 @@ async fn requests_are_spread_over_the_backends_and_counted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_not_there_is_told_plainly() {
+async fn missing_routes_and_failing_backends_get_error_pages() {
     let app = App::start("one").await;
     // Bound and closed again: refuses.
     let refusing = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
@@ -78,7 +78,7 @@ async fn what_is_not_there_is_told_plainly() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn backend_sees_who_asked_and_nothing_spoofed() {
+async fn backend_sees_the_client_address_and_no_spoofed_headers() {
     let app = App::start("one").await;
     let proxy = Proxy::start().await;
     proxy.serve(table(1, &[("shop", &[(1, app.address)])])).await;
@@ -111,7 +111,7 @@ async fn backend_sees_who_asked_and_nothing_spoofed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn old_and_odd_clients_are_served_or_refused_as_the_rfc_says() {
+async fn legacy_and_unusual_requests_are_handled_per_rfc() {
     let app = App::start("one").await;
     let proxy = Proxy::start().await;
     proxy.serve(table(1, &[("shop", &[(1, app.address)])])).await;
@@ -166,7 +166,7 @@ async fn closes_after_each_answer() -> SocketAddr {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn kept_connections_that_die_cost_no_request() {
+async fn closed_keepalive_connections_fail_no_request() {
     let backend = closes_after_each_answer().await;
     let proxy = Proxy::start().await;
     proxy.serve(table(1, &[("shop", &[(1, backend)])])).await;
@@ -179,7 +179,7 @@ async fn kept_connections_that_die_cost_no_request() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn backend_that_dies_under_load_costs_no_request() {
+async fn backend_crash_under_load_fails_no_request() {
     let apps = [App::start("one").await, App::start("two").await];
     let proxy = Proxy::start().await;
     proxy.serve(table(1, &[("shop", &[(1, apps[0].address), (2, apps[1].address)])])).await;
@@ -203,7 +203,7 @@ async fn backend_that_dies_under_load_costs_no_request() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn refused_connections_are_tried_elsewhere_for_any_method() {
+async fn refused_connection_is_retried_for_any_method() {
     let app = App::start("one").await;
     let refusing = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
     let proxy = Proxy::start().await;

@@ -28,7 +28,7 @@ async fn trial(sticky: bool) -> ([App; 3], Mesh) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_release_gets_its_share_and_is_counted_where_the_clients_came_in() {
+async fn release_gets_its_weight_and_is_counted_at_the_ingress_proxy() {
     let (apps, mesh) = trial(false).await;
     let mut clients = tokio::task::JoinSet::new();
     for _ in 0..10 {
@@ -76,7 +76,7 @@ async fn visit(address: SocketAddr, cookie: &str, http2: bool) -> (String, Optio
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn people_stay_with_the_release_that_they_got() {
+async fn sticky_clients_stay_on_their_release() {
     let (apps, mut mesh) = trial(true).await;
     let mut new = None;
     for turn in 0..200 {

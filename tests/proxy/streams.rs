@@ -35,7 +35,7 @@ async fn bodies_stream_both_ways_chunk_by_chunk() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn reader_that_stops_stops_the_sender() {
+async fn slow_reader_applies_backpressure_to_the_sender() {
     let app = App::start("one").await;
     let proxy = Proxy::start().await;
     proxy.serve(table(1, &[("shop", &[(1, app.address)])])).await;
@@ -161,7 +161,7 @@ async fn trailers(body: hyper::body::Incoming) -> (Bytes, HeaderMap) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn trailers_pass_in_both_versions() {
+async fn trailers_are_forwarded_over_http1_and_http2() {
     let app = App::start("one").await;
     let proxy = Proxy::start().await;
     proxy.serve(table(1, &[("shop", &[(1, app.address)])])).await;

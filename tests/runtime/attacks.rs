@@ -39,7 +39,7 @@ async fn the_binary_cannot_be_overwritten_from_a_container() {
 
 /// Files of the host may be open to a group that whoever started the node is in.
 #[tokio::test]
-async fn the_nodes_own_groups_stay_outside() {
+async fn node_supplementary_groups_are_not_inherited() {
     if cannot_run() {
         return;
     }
@@ -84,7 +84,7 @@ async fn an_image_whose_mount_points_are_links_is_refused() {
 }
 
 #[tokio::test]
-async fn our_files_in_etc_never_follow_the_images_links() {
+async fn generated_etc_files_do_not_follow_image_symlinks() {
     if cannot_run() {
         return;
     }
@@ -108,7 +108,7 @@ async fn our_files_in_etc_never_follow_the_images_links() {
 
 /// CVE-2024-21626: a working directory that is a descriptor of the runtime's.
 #[tokio::test]
-async fn a_working_directory_never_leads_outside() {
+async fn working_directory_cannot_escape_the_rootfs() {
     if cannot_run() {
         return;
     }
@@ -146,7 +146,7 @@ async fn a_working_directory_never_leads_outside() {
 }
 
 #[tokio::test]
-async fn no_descriptor_of_ours_is_inherited() {
+async fn container_inherits_no_runtime_fds() {
     if cannot_run() {
         return;
     }
@@ -180,7 +180,7 @@ async fn no_descriptor_of_ours_is_inherited() {
 }
 
 #[tokio::test]
-async fn containers_do_not_share_ids_and_their_files_stay_theirs() {
+async fn containers_get_distinct_uid_ranges_and_private_files() {
     if cannot_run() {
         return;
     }
@@ -204,7 +204,7 @@ async fn containers_do_not_share_ids_and_their_files_stay_theirs() {
 }
 
 #[tokio::test]
-async fn a_container_cannot_keep_its_shim_or_its_log_writer_busy_for_ever() {
+async fn log_flood_is_bounded_and_does_not_block_stop() {
     if cannot_run() {
         return;
     }
@@ -233,7 +233,7 @@ async fn a_container_cannot_keep_its_shim_or_its_log_writer_busy_for_ever() {
 
 /// The shim works for an app that has its own share of the processor, and has none itself.
 #[tokio::test]
-async fn short_lines_are_written_together() {
+async fn short_log_lines_are_batched() {
     if cannot_run() {
         return;
     }
@@ -255,7 +255,7 @@ async fn short_lines_are_written_together() {
 }
 
 #[tokio::test]
-async fn the_order_with_its_environment_is_roots_alone() {
+async fn launch_state_directories_are_root_only() {
     if cannot_run() {
         return;
     }
@@ -275,7 +275,7 @@ async fn the_order_with_its_environment_is_roots_alone() {
 /// the image into a process that has no filters yet and descriptors of the host. (A pipe in
 /// place of that file would hold it for ever.)
 #[tokio::test]
-async fn no_image_has_a_library_of_its_own_loaded_while_it_is_started() {
+async fn image_nss_libraries_are_not_loaded_during_start() {
     if cannot_run() {
         return;
     }
@@ -299,7 +299,7 @@ async fn no_image_has_a_library_of_its_own_loaded_while_it_is_started() {
 /// An exec'd process comes in with fewer rights than the container's root has left to it, and
 /// without the filters for a moment: who traces it then has no filters either.
 #[tokio::test]
-async fn a_command_on_its_way_into_a_container_cannot_be_looked_into() {
+async fn container_cannot_inspect_an_entering_exec_process() {
     if cannot_run() {
         return;
     }

@@ -43,7 +43,7 @@ impl Drop for Victim {
 
 /// What ptrace(2) may attach to is what these files may be read of (PTRACE_MODE_READ).
 #[tokio::test]
-async fn no_signal_and_no_look_reaches_a_process_outside() {
+async fn container_cannot_signal_or_inspect_outside_processes() {
     if cannot_run() {
         return;
     }
@@ -81,7 +81,7 @@ async fn no_signal_and_no_look_reaches_a_process_outside() {
 
 /// Environment, log, volume and writable layer of a neighbour.
 #[tokio::test]
-async fn a_neighbours_files_are_out_of_reach() {
+async fn other_containers_files_are_inaccessible() {
     if cannot_run() {
         return;
     }
@@ -128,7 +128,7 @@ async fn a_neighbours_files_are_out_of_reach() {
 /// Switches of the kernel that are the whole machine's: what runs on a crash, on an event, when a
 /// control group is empty (CVE-2022-0492). Opened for writing, and not written to.
 #[tokio::test]
-async fn the_kernels_switches_are_out_of_reach() {
+async fn host_kernel_settings_are_not_writable() {
     if cannot_run() {
         return;
     }
@@ -147,7 +147,7 @@ async fn the_kernels_switches_are_out_of_reach() {
 
 /// A device of an image, or one that a container makes, is only ever an attack.
 #[tokio::test]
-async fn devices_of_an_image_are_dead() {
+async fn image_device_nodes_are_unusable() {
     if cannot_run() {
         return;
     }
@@ -169,7 +169,7 @@ async fn devices_of_an_image_are_dead() {
 /// busybox's `su` says when the kernel did not make it root; this image's root has no password. By its
 /// path: the shell would run an applet itself.
 #[tokio::test]
-async fn set_uid_programs_make_nobody_root() {
+async fn setuid_programs_do_not_grant_root() {
     if cannot_run() {
         return;
     }
@@ -197,7 +197,7 @@ fn lay_out_su(layer: &Path) {
 /// Links of an image at every place that a runtime makes, replaces or removes something at, to a tree
 /// that anybody may write to.
 #[tokio::test]
-async fn an_image_of_links_leaves_the_host_as_it_was() {
+async fn image_symlinks_cannot_modify_the_host() {
     if cannot_run() {
         return;
     }

@@ -17,7 +17,7 @@ fn leased(host: &Host, instance: u64, lease: BootTime) -> Launch {
 }
 
 #[tokio::test]
-async fn what_is_renewed_lives_and_what_is_not_ends_at_its_deadline() {
+async fn container_is_killed_at_lease_expiry_unless_renewed() {
     if cannot_run() {
         return;
     }
@@ -47,7 +47,7 @@ async fn what_is_renewed_lives_and_what_is_not_ends_at_its_deadline() {
 }
 
 #[tokio::test]
-async fn nothing_starts_on_a_word_that_is_too_old() {
+async fn expired_lease_prevents_start() {
     if cannot_run() {
         return;
     }
@@ -61,7 +61,7 @@ async fn nothing_starts_on_a_word_that_is_too_old() {
 }
 
 #[tokio::test]
-async fn a_container_without_a_deadline_refuses_one() {
+async fn renewal_fails_for_a_container_without_a_lease() {
     if cannot_run() {
         return;
     }
@@ -74,7 +74,7 @@ async fn a_container_without_a_deadline_refuses_one() {
 
 /// The node's side of the containers in a process of its own, which is stopped or killed.
 #[tokio::test]
-async fn the_deadline_holds_though_the_node_stands_still_or_is_dead() {
+async fn lease_expires_even_if_the_node_is_paused_or_dead() {
     if cannot_run() {
         return;
     }
@@ -96,7 +96,7 @@ async fn the_deadline_holds_though_the_node_stands_still_or_is_dead() {
 
 /// Else nobody would hold it to its deadline.
 #[tokio::test]
-async fn a_shim_that_is_killed_takes_its_container_along_though_the_node_stands_still() {
+async fn killing_the_shim_kills_the_container_while_the_node_is_paused() {
     if cannot_run() {
         return;
     }

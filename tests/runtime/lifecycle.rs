@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 #[tokio::test]
-async fn a_container_runs_and_tells_its_exit_status() {
+async fn container_runs_and_reports_its_exit_status() {
     if cannot_run() {
         return;
     }
@@ -20,7 +20,7 @@ async fn a_container_runs_and_tells_its_exit_status() {
 }
 
 #[tokio::test]
-async fn what_ends_a_container_is_told_plainly() {
+async fn exit_codes_and_signals_are_reported() {
     if cannot_run() {
         return;
     }
@@ -38,7 +38,7 @@ async fn what_ends_a_container_is_told_plainly() {
 }
 
 #[tokio::test]
-async fn memory_beyond_the_limit_is_told_as_such() {
+async fn memory_beyond_the_limit_is_reported_as_oom() {
     if cannot_run() {
         return;
     }
@@ -53,7 +53,7 @@ async fn memory_beyond_the_limit_is_told_as_such() {
 }
 
 #[tokio::test]
-async fn limits_are_what_the_kernel_was_told() {
+async fn limits_are_what_the_kernel_cgroup_files_show() {
     if cannot_run() {
         return;
     }
@@ -92,7 +92,7 @@ async fn limits_are_what_the_kernel_was_told() {
 
 /// Those that make the container are in its group, and must not count.
 #[tokio::test]
-async fn a_container_of_few_processes_starts() {
+async fn container_starts_with_a_tiny_pids_limit() {
     if cannot_run() {
         return;
     }
@@ -109,7 +109,7 @@ async fn a_container_of_few_processes_starts() {
 }
 
 #[tokio::test]
-async fn a_stop_asks_first_and_kills_after_the_grace() {
+async fn stop_sends_sigterm_then_sigkill_after_the_grace_period() {
     if cannot_run() {
         return;
     }
@@ -130,7 +130,7 @@ async fn a_stop_asks_first_and_kills_after_the_grace() {
 }
 
 #[tokio::test]
-async fn a_later_node_adopts_what_runs_and_hears_of_what_ended() {
+async fn restarted_node_adopts_running_and_exited_containers() {
     if cannot_run() {
         return;
     }
@@ -161,7 +161,7 @@ async fn a_later_node_adopts_what_runs_and_hears_of_what_ended() {
 }
 
 #[tokio::test]
-async fn the_environment_user_and_folder_are_the_images_overlaid_by_the_launch() {
+async fn launch_settings_overlay_image_env_user_and_workdir() {
     if cannot_run() {
         return;
     }
@@ -232,7 +232,7 @@ async fn a_container_is_confined() {
 }
 
 #[tokio::test]
-async fn exec_runs_inside_confined_alike() {
+async fn exec_runs_with_the_containers_confinement() {
     if cannot_run() {
         return;
     }
@@ -321,7 +321,7 @@ async fn a_command_runs_in_a_container_without_a_readable_passwd() {
 
 /// What runs a command for somebody uses none of the container's memory, and is there to say what became of it.
 #[tokio::test]
-async fn a_command_that_takes_all_memory_has_a_status() {
+async fn oom_killed_exec_reports_its_status() {
     if cannot_run() {
         return;
     }
@@ -344,7 +344,7 @@ async fn a_command_that_takes_all_memory_has_a_status() {
 }
 
 #[tokio::test]
-async fn a_terminal_is_a_terminal() {
+async fn exec_tty_supports_resize_and_ctrl_c() {
     if cannot_run() {
         return;
     }
@@ -382,7 +382,7 @@ async fn a_terminal_is_a_terminal() {
 }
 
 #[tokio::test]
-async fn a_dead_shim_is_noticed_and_takes_its_container_along() {
+async fn shim_death_is_detected_and_kills_the_container() {
     if cannot_run() {
         return;
     }
@@ -396,7 +396,7 @@ async fn a_dead_shim_is_noticed_and_takes_its_container_along() {
 }
 
 #[tokio::test]
-async fn a_container_that_cannot_start_says_why_and_leaves_nothing() {
+async fn failed_start_reports_the_cause_and_cleans_up() {
     if cannot_run() {
         return;
     }
@@ -418,7 +418,7 @@ async fn a_container_that_cannot_start_says_why_and_leaves_nothing() {
 }
 
 #[tokio::test]
-async fn a_signal_of_the_launch_wins_over_the_images() {
+async fn launch_stop_signal_overrides_the_image() {
     if cannot_run() {
         return;
     }
@@ -459,7 +459,7 @@ async fn child_process_reports_a_libcontainer_error() {
 }
 
 #[tokio::test]
-async fn a_host_with_v1_groups_alone_tells_why_a_container_was_not_made() {
+async fn create_error_is_reported_on_a_pure_cgroup_v1_host() {
     if cannot_run() {
         return;
     }

@@ -104,7 +104,7 @@ impl Drop for OtherNode {
 }
 
 #[tokio::test]
-async fn containers_outlive_their_node_and_are_found_again() {
+async fn containers_outlive_the_node_process_and_are_adopted() {
     if cannot_run() {
         return;
     }
@@ -128,7 +128,7 @@ async fn containers_outlive_their_node_and_are_found_again() {
 }
 
 #[tokio::test]
-async fn what_a_killed_node_had_half_made_is_gone() {
+async fn half_created_container_is_cleaned_up_after_node_kill() {
     if cannot_run() {
         return;
     }

@@ -36,7 +36,7 @@ fn holds(folder: &Path, wanted: &[u8]) -> bool {
 }
 
 #[tokio::test]
-async fn files_are_for_the_containers_user_alone_and_not_to_be_changed() {
+async fn secret_files_are_read_only_and_private_to_the_container_user() {
     if cannot_run() {
         return;
     }
@@ -61,7 +61,7 @@ async fn files_are_for_the_containers_user_alone_and_not_to_be_changed() {
 }
 
 #[tokio::test]
-async fn neither_the_disk_nor_what_is_printed_of_a_launch_has_them() {
+async fn secrets_are_absent_from_disk_and_debug_output() {
     if cannot_run() {
         return;
     }

@@ -8,7 +8,7 @@ use std::os::unix::fs::MetadataExt;
 
 /// Whoever watches a device (inotify(7)) slows down all that open the same one.
 #[tokio::test]
-async fn devices_are_each_containers_own() {
+async fn device_nodes_are_private_to_each_container() {
     if cannot_run() {
         return;
     }
@@ -28,7 +28,7 @@ async fn devices_are_each_containers_own() {
 /// user_namespaces(7): inotify instances, queues, signals that wait and more are counted for the user who made a
 /// namespace, too; and root's are the host's.
 #[tokio::test]
-async fn what_is_counted_for_a_user_is_not_counted_for_root() {
+async fn per_user_kernel_limits_are_not_charged_to_root() {
     /// `NS_GET_OWNER_UID` of ioctl_ns(2).
     const OWNER: libc::c_ulong = 0xb704;
     if cannot_run() {
@@ -57,7 +57,7 @@ async fn what_is_counted_for_a_user_is_not_counted_for_root() {
 }
 
 #[tokio::test]
-async fn processes_terminals_and_what_waits_in_sockets_are_bounded() {
+async fn pids_ptys_and_socket_memory_are_limited() {
     if cannot_run() {
         return;
     }

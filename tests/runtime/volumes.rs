@@ -38,7 +38,7 @@ async fn good(host: &Host, launch: Launch) -> String {
 }
 
 #[tokio::test]
-async fn what_a_container_writes_to_its_volume_the_next_one_finds_whatever_its_ids() {
+async fn volume_data_persists_across_containers_with_different_uid_ranges() {
     if cannot_run() {
         return;
     }
@@ -61,7 +61,7 @@ async fn what_a_container_writes_to_its_volume_the_next_one_finds_whatever_its_i
 }
 
 #[tokio::test]
-async fn a_new_volume_begins_with_what_the_image_has_and_belongs_to_its_user() {
+async fn new_volume_is_seeded_from_the_image_and_owned_by_its_user() {
     if cannot_run() {
         return;
     }
@@ -90,7 +90,7 @@ async fn a_new_volume_begins_with_what_the_image_has_and_belongs_to_its_user() {
 }
 
 #[tokio::test]
-async fn a_volume_that_was_left_half_filled_is_filled_anew() {
+async fn partially_seeded_volume_is_reseeded() {
     if cannot_run() {
         return;
     }
@@ -107,7 +107,7 @@ async fn a_volume_that_was_left_half_filled_is_filled_anew() {
 }
 
 #[tokio::test]
-async fn mounts_give_no_devices_no_set_uid_and_where_asked_no_writing() {
+async fn mounts_are_nodev_nosuid_and_optionally_read_only() {
     if cannot_run() {
         return;
     }
@@ -138,7 +138,7 @@ async fn mounts_give_no_devices_no_set_uid_and_where_asked_no_writing() {
 }
 
 #[tokio::test]
-async fn a_memory_file_system_has_its_size_and_counts_as_the_containers_memory() {
+async fn tmpfs_is_size_limited_and_counts_toward_container_memory() {
     if cannot_run() {
         return;
     }
@@ -161,7 +161,7 @@ async fn a_memory_file_system_has_its_size_and_counts_as_the_containers_memory()
 }
 
 #[tokio::test]
-async fn links_of_an_image_lead_a_mount_to_nothing_of_the_host_or_the_kernel() {
+async fn image_symlinks_cannot_redirect_mounts_to_host_or_kernel_paths() {
     if cannot_run() {
         return;
     }

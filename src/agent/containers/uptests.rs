@@ -249,12 +249,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn colours_are_dropped_and_do_not_hide_a_secret() {
+    async fn ansi_colors_are_stripped_before_secret_redaction() {
         assert_eq!(shown("a\x07 \x1b[1;31mhunter2\x1b[0m-hunter2\r\n".into()).await, "a [secret pw]");
     }
 
     #[tokio::test]
-    async fn long_output_keeps_its_end_and_no_part_of_a_secret() {
+    async fn truncated_output_keeps_the_tail_and_leaks_no_partial_secret() {
         for padding in 0..16 {
             let output = shown("hunter2-hunter2\n".repeat(5000) + &"é".repeat(padding) + "end").await;
             assert!(output.starts_with("[output truncated]\n") && output.ends_with("end"), "{output}");

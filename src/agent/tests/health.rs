@@ -13,7 +13,7 @@ fn answer(story: &mut Story, answer: Answer) -> (bool, String, Vec<Action>) {
 const KILL: Action = Action::Kill { instance: ID, attempt: 1 };
 
 #[test]
-fn whoever_answers_is_not_killed_however_bad_the_answer() {
+fn error_responses_mark_the_instance_unready_but_do_not_kill_it() {
     let mut story = Story::serving();
     story.bring_up();
     for bad in 1..=100 {
@@ -32,7 +32,7 @@ fn whoever_answers_is_not_killed_however_bad_the_answer() {
 }
 
 #[test]
-fn with_a_liveness_of_its_own_only_that_kills() {
+fn only_the_liveness_probe_kills_when_one_is_configured() {
     let liveness = Some(Health { unhealthy: 2, ..Health::default() });
     let mut story = Story::new(ProcessSpec { port: Some(8080), liveness, ..ProcessSpec::default() });
     story.bring_up();
@@ -54,7 +54,7 @@ fn with_a_liveness_of_its_own_only_that_kills() {
 }
 
 #[test]
-fn it_comes_back_after_as_many_good_answers_as_are_asked_for() {
+fn readiness_returns_after_the_success_threshold() {
     let health = Health { healthy: 3, ..Health::default() };
     let mut story = Story::new(ProcessSpec { port: Some(8080), health, ..ProcessSpec::default() });
     story.bring_up();
@@ -68,7 +68,7 @@ fn it_comes_back_after_as_many_good_answers_as_are_asked_for() {
 }
 
 #[test]
-fn one_in_maintenance_gets_no_requests_and_lives() {
+fn instance_in_maintenance_is_unready_but_not_killed() {
     let mut story = Story::serving();
     story.bring_up();
     for _ in 0..100 {
@@ -80,7 +80,7 @@ fn one_in_maintenance_gets_no_requests_and_lives() {
 }
 
 #[test]
-fn one_that_begins_in_maintenance_has_no_grace_to_lose() {
+fn starting_in_maintenance_ends_the_startup_grace_check() {
     let mut story = Story::serving();
     story.step();
     story.see(Seen::Started { address: address() });
@@ -92,7 +92,7 @@ fn one_that_begins_in_maintenance_has_no_grace_to_lose() {
 }
 
 #[test]
-fn one_that_is_degraded_serves_and_says_so() {
+fn degraded_instance_stays_ready_and_reports_the_reason() {
     let mut story = Story::serving();
     story.bring_up();
     let told = answer(&mut story, Answer::Degraded("no cache".into()));
@@ -101,7 +101,7 @@ fn one_that_is_degraded_serves_and_says_so() {
 }
 
 #[test]
-fn one_that_was_unwell_is_not_new_again_after_a_restart_of_the_node() {
+fn adopted_unready_instance_is_not_killed_by_the_startup_deadline() {
     let mut story = Story::serving();
     story.bring_up();
     for _ in 0..3 {

@@ -9,7 +9,7 @@ fn story() -> Story {
 const START: [Action; 2] = [Action::Start { instance: ID, attempt: 1 }, Action::Report { instance: ID }];
 
 #[test]
-fn it_runs_without_being_ready_and_its_end_is_the_end() {
+fn run_once_process_is_never_ready_and_never_restarted() {
     for (code, failures) in [(0, 0), (3, 1)] {
         let mut story = story();
         assert_eq!(story.step(), START);
@@ -32,7 +32,7 @@ fn it_runs_without_being_ready_and_its_end_is_the_end() {
 }
 
 #[test]
-fn one_that_could_not_start_is_over_too() {
+fn run_once_process_is_not_retried_after_a_failed_start() {
     let mut story = story();
     story.step();
     story.see(Seen::StartFailed { why: "no such program".into() });
@@ -43,7 +43,7 @@ fn one_that_could_not_start_is_over_too() {
 }
 
 #[test]
-fn how_it_ended_stands_through_a_restart_of_the_node() {
+fn run_once_exit_status_survives_node_restart() {
     let mut story = story();
     story.step();
     story.see(Seen::Started { address: None });
@@ -58,7 +58,7 @@ fn how_it_ended_stands_through_a_restart_of_the_node() {
 }
 
 #[test]
-fn one_that_a_restart_of_the_node_finds_gone_has_failed() {
+fn run_once_process_missing_after_node_restart_is_failed() {
     // Either the cluster knows that it ran, or only the node's persisted state does.
     for heard in [true, false] {
         let mut story = story();
@@ -84,7 +84,7 @@ fn one_that_a_restart_of_the_node_finds_gone_has_failed() {
 }
 
 #[test]
-fn one_that_outlived_the_node_process_goes_on() {
+fn run_once_process_is_adopted_after_node_restart() {
     let mut story = story();
     story.step();
     story.see(Seen::Started { address: None });

@@ -57,7 +57,7 @@ fn a_failed_uptest_ends_the_attempt_with_its_name_and_output() {
 }
 
 #[test]
-fn slow_uptests_do_not_count_against_the_grace_and_a_pass_does_not_override_a_probe() {
+fn uptests_do_not_consume_startup_grace_or_override_a_failing_probe() {
     let mut story = testing();
     story.later(Duration::from_secs(100));
     story.see(Seen::Probed(Answer::Unwell("busy".into())));
@@ -76,7 +76,7 @@ fn a_node_restart_repeats_unfinished_uptests() {
 }
 
 #[test]
-fn maintenance_is_not_taken_for_a_pass() {
+fn maintenance_response_does_not_skip_uptests() {
     let mut story = started(Some(8080));
     story.see(Seen::Probed(Answer::Maintenance("later".into())));
     story.hear();

@@ -22,7 +22,7 @@ fn view(incarnation: u64, index: u64, volumes: &[u64]) -> Assignments {
 }
 
 #[test]
-fn nothing_is_deleted_but_what_was_removed_by_name() {
+fn volume_is_deleted_only_when_a_current_view_shows_it_removed() {
     let claim = Claim::of(&record(50), 3);
     let table = [
         (view(3, 60, &[50]), Fate::Keep),

@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn a_difference_is_against_the_table_that_was_sent_whatever_else_was_sent_since() {
+    fn routing_delta_is_based_on_the_table_last_sent_to_that_worker() {
         let (mut world, node, other) = world();
         let id = world.state.instances().next().expect("placed").id;
         let projections = Projections::default();
@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn a_worker_is_given_the_secrets_of_what_it_runs_and_no_others() {
+    fn worker_receives_only_the_secrets_of_its_instances() {
         use crate::model::app::secret::{SecretRef, SecretValue};
         use crate::model::command::Action;
         use crate::model::ids::{SecretName, TenantName};
@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_that_comes_late_finds_what_another_has_worked_out() {
+    fn projection_cache_is_shared_and_never_regresses() {
         let (mut world, node, _) = world();
         let old = world.state.clone();
         world.act(crate::model::command::Action::SetNodeStatus {

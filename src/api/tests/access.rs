@@ -66,7 +66,7 @@ fn every_call() -> Vec<(String, String)> {
 }
 
 #[test]
-fn the_table_says_what_was_meant_and_nothing_is_left_out() {
+fn access_table_matches_expected_callers_for_every_method() {
     for (service, method) in every_call() {
         let table: BTreeSet<CallerKind> =
             allowed(&service, &method).iter().copied().filter(|kind| *kind != CallerKind::User).collect();
@@ -227,7 +227,7 @@ async fn call(channel: &Channel, service: &str, method: &str) -> Code {
 /// A node that is told it was removed stops all its instances, so a server with a wrong clock must not report
 /// an expired certificate that way.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_a_stranger_is_told_that_it_is_one() {
+async fn expired_certificate_is_not_reported_as_non_membership() {
     let world = world().await;
     let expired = world.credentials(Role::Worker, 2, Duration::from_secs(60));
     for (credentials, is_stranger) in [(Some(&expired), false), (None, true)] {
@@ -240,7 +240,7 @@ async fn only_a_stranger_is_told_that_it_is_one() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_call_by_every_caller_is_let_through_or_denied_as_the_table_says() {
+async fn access_table_is_enforced_for_every_method_and_caller() {
     let world = world().await;
     let callers: BTreeMap<CallerKind, Option<Credentials>> = BTreeMap::from([
         (CallerKind::Operator, Some(world.credentials(Role::Operator, 3, SHORT_LIVED))),
@@ -276,7 +276,7 @@ async fn a_new_method_inherits_no_rule_and_is_reported_as_missing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn another_authority_and_unknown_members_do_not_get_past_the_handshake() {
+async fn foreign_ca_and_unknown_members_are_rejected() {
     let world = world().await;
     let other = Authority::generate(CLUSTER, clock::now()).unwrap();
     let stranger = other
@@ -300,7 +300,7 @@ async fn another_authority_and_unknown_members_do_not_get_past_the_handshake() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_that_is_removed_is_cut_off_on_its_live_connection() {
+async fn revoked_operator_loses_its_open_connection() {
     let world = world().await;
     let ann = world.credentials(Role::Operator, 3, SHORT_LIVED);
     let channel = world.channel(Some(&ann)).await.unwrap();
@@ -323,7 +323,7 @@ async fn one_that_is_removed_is_cut_off_on_its_live_connection() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn metrics_are_for_people_and_for_who_shows_a_token_for_them() {
+async fn metrics_require_an_operator_or_a_metrics_token() {
     use crate::pki::{Kind, Token as Written};
     use tower::{Service, ServiceExt};
     let world = world().await;

@@ -23,7 +23,7 @@ fn said(status: &Status) -> (Code, &str) {
 }
 
 #[tokio::test]
-async fn a_manifest_becomes_a_release_with_its_urls_and_defaults_told() {
+async fn deploy_creates_a_release_and_reports_urls_and_defaults() {
     let world = World::new().await;
     let reply = world
         .deploy("app = \"shop\"\n[[route]]\nhost = \"shop.example\"\npath = \"/x\"")
@@ -53,14 +53,14 @@ async fn a_manifest_becomes_a_release_with_its_urls_and_defaults_told() {
 }
 
 #[tokio::test]
-async fn what_speaks_no_http_is_not_said_to_answer_there() {
+async fn tcp_only_app_has_no_http_url() {
     let world = World::new().await;
     let manifest = "app = \"db\"\n[process.main]\nport = 5432\n[[tcp]]\nprocess = \"main\"";
     assert_eq!(world.deploy(manifest).await.expect("deploys").urls, [""; 0]);
 }
 
 #[tokio::test]
-async fn every_fault_of_a_manifest_comes_back_at_once() {
+async fn deploy_reports_all_manifest_errors_at_once() {
     let world = World::new().await;
     let status =
         world.deploy("app = \"shop\"\n[process.web]\ncout = 3\nport = 0").await.expect_err("refused");
@@ -75,7 +75,7 @@ async fn every_fault_of_a_manifest_comes_back_at_once() {
 }
 
 #[tokio::test]
-async fn an_image_alone_becomes_an_app() {
+async fn deploying_an_image_without_a_manifest_creates_an_app() {
     let world = World::new().await;
     let reply = world.apps().deploy(image("shop", "", None)).await.expect("deploys").into_inner();
     assert_eq!((reply.app.as_str(), reply.urls), ("shop", vec!["http://shop.localhost:8080/".to_owned()]));
@@ -86,7 +86,7 @@ async fn an_image_alone_becomes_an_app() {
 }
 
 #[tokio::test]
-async fn an_image_that_cannot_be_deployed_says_why_and_what_to_do() {
+async fn undeployable_image_error_gives_cause_and_fix() {
     let world = World::new().await;
     let arm = world.host.add_image("linux/arm64", &[], &["/a"]);
     world.name_image("pi:latest", &arm);
@@ -164,7 +164,7 @@ async fn an_image_that_cannot_be_deployed_says_why_and_what_to_do() {
 }
 
 #[tokio::test]
-async fn a_deployment_is_followed_to_its_end_and_says_what_it_waits_for() {
+async fn deployment_watch_streams_progress_until_completion() {
     let world = World::new().await;
     let reply = world.deploy("app = \"shop\"").await.expect("deploys");
     let request =
@@ -196,7 +196,7 @@ async fn a_deployment_is_followed_to_its_end_and_says_what_it_waits_for() {
 }
 
 #[tokio::test]
-async fn status_shows_an_app_and_follows_only_what_changes() {
+async fn status_watch_sends_only_changes() {
     let world = World::new().await;
     world.deployed("app = \"shop\"\n[process.web]\ncount = 2\n[process.worker]").await;
     world.deployed("app = \"blog\"").await;
@@ -233,7 +233,7 @@ async fn status_shows_an_app_and_follows_only_what_changes() {
 }
 
 #[tokio::test]
-async fn of_what_each_node_has_as_many_are_wanted_as_there_are_nodes() {
+async fn everywhere_process_wants_one_instance_per_node() {
     let world = World::new().await;
     let name = NodeName::new("node-2").expect("a name");
     world.propose(Action::RegisterNode(NodeFacts { id: NodeId(2), name, raft_id: None, ..node_facts() }));
@@ -246,7 +246,7 @@ async fn of_what_each_node_has_as_many_are_wanted_as_there_are_nodes() {
 }
 
 #[tokio::test]
-async fn a_slot_that_two_share_is_named_once() {
+async fn unknown_instance_error_lists_a_shared_slot_once() {
     let world = World::new().await;
     world.deployed("app = \"shop\"").await;
     world.deploy("app = \"shop\"\n[env]\nA = \"1\"").await.expect("deploys");
@@ -259,7 +259,7 @@ async fn a_slot_that_two_share_is_named_once() {
 }
 
 #[tokio::test]
-async fn targets_that_are_not_there_say_what_may_have_been_meant() {
+async fn unknown_target_error_suggests_similar_names() {
     let world = World::new().await;
     world.deployed("app = \"shop\"\n[process.web]\n[process.worker]").await;
     for (target, code, message) in [
@@ -285,7 +285,7 @@ async fn targets_that_are_not_there_say_what_may_have_been_meant() {
 }
 
 #[tokio::test]
-async fn scale_restart_stop_start_and_remove_do_what_they_say() {
+async fn scale_restart_stop_start_and_remove_take_effect() {
     let world = World::new().await;
     world.deployed("app = \"shop\"").await;
     let scale = |process: &str, count| v1::ScaleRequest {
@@ -362,7 +362,7 @@ async fn scale_restart_stop_start_and_remove_do_what_they_say() {
 }
 
 #[tokio::test]
-async fn what_cannot_be_is_refused_before_anything_changes() {
+async fn invalid_deploy_or_scale_is_rejected_without_changing_state() {
     let world = World::new().await;
     world.deployed("app = \"blog\"\n[[route]]\nhost = \"blog.example\"").await;
     world.deployed("app = \"shop\"").await;
@@ -412,7 +412,7 @@ async fn what_cannot_be_is_refused_before_anything_changes() {
 
 /// The instances would fit on an empty node.
 #[tokio::test]
-async fn what_has_no_place_now_is_scaled_to_only_if_it_may_wait() {
+async fn scale_beyond_free_capacity_requires_the_wait_option() {
     let world = World::new().await;
     world.deployed("app = \"big\"\n[process.web]\nmemory = \"40GB\"").await;
     world.deployed("app = \"shop\"\n[process.web]\nmemory = \"20GB\"").await;
@@ -441,7 +441,7 @@ async fn what_has_no_place_now_is_scaled_to_only_if_it_may_wait() {
 }
 
 #[tokio::test]
-async fn why_explains_what_cannot_be_placed() {
+async fn why_explains_unschedulable_instances() {
     let world = World::new().await;
     world.deployed("app = \"big\"\n[process.web]\nmemory = \"40GB\"").await;
     world.deploy("app = \"shop\"\n[process.web]\nmemory = \"39GB\"").await.expect("deploys");
@@ -463,7 +463,7 @@ async fn why_explains_what_cannot_be_placed() {
 }
 
 #[test]
-fn the_content_hash_is_the_same_everywhere_and_differs_with_every_part() {
+fn content_hash_is_stable_and_covers_every_input() {
     use crate::api::content_hash;
     use crate::model::app::{AppSpec, RouteSpec};
     use crate::model::ids::{Digest, ProcessName};

@@ -164,7 +164,7 @@ fn is_root() -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_fetches_anything_and_a_worker_what_it_is_to_run_alone() {
+async fn server_fetches_any_image_and_worker_only_assigned_images() {
     if !is_root() {
         return;
     }
@@ -214,7 +214,7 @@ async fn a_server_fetches_anything_and_a_worker_what_it_is_to_run_alone() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_is_told_to_keep_an_image_fetches_it_from_whom_it_is_told() {
+async fn keep_request_fetches_the_image_from_the_given_peers() {
     if !is_root() {
         return;
     }

@@ -63,7 +63,7 @@ fn pair(name: &str, value: &str) -> (String, String) {
 const SHOP: &str = "app = \"shop\"\nconfig = [\"common\", \"eu\"]\n[env]\nB = \"env\"\n";
 
 #[tokio::test]
-async fn a_release_has_the_config_in_its_order_and_the_deploy_says_what_won() {
+async fn deploy_merges_config_layers_in_order_and_reports_overrides() {
     let world = World::new().await;
     let refused = world.deploy(SHOP).await.expect_err("no such sets");
     assert_eq!(
@@ -92,7 +92,7 @@ async fn a_release_has_the_config_in_its_order_and_the_deploy_says_what_won() {
 }
 
 #[tokio::test]
-async fn a_change_of_an_app_is_a_release_at_once_unless_it_is_to_wait() {
+async fn app_config_change_creates_a_release_unless_deferred() {
     let world = World::new().await;
     world.deployed("app = \"shop\"\n[env]\nA = \"env\"\n[process.web]\nenv = { D = \"own\" }").await;
     let noted = changed(&world, change(app("shop"), &[("B", "1")], false)).await;
@@ -123,7 +123,7 @@ async fn a_change_of_an_app_is_a_release_at_once_unless_it_is_to_wait() {
 }
 
 #[tokio::test]
-async fn a_change_of_a_set_rolls_what_is_chosen_and_says_of_the_others_why_not() {
+async fn config_set_change_rolls_out_selected_apps_and_explains_skips() {
     let world = World::new().await;
     changed(&world, change(set("common"), &[("A", "1")], false)).await;
     for name in ["blog", "shop", "wins"] {
@@ -173,7 +173,7 @@ async fn a_change_of_a_set_rolls_what_is_chosen_and_says_of_the_others_why_not()
 }
 
 #[tokio::test]
-async fn a_change_is_laid_over_what_serves_and_not_over_a_failed_release_that_is_held() {
+async fn config_change_builds_on_the_serving_release_not_the_failed_one() {
     let world = World::new().await;
     world.deployed("app = \"shop\"\n[env]\nA = \"good\"").await;
     world.deploy("app = \"shop\"\n[env]\nA = \"bad\"").await.expect("deploys");
@@ -187,7 +187,7 @@ async fn a_change_is_laid_over_what_serves_and_not_over_a_failed_release_that_is
 }
 
 #[tokio::test]
-async fn the_first_config_of_an_app_makes_no_difference_of_what_its_manifest_says() {
+async fn first_app_config_does_not_show_unchanged_manifest_variables_in_diff() {
     let world = World::new().await;
     world.deployed("app = \"shop\"\n[env]\nA = \"1\"\nB = \"1\"").await;
     changed(&world, change(app("shop"), &[("B", "1"), ("C", "1")], true)).await;
@@ -199,7 +199,7 @@ async fn the_first_config_of_an_app_makes_no_difference_of_what_its_manifest_say
 }
 
 #[tokio::test]
-async fn a_config_of_an_app_that_is_not_there_is_taken_and_says_which_was_meant() {
+async fn config_for_unknown_app_is_accepted_with_a_name_suggestion() {
     let world = World::new().await;
     world.deployed("app = \"shop\"").await;
     let reply = changed(&world, change(app("shpo"), &[("A", "1")], true)).await;
@@ -209,7 +209,7 @@ async fn a_config_of_an_app_that_is_not_there_is_taken_and_says_which_was_meant(
 }
 
 #[tokio::test]
-async fn a_fault_at_one_app_does_not_hide_what_became_of_the_others() {
+async fn rollout_error_for_one_app_does_not_hide_other_results() {
     let world = World::new().await;
     changed(&world, change(set("common"), &[("A", "1")], false)).await;
     for name in ["blog", "shop"] {
@@ -224,7 +224,7 @@ async fn a_fault_at_one_app_does_not_hide_what_became_of_the_others() {
 }
 
 #[tokio::test]
-async fn two_releases_differ_also_in_where_a_variable_comes_from() {
+async fn release_diff_includes_variable_origin() {
     let world = World::new().await;
     changed(&world, change(set("common"), &[("A", "1")], false)).await;
     world.deployed("app = \"shop\"\nconfig = [\"common\"]").await;
@@ -240,7 +240,7 @@ async fn two_releases_differ_also_in_where_a_variable_comes_from() {
 
 /// The new instance must start before the old one stops.
 #[tokio::test]
-async fn a_config_whose_release_has_no_place_is_refused_and_not_noted() {
+async fn config_change_is_not_saved_if_its_release_is_unschedulable() {
     let world = World::new().await;
     world.deployed("app = \"big\"\n[process.web]\nmemory = \"40GB\"").await;
     world.deployed("app = \"shop\"\n[process.web]\nmemory = \"20GB\"").await;

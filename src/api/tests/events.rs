@@ -28,7 +28,7 @@ fn places(batch: &v1::EventBatch) -> Vec<(u64, u32)> {
 }
 
 #[tokio::test]
-async fn a_watch_that_is_broken_off_and_resumed_loses_and_repeats_nothing() {
+async fn resumed_watch_has_no_lost_or_duplicate_events() {
     let world = World::new().await;
     let mut seen = Vec::new();
     let mut place = (0, 0);
@@ -62,7 +62,7 @@ async fn a_watch_that_is_broken_off_and_resumed_loses_and_repeats_nothing() {
 }
 
 #[tokio::test]
-async fn without_follow_the_end_carries_the_place_to_resume_from() {
+async fn listing_without_follow_returns_a_resume_cursor() {
     let world = World::new().await;
     let index = world.store.state().index;
     let mut stream =
@@ -78,7 +78,7 @@ async fn without_follow_the_end_carries_the_place_to_resume_from() {
 }
 
 #[tokio::test]
-async fn a_resume_from_what_is_forgotten_says_so_once() {
+async fn resume_from_expired_cursor_reports_the_gap_once() {
     let world = World::new().await;
     let early = world.store.state().index;
     happen(&world, 5000);
@@ -94,7 +94,7 @@ async fn a_resume_from_what_is_forgotten_says_so_once() {
 }
 
 #[tokio::test]
-async fn a_slow_client_is_told_what_it_missed_and_costs_no_queue() {
+async fn slow_client_gets_a_gap_instead_of_unbounded_buffering() {
     let world = World::new().await;
     let mut stream = world.events().watch(request((0, 0), true)).await.expect("watches").into_inner();
     let mut place = {
@@ -119,7 +119,7 @@ async fn a_slow_client_is_told_what_it_missed_and_costs_no_queue() {
 }
 
 #[tokio::test]
-async fn a_target_narrows_the_events() {
+async fn events_are_filtered_by_target() {
     let world = World::new().await;
     world.deployed("app = \"shop\"\n[process.web]\n[process.worker]").await;
     world.deployed("app = \"blog\"").await;

@@ -38,7 +38,7 @@ impl World {
 }
 
 #[tokio::test]
-async fn an_archive_s_images_are_named_in_the_cluster() {
+async fn loading_an_archive_registers_its_image_names() {
     let world = World::new().await;
     let done = world.load("a:1\nb:2", "").await.expect("loads");
     assert_eq!((done.stage.as_str(), done.bytes, done.images.len()), ("done", 7, 2));
@@ -49,7 +49,7 @@ async fn an_archive_s_images_are_named_in_the_cluster() {
 }
 
 #[tokio::test]
-async fn an_archive_without_a_name_takes_the_given_one_or_asks_for_it() {
+async fn unnamed_archive_requires_the_name_option() {
     let world = World::new().await;
     let done = world.load("-", "given").await.expect("loads");
     assert_eq!(done.images[0].names, ["given:latest"]);
@@ -75,7 +75,7 @@ async fn an_archive_without_a_name_takes_the_given_one_or_asks_for_it() {
 }
 
 #[tokio::test]
-async fn an_upload_that_breaks_off_leaves_nothing() {
+async fn interrupted_upload_is_cleaned_up() {
     let world = World::new().await;
     // During the upload: the client sends a chunk, then disconnects.
     let endless = stream::iter(chunks("part", "")).chain(stream::pending());
@@ -112,7 +112,7 @@ async fn an_upload_that_breaks_off_leaves_nothing() {
 
 /// The app runs `shop:latest`, and then another image is loaded under that name.
 #[tokio::test]
-async fn what_runs_under_a_name_that_is_anothers_now_is_listed_too() {
+async fn image_in_use_is_still_listed_after_its_tag_moves() {
     let world = World::new().await;
     world.deployed("app = \"shop\"").await;
     let ran = world.store.state().images.values().next().expect("shop").digest.to_string();
@@ -126,7 +126,7 @@ async fn what_runs_under_a_name_that_is_anothers_now_is_listed_too() {
 }
 
 #[tokio::test]
-async fn what_a_killed_node_left_is_removed_at_the_next_start() {
+async fn leftover_uploads_are_removed_at_startup() {
     let dir = tempfile::tempdir().expect("a folder");
     std::fs::write(dir.path().join("upload-7"), "half").expect("writes");
     std::fs::write(dir.path().join("other"), "not ours").expect("writes");
@@ -137,7 +137,7 @@ async fn what_a_killed_node_left_is_removed_at_the_next_start() {
 }
 
 #[tokio::test]
-async fn a_static_folder_becomes_the_image_that_was_named() {
+async fn static_build_creates_the_named_image() {
     let world = World::new().await;
     let build = async |name: &str| {
         let chunk = v1::BuildChunk { data: "tar".into(), name: name.into(), ..Default::default() };

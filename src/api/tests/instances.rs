@@ -28,7 +28,7 @@ fn told(entry: &v1::LogEntry) -> String {
 }
 
 #[tokio::test]
-async fn what_is_kept_of_several_instances_comes_in_the_order_of_its_times() {
+async fn logs_of_several_instances_are_merged_by_timestamp() {
     let world = World::new().await;
     world.deployed("app = \"shop\"\n[process.web]\ncount = 2").await;
     for (instance, at, text) in [(1, 10, "a"), (1, 40, "d"), (2, 20, "b"), (2, 30, "c"), (2, 50, "e")] {
@@ -49,7 +49,7 @@ async fn what_is_kept_of_several_instances_comes_in_the_order_of_its_times() {
 }
 
 #[tokio::test]
-async fn a_node_that_is_away_withholds_no_lines_of_the_others() {
+async fn unreachable_node_does_not_block_logs_from_other_nodes() {
     let world = World::new().await;
     world.deployed("app = \"shop\"\n[process.web]\ncount = 2").await;
     world.host.write_log(1, 10, "a");
@@ -67,7 +67,7 @@ async fn a_node_that_is_away_withholds_no_lines_of_the_others() {
 }
 
 #[tokio::test]
-async fn a_follower_gets_new_lines_and_new_instances_and_ends_with_the_app() {
+async fn log_follow_includes_new_instances_and_ends_with_the_app() {
     let world = World::new().await;
     world.deployed("app = \"shop\"").await;
     world.host.write_log(1, 10, "old");
@@ -162,7 +162,7 @@ impl World {
 }
 
 #[tokio::test]
-async fn a_command_hears_and_is_heard_until_its_exit_status() {
+async fn exec_streams_input_and_output_until_exit_status() {
     let world = World::new().await;
     world.deployed("app = \"shop\"\n[process.job]\n[process.web]").await;
     let size = v1::TerminalSize { rows: 24, columns: 100_000 };
@@ -186,7 +186,7 @@ async fn a_command_hears_and_is_heard_until_its_exit_status() {
 }
 
 #[tokio::test]
-async fn the_end_of_input_is_passed_on_whether_said_or_shown() {
+async fn exec_forwards_explicit_and_implicit_stdin_eof() {
     let world = World::new().await;
     world.deployed("app = \"shop\"").await;
     let mut session = world.exec(Input::Start(start("shop/web.1", &["cat"]))).await.expect("starts");
@@ -199,7 +199,7 @@ async fn the_end_of_input_is_passed_on_whether_said_or_shown() {
 }
 
 #[tokio::test]
-async fn a_command_is_hung_up_when_its_client_goes_away() {
+async fn exec_hangs_up_the_command_on_client_disconnect() {
     let world = World::new().await;
     world.deployed("app = \"shop\"").await;
     let mut hung_up = world.host.hung_up.subscribe();
@@ -211,7 +211,7 @@ async fn a_command_is_hung_up_when_its_client_goes_away() {
 }
 
 #[tokio::test]
-async fn what_cannot_be_started_says_why() {
+async fn exec_start_errors_report_the_cause() {
     let world = World::new().await;
     world.deployed("app = \"shop\"").await;
     world.deploy("app = \"slow\"").await.expect("deploys");
@@ -255,7 +255,7 @@ async fn what_cannot_be_started_says_why() {
 }
 
 #[tokio::test]
-async fn an_answer_names_the_instance_where_several_could_have_been_meant() {
+async fn exec_response_names_the_instance_for_an_ambiguous_target() {
     let world = World::new().await;
     world.deployed("app = \"shop\"\n[process.web]\ncount = 2").await;
     for (target, named) in

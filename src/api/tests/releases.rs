@@ -25,7 +25,7 @@ fn go_on(world: &World) {
 }
 
 #[tokio::test]
-async fn a_canary_is_given_more_requests_held_and_promoted() {
+async fn canary_can_be_reweighted_paused_and_promoted() {
     let world = World::new().await;
     world.deployed(&format!("app = \"shop\"\n{PORT}")).await;
     world.deploy(&format!("app = \"shop\"\n{PORT}[deploy]\nstrategy = \"canary\"\n")).await.expect("deploys");
@@ -71,7 +71,7 @@ fn is(number: u64, state: &str) -> (u64, String) {
 }
 
 #[tokio::test]
-async fn a_rollback_goes_to_what_served_before_and_makes_no_release() {
+async fn rollback_reuses_the_previously_serving_release() {
     let world = World::new().await;
     world.deployed(&format!("app = \"shop\"\n{PORT}")).await;
     let only = world.apps().rollback(back(None)).await.expect_err("nothing before");
@@ -95,7 +95,7 @@ async fn a_rollback_goes_to_what_served_before_and_makes_no_release() {
 }
 
 #[tokio::test]
-async fn a_rollback_from_a_failed_release_that_is_held_goes_to_what_serves() {
+async fn rollback_from_failed_release_targets_the_serving_release() {
     let world = World::new().await;
     world.deployed(&format!("app = \"shop\"\n{PORT}")).await;
     world.deployed(&format!("app = \"shop\"\n[env]\nA = \"1\"\n{PORT}")).await;
@@ -114,7 +114,7 @@ async fn a_rollback_from_a_failed_release_that_is_held_goes_to_what_serves() {
 }
 
 #[tokio::test]
-async fn what_differs_between_releases_is_told_and_values_are_not() {
+async fn release_diff_lists_changed_keys_and_hides_env_values() {
     let world = World::new().await;
     world.deployed(&format!("app = \"shop\"\n{PORT}")).await;
     world.deployed(&format!("app = \"shop\"\n[env]\nA = \"hush\"\n{PORT}count = 2\n")).await;

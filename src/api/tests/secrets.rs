@@ -42,7 +42,7 @@ fn opened(world: &World, version: u64) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn a_manifest_names_secrets_that_are_there_and_its_release_pins_them() {
+async fn deploy_requires_existing_secrets_and_pins_their_versions() {
     let world = World::new().await;
     let refused = world.deploy(SHOP).await.expect_err("not there");
     assert_eq!(
@@ -80,7 +80,7 @@ async fn a_manifest_names_secrets_that_are_there_and_its_release_pins_them() {
 }
 
 #[tokio::test]
-async fn no_answer_event_or_record_has_the_value() {
+async fn secret_value_never_appears_in_responses_or_state() {
     let world = World::new().await;
     put(&world, set("db", b"correct-horse", false)).await;
     world.deployed(SHOP).await;
@@ -119,7 +119,7 @@ async fn no_answer_event_or_record_has_the_value() {
 }
 
 #[tokio::test]
-async fn a_secret_that_does_not_open_is_mended_by_setting_it() {
+async fn setting_an_undecryptable_secret_repairs_it() {
     for is_key_broken in [false, true] {
         let world = World::new().await;
         put(&world, set("db", b"hunter2", false)).await;
@@ -145,7 +145,7 @@ async fn a_secret_that_does_not_open_is_mended_by_setting_it() {
 }
 
 #[tokio::test]
-async fn a_new_key_takes_every_value_over() {
+async fn key_rotation_reencrypts_every_secret() {
     let world = World::new().await;
     let none = client(&world).rotate_key(v1::RotateKeyRequest {}).await.expect_err("nothing to seal");
     assert_eq!(none.code(), Code::FailedPrecondition);
@@ -167,7 +167,7 @@ async fn a_new_key_takes_every_value_over() {
 }
 
 #[tokio::test]
-async fn a_new_key_that_broke_off_goes_on_with_the_one_that_there_is() {
+async fn interrupted_key_rotation_resumes_with_the_same_key() {
     let world = World::new().await;
     put(&world, set("db", b"hunter2", false)).await;
     put(&world, set("other", b"sound", false)).await;
@@ -185,7 +185,7 @@ async fn a_new_key_that_broke_off_goes_on_with_the_one_that_there_is() {
 }
 
 #[tokio::test]
-async fn a_cluster_that_is_not_made_yet_takes_no_secret() {
+async fn uninitialized_cluster_rejects_secrets() {
     let world = World::new().await;
     world.store.change(|state| state.cluster_id = 0);
     let refused = client(&world).set(set("db", b"hunter2", false)).await.expect_err("bound to cluster 0");
@@ -198,7 +198,7 @@ async fn a_cluster_that_is_not_made_yet_takes_no_secret() {
 }
 
 #[tokio::test]
-async fn what_cannot_be_a_secret_or_a_variable_is_refused() {
+async fn invalid_secret_names_and_values_are_rejected() {
     let world = World::new().await;
     for (name, value, part) in
         [("db", &b""[..], "is empty"), ("Db", b"x", "a-z"), ("db", &[b'x'; 70_000], "the limit is 65536")]

@@ -9,7 +9,7 @@ use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
 
 #[tokio::test]
-async fn health_says_that_it_serves() {
+async fn health_check_reports_serving() {
     let world = World::new().await;
     let mut client = HealthClient::new(world.channel.clone());
     let reply = client.check(HealthCheckRequest { service: String::new() }).await.expect("answers");
@@ -85,7 +85,7 @@ async fn reflection_lists_the_public_services_and_their_files_in_both_versions()
 }
 
 #[tokio::test]
-async fn a_handler_that_panics_fails_its_call_and_nothing_else() {
+async fn handler_panic_fails_only_its_own_call() {
     let world = World::new().await;
     let digest = world.host.add_image("panic", &[], &["/a"]);
     world.name_image("bad:latest", &digest);
@@ -132,7 +132,7 @@ async fn watches_end_with_a_reason_when_the_server_stops() {
 }
 
 #[tokio::test]
-async fn a_message_beyond_the_limit_is_refused_and_the_connection_lives() {
+async fn oversized_message_is_rejected_and_connection_stays_usable() {
     let world = World::new().await;
     let text = "#".repeat(super::super::MESSAGE_BYTES_MAX + 1);
     let status = world.deploy(&text).await.expect_err("too long");
@@ -141,7 +141,7 @@ async fn a_message_beyond_the_limit_is_refused_and_the_connection_lives() {
 }
 
 #[tokio::test]
-async fn a_label_that_no_placement_could_ask_for_is_refused() {
+async fn invalid_node_label_keys_are_rejected() {
     let world = World::new().await;
     let mut nodes = v1::nodes_client::NodesClient::new(world.channel.clone());
     let set = |key: &str| v1::LabelNodeRequest {
@@ -182,7 +182,7 @@ async fn nodes_are_found_by_name_and_by_id() {
 }
 
 #[tokio::test]
-async fn the_replicated_store_answers_the_api() {
+async fn api_works_against_the_real_raft_store() {
     use crate::api::{Deps, serve_unix};
     use crate::model::command::Action;
     let dir = tempfile::tempdir().expect("a folder");
@@ -240,7 +240,7 @@ async fn the_replicated_store_answers_the_api() {
 }
 
 #[tokio::test]
-async fn a_status_too_large_for_a_message_leaves_the_log_tails_out() {
+async fn oversized_status_omits_log_tails() {
     use crate::model::command::{Action, Report};
     use crate::model::instance::{Observed, Phase};
     let world = World::new().await;

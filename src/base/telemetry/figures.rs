@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_time_is_counted_in_the_bucket_whose_bound_it_does_not_pass() {
+    fn histogram_bucket_upper_bounds_are_inclusive() {
         let timings = Timings::new();
         for us in [1, 100, 101, 5_000_000, 5_000_001] {
             timings.took(Duration::from_micros(us));

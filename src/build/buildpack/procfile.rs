@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn procfiles_are_read_as_people_write_them() {
+    fn procfile_parser_accepts_common_formatting() {
         let parsed = parse("\u{feff}# app\r\nweb:gunicorn app:app \r\n\r\nSlow_Jobs : a && b").unwrap();
         assert_eq!(format!("{parsed:?}"), r#"{"slow-jobs": "a && b", "web": "gunicorn app:app"}"#);
         assert!(parse("web: a\nnpm start").unwrap_err().0.starts_with("Procfile:2: expected NAME"));

@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_find_pages_under_prefixes_and_fall_back_only_in_an_spa() {
+    fn lookup_strips_prefixes_and_falls_back_only_in_spa_mode() {
         let folder = tempfile::tempdir().unwrap();
         std::fs::create_dir(folder.path().join("blog")).unwrap();
         for name in ["index.html", "about.html", "v1.2.html", "blog.html", "blog/first.html"] {

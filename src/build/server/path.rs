@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_lead_below_the_root_or_nowhere() {
+    fn request_paths_cannot_escape_the_root() {
         let found = |path: &str, as_folder| Ok(RequestPath { path: path.into(), as_folder });
         for (raw, expected) in [
             ("/", found("", true)),

@@ -111,7 +111,7 @@ async fn ask(address: SocketAddr, method: &str, path: &str, headers: &[(&str, &s
 }
 
 #[test]
-fn files_folders_and_nothing_else_are_served() {
+fn only_files_and_directories_inside_the_site_are_served() {
     let site = site();
     serving(&site, |address| async move {
         for (path, status, body) in [
@@ -152,7 +152,7 @@ fn files_folders_and_nothing_else_are_served() {
 }
 
 #[test]
-fn headers_say_what_a_file_is() {
+fn responses_have_content_type_and_cache_headers() {
     let site = site();
     serving(&site, |address| async move {
         let home = ask(address, "GET", "/", &[]).await;
@@ -174,7 +174,7 @@ fn headers_say_what_a_file_is() {
 }
 
 #[test]
-fn a_range_is_a_part_of_the_file() {
+fn range_requests_return_partial_content() {
     let site = site();
     serving(&site, |address| async move {
         for (range, status, body, said) in [
@@ -192,7 +192,7 @@ fn a_range_is_a_part_of_the_file() {
 }
 
 #[test]
-fn other_methods_are_told_which_are_allowed() {
+fn unsupported_methods_get_405_with_allow_header() {
     let site = site();
     serving(&site, |address| async move {
         for method in ["POST", "PUT", "DELETE", "OPTIONS", "PATCH", "BREW"] {
@@ -203,7 +203,7 @@ fn other_methods_are_told_which_are_allowed() {
 }
 
 #[test]
-fn the_sites_own_page_says_what_is_missing() {
+fn custom_404_page_is_served() {
     let site = site();
     std::fs::write(site.root.join("404.html"), "<p>gone fishing").unwrap();
     serving(&site, |address| async move {
@@ -269,7 +269,7 @@ fn one_connection_serves_many_requests_and_large_files_stream() {
 }
 
 #[test]
-fn http2_is_spoken_by_prior_knowledge() {
+fn http2_with_prior_knowledge_is_supported() {
     let site = site();
     serving(&site, |address| async move {
         let stream = hyper_util::rt::TokioIo::new(TcpStream::connect(address).await.unwrap());

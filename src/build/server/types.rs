@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_names_with_a_hash_are_kept_for_long() {
+    fn only_hashed_file_names_are_cached_as_immutable() {
         for (name, is_kept) in [
             ("app.3f2a9c1b77d0e4aa.js", true),
             ("app-3f2a9c1b77d0e4aa5566.css", true),

@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn sockets_and_servers_are_told_apart_and_nothing_else_is_taken() {
+    fn address_must_be_a_unix_socket_or_an_https_ip() {
         assert_eq!(parse("unix:///a/api.sock").expect("an address"), Parsed::Socket("/a/api.sock".into()));
         let server = SocketAddr::from(([10, 0, 0, 1], 7400));
         for text in ["https://10.0.0.1:7400", "https://10.0.0.1", "https://10.0.0.1:7400/"] {

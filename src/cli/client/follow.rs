@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn only_a_connection_that_once_worked_is_tried_again() {
+    async fn reconnect_requires_a_previously_successful_connection() {
         let mut backoff = Backoff::default();
         let unavailable = || anyhow::Error::new(Status::unavailable("gone"));
         assert!(backoff.wait(unavailable()).await.is_err(), "it never worked");

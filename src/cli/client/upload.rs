@@ -112,7 +112,7 @@ mod tests {
     use tokio_stream::StreamExt;
 
     #[tokio::test]
-    async fn what_is_written_arrives_whole_and_then_ends() {
+    async fn upload_delivers_all_bytes_then_ends() {
         let data: Vec<u8> = (0..CHUNK * 2 + 5).map(|n| n as u8).collect();
         let expected = data.clone();
         let (chunks, sending) = spawn_upload(move |writer| Ok(writer.write_all(&data)?)).split();
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_read_that_fails_cancels_the_call_before_it_sees_an_end() {
+    async fn read_error_cancels_the_upload_before_eof() {
         let produce = |writer: &mut dyn Write| {
             writer.write_all(b"half")?;
             anyhow::bail!("the disk is gone")

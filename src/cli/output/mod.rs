@@ -335,7 +335,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn prose_is_folded_at_words_and_only_on_a_terminal() {
+    fn text_wraps_at_word_boundaries_only_on_a_terminal() {
         let text = "one  two three four five six\nseven";
         assert_eq!(fold(text, None, 2), text);
         assert_eq!(fold(text, Some(19), 2), "one  two three four\n  five six\nseven");
@@ -364,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn what_would_steer_the_terminal_is_made_visible() {
+    fn terminal_control_characters_are_replaced() {
         assert_eq!(plain("a\x1b[2Jb\tc"), "a\u{fffd}[2Jb\tc");
     }
 }

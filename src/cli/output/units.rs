@@ -124,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn instants_read_back_as_they_were_written() {
+    fn rfc3339_timestamps_round_trip() {
         for (text, ms) in [
             ("1970-01-01T00:00:00.000Z", 0),
             ("2026-11-21T13:10:21.007Z", 1_795_266_621_007),
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn durations_sizes_and_cpus_read_well() {
+    fn durations_sizes_and_cpus_are_human_readable() {
         assert_eq!(short_duration(Duration::from_secs(59)), "59s");
         assert_eq!(short_duration(Duration::from_secs(200)), "3m");
         assert_eq!(short_duration(Duration::from_secs(90_000)), "25h");

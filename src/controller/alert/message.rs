@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn a_webhook_has_alertmanagers_fields_and_one_group_for_both_states() {
+    fn webhook_uses_alertmanager_fields_and_a_stable_group_key() {
         let firing = alertmanager(&item("output", None), "pager", "c1");
         let resolved = alertmanager(&item("output", Some(2500)), "pager", "c1");
         assert_eq!(
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn app_output_stays_text_in_slack() {
+    fn app_output_is_escaped_in_slack_messages() {
         let output = format!("<!channel> @here *bold* <https://a.test|b>{}", "&".repeat(5000));
         let payload = slack(&[item(&output, None)], "c1");
         let (title, body) = (&payload["blocks"][0]["text"], &payload["blocks"][1]["text"]);

@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_urls_are_refused_without_being_repeated() {
+    fn invalid_url_errors_do_not_echo_the_url() {
         for (kind, url, expected) in [
             (Kind::Slack, "hooks.example.com/hunter2", "https://HOST/PATH"),
             (Kind::Webhook, "ftp://example.com/hunter2", "must start with https://"),

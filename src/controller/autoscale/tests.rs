@@ -210,7 +210,7 @@ impl Simulation {
 }
 
 #[test]
-fn a_fivefold_step_is_followed_within_ten_seconds_and_undone_after_the_window() {
+fn load_spike_scales_up_in_ten_seconds_and_down_after_the_window() {
     let mut simulation = Simulation::new(1);
     simulation.rate = TARGET_RATE;
     simulation.run(60);
@@ -270,7 +270,7 @@ fn missing_metrics_allow_scaling_up_but_never_down() {
 }
 
 #[test]
-fn a_process_sleeps_only_while_every_node_could_wake_it() {
+fn scale_to_zero_requires_every_node_to_be_reporting() {
     let mut simulation = Simulation::new(0);
     let host = simulation.ready()[0].1;
     simulation.silent = NODES.into_iter().find(|node| *node != host);
@@ -284,7 +284,7 @@ fn a_process_sleeps_only_while_every_node_could_wake_it() {
 }
 
 #[test]
-fn a_deploy_while_asleep_starts_an_instance_however_slowly() {
+fn deploy_at_zero_replicas_waits_for_a_slow_starting_instance() {
     let mut simulation = Simulation::new(0);
     simulation.run(40);
     assert!(simulation.process().is_asleep());
@@ -297,7 +297,7 @@ fn a_deploy_while_asleep_starts_an_instance_however_slowly() {
 }
 
 #[test]
-fn scale_and_stop_suspend_the_autoscaler_and_it_continues_from_the_current_count() {
+fn manual_scale_and_stop_suspend_the_autoscaler() {
     let mut simulation = Simulation::new(0);
     simulation.rate = 35;
     simulation.scale(0);
@@ -318,7 +318,7 @@ fn scale_and_stop_suspend_the_autoscaler_and_it_continues_from_the_current_count
 }
 
 #[test]
-fn adding_a_policy_keeps_the_count_that_serves() {
+fn adding_a_policy_keeps_the_current_replica_count() {
     let mut simulation = Simulation::new(1);
     let fixed = ProcessSpec { port: Some(80), count: 6, ..Default::default() };
     simulation.deploy_process(fixed);
@@ -336,7 +336,7 @@ fn adding_a_policy_keeps_the_count_that_serves() {
 }
 
 #[test]
-fn a_decision_has_an_event_unless_it_was_overtaken() {
+fn scaling_decision_emits_an_event_unless_stale() {
     let mut simulation = Simulation::new(0);
     let apply = |simulation: &mut Simulation, from, to| {
         let decision = ScalingDecision { process: web(), from, to, reason: "load".into() };
@@ -355,7 +355,7 @@ fn a_decision_has_an_event_unless_it_was_overtaken() {
 }
 
 #[test]
-fn random_load_and_faults_keep_the_rules_and_steady_load_then_changes_nothing() {
+fn random_load_and_faults_keep_invariants_and_converge() {
     let mut changes = Vec::new();
     for seed in 0..12 {
         println!("seed {seed}");

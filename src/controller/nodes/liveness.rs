@@ -137,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_clock_that_was_set_moves_the_clusters_time_only_where_there_is_no_other() {
+    fn cluster_time_uses_the_median_clock_and_ignores_outliers() {
         let hour = 3_600_000;
         let cases: [(&str, &[u64], usize, Option<u64>); 8] = [
             ("all agree", &[5000, 5001, 5002], 3, Some(5001)),

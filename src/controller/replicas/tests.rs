@@ -106,7 +106,7 @@ impl World {
 }
 
 #[test]
-fn a_second_copy_goes_to_another_zone_and_then_there_is_nothing_to_do() {
+fn second_replica_goes_to_another_zone() {
     let mut world = World::of(&["a", "a", "b"]);
     world.load(1, &[1]);
     assert_eq!(world.copies(), [(1, 3)]);
@@ -115,7 +115,7 @@ fn a_second_copy_goes_to_another_zone_and_then_there_is_nothing_to_do() {
 }
 
 #[test]
-fn in_one_zone_any_other_node_will_do_and_alone_none() {
+fn single_zone_replicates_to_another_node_if_one_exists() {
     let mut world = World::of(&["a", "a"]);
     world.load(1, &[2]);
     assert_eq!(world.copies(), [(2, 1)]);
@@ -125,7 +125,7 @@ fn in_one_zone_any_other_node_will_do_and_alone_none() {
 }
 
 #[test]
-fn two_copies_in_one_zone_are_spread_as_soon_as_there_is_another_zone() {
+fn replicas_are_respread_when_another_zone_becomes_available() {
     let mut world = World::of(&["a", "a", "b"]);
     world.set(3, NodeStatus::Down);
     world.load(1, &[1, 2]);
@@ -137,7 +137,7 @@ fn two_copies_in_one_zone_are_spread_as_soon_as_there_is_another_zone() {
 }
 
 #[test]
-fn a_holder_that_is_down_is_replaced_after_a_while_and_not_needed_when_it_is_back() {
+fn replica_on_a_down_node_is_replaced_after_a_delay() {
     let mut world = World::of(&["a", "b", "c"]);
     world.load(1, &[1, 2]);
     world.set(2, NodeStatus::Down);
@@ -152,7 +152,7 @@ fn a_holder_that_is_down_is_replaced_after_a_while_and_not_needed_when_it_is_bac
 }
 
 #[test]
-fn one_that_leaves_is_replaced_at_once() {
+fn replica_on_a_draining_node_is_replaced_immediately() {
     let mut world = World::of(&["a", "b", "c"]);
     world.load(1, &[1, 2]);
     world.drain(2);
@@ -166,7 +166,7 @@ fn one_that_leaves_is_replaced_at_once() {
 }
 
 #[test]
-fn what_nobody_who_is_up_holds_is_looked_for() {
+fn image_without_a_live_holder_triggers_a_search() {
     let mut world = World::of(&["a", "b"]);
     world.load(1, &[]);
     world.load(2, &[2]);
@@ -177,7 +177,7 @@ fn what_nobody_who_is_up_holds_is_looked_for() {
 }
 
 #[test]
-fn what_nobody_needs_is_held_by_nobody() {
+fn unreferenced_image_loses_its_holder_records() {
     let mut world = World::of(&["a", "b"]);
     world.load(1, &[1, 2]);
     let tenant = TenantName::default_tenant();
@@ -187,7 +187,7 @@ fn what_nobody_needs_is_held_by_nobody() {
 }
 
 #[test]
-fn a_copy_that_failed_is_tried_elsewhere() {
+fn failed_copy_is_retried_on_another_node() {
     let mut world = World::of(&["a", "b", "b", "a"]);
     world.load(1, &[1]);
     assert_eq!(world.copies(), [(1, 2)]);
@@ -217,7 +217,7 @@ fn copies_are_spread_over_the_nodes() {
 
 proptest! {
     #[test]
-    fn it_comes_to_rest_with_as_many_copies_and_zones_as_there_can_be(
+    fn replication_converges_to_the_achievable_replica_and_zone_count(
         nodes in proptest::collection::vec((0..3u8, 0..4u8), 1..7),
         held in proptest::collection::vec(proptest::collection::btree_set(1..7u128, 0..5), 0..5),
         later in 0..120u64,

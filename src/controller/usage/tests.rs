@@ -97,7 +97,7 @@ fn rounded(figures: Option<v1::UsageFigures>) -> [f64; 6] {
 }
 
 #[test]
-fn figures_are_summed_by_app_release_and_node_and_kept_as_a_series() {
+fn metrics_are_aggregated_by_app_release_and_node_over_time() {
     let mut fixture = Fixture::new();
     fixture.run(150, &NODES);
     let (current, expected) = (fixture.current(), [500.0, 2.0, 20.0, 2.0, 7.5, 9.75]);

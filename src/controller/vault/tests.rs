@@ -33,7 +33,7 @@ fn vault(byte: u8) -> Vault {
 }
 
 #[test]
-fn a_value_opens_with_the_clusters_key_alone() {
+fn secret_decrypts_only_with_the_cluster_key() {
     let state = world(&vault(1), b"hunter2");
     assert_eq!(vault(1).open(&state, &id("db"), 1).unwrap().expose(), b"hunter2");
     let other = vault(2).open(&state, &id("db"), 1).expect_err("another key");
@@ -44,7 +44,7 @@ fn a_value_opens_with_the_clusters_key_alone() {
 }
 
 #[test]
-fn a_sealed_value_is_of_its_cluster_name_version_and_key() {
+fn ciphertext_is_bound_to_cluster_name_version_and_key() {
     let vault = vault(1);
     let state = world(&vault, b"hunter2");
     let sealed = state.sealed(&id("db"), 1).unwrap().sealed.clone();
@@ -82,7 +82,7 @@ fn a_sealed_value_is_of_its_cluster_name_version_and_key() {
 }
 
 #[test]
-fn a_box_opens_at_its_node_alone() {
+fn sealed_secrets_decrypt_only_on_the_target_node() {
     let (own, other) = (NodeKey::from_bytes(&[3; 32]), NodeKey::from_bytes(&[4; 32]));
     let to = BoxTo { key: own.public(), cluster: CLUSTER, node: NodeId(1) };
     let values: Opened = [((id("db"), 3), SecretValue::new(b"hunter2".to_vec()))].into();
@@ -101,7 +101,7 @@ fn a_box_opens_at_its_node_alone() {
 
 proptest::proptest! {
     #[test]
-    fn any_value_comes_back(value in proptest::collection::vec(proptest::num::u8::ANY, 0..200)) {
+    fn any_value_round_trips(value in proptest::collection::vec(proptest::num::u8::ANY, 0..200)) {
         let vault = vault(1);
         let state = world(&vault, &value);
         assert_eq!(vault.open(&state, &id("db"), 1).unwrap().expose(), &value[..]);

@@ -82,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn challenges_parse_in_every_spelling() {
+    fn auth_challenge_syntax_variants_are_parsed() {
         let bearer = |scope: Option<&str>| {
             let (realm, service) = ("https://auth.test/t?a=b".to_owned(), Some("my registry".to_owned()));
             Some(Challenge::Bearer { realm, service, scope: scope.map(str::to_owned) })

@@ -359,7 +359,7 @@ mod tests {
 
     /// Sends nothing: only URLs are compared.
     #[tokio::test]
-    async fn a_remote_registry_cannot_refer_to_this_machine_or_drop_tls_for_credentials() {
+    async fn registry_cannot_redirect_to_loopback_or_downgrade_auth_to_http() {
         let endpoint = Endpoint { host: "registry.invalid".into(), ..Endpoint::default() };
         let client = Client::connect(endpoint, None, CancellationToken::new()).unwrap();
         for (location, is_blob, is_allowed) in [

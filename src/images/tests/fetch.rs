@@ -135,7 +135,7 @@ fn check_whole(store: &Store, manifest: &Digest) {
 }
 
 #[test]
-fn a_fetched_image_is_as_good_as_a_loaded_one_and_nothing_is_fetched_twice() {
+fn fetch_stores_a_complete_image_and_skips_existing_blobs() {
     if !is_root() {
         return;
     }
@@ -175,7 +175,7 @@ fn a_fetched_image_is_as_good_as_a_loaded_one_and_nothing_is_fetched_twice() {
 }
 
 #[test]
-fn a_hostile_peer_gets_nothing_in_and_keeps_nobody_out() {
+fn malicious_peer_cannot_corrupt_the_store_or_block_other_peers() {
     if !is_root() {
         return;
     }
@@ -217,7 +217,7 @@ fn a_hostile_peer_gets_nothing_in_and_keeps_nobody_out() {
 }
 
 #[test]
-fn what_broke_off_goes_on_at_another_from_where_it_was() {
+fn interrupted_fetch_resumes_from_another_peer() {
     if !is_root() {
         return;
     }
@@ -233,7 +233,7 @@ fn what_broke_off_goes_on_at_another_from_where_it_was() {
 }
 
 #[test]
-fn what_came_before_everybody_failed_is_kept_for_the_next_attempt_until_a_collection() {
+fn partial_download_is_kept_for_retry_until_gc() {
     if !is_root() {
         return;
     }
@@ -257,7 +257,7 @@ fn what_came_before_everybody_failed_is_kept_for_the_next_attempt_until_a_collec
 }
 
 #[test]
-fn fetches_at_once_share_the_work() {
+fn concurrent_fetches_download_each_layer_once() {
     if !is_root() {
         return;
     }
@@ -279,7 +279,7 @@ fn fetches_at_once_share_the_work() {
 }
 
 #[test]
-fn a_hostile_image_is_refused_whoever_has_it() {
+fn malicious_image_from_a_peer_is_rejected() {
     if !is_root() {
         return;
     }
@@ -324,7 +324,7 @@ fn a_hostile_image_is_refused_whoever_has_it() {
 }
 
 #[test]
-fn a_blob_that_is_not_as_long_as_its_image_says_is_not_taken() {
+fn blob_with_wrong_size_is_rejected() {
     if !is_root() {
         return;
     }
@@ -346,7 +346,7 @@ fn a_blob_that_is_not_as_long_as_its_image_says_is_not_taken() {
 }
 
 #[test]
-fn a_full_disk_is_told_as_such_and_leaves_no_part() {
+fn fetch_on_a_full_disk_reports_it_and_leaves_no_partial_files() {
     if !is_root() {
         return;
     }
@@ -375,7 +375,7 @@ fn a_full_disk_is_told_as_such_and_leaves_no_part() {
 }
 
 #[test]
-fn what_is_damaged_here_is_fetched_again() {
+fn corrupt_local_blob_is_refetched() {
     if !is_root() {
         return;
     }
@@ -408,7 +408,7 @@ fn what_is_damaged_here_is_fetched_again() {
 }
 
 #[test]
-fn looking_an_image_up_keeps_nothing() {
+fn image_lookup_stores_nothing() {
     let temporary = tempfile::tempdir().unwrap();
     let store = open(temporary.path());
     let (layout, manifest, layers) = shop();

@@ -30,7 +30,7 @@ fn upper() -> Vec<u8> {
 }
 
 #[test]
-fn every_form_of_an_archive_gives_the_same_folders() {
+fn all_archive_formats_unpack_to_the_same_layers() {
     if !is_root() {
         return;
     }
@@ -100,7 +100,7 @@ pub(super) fn attribute(path: &Path, name: &str) -> Option<Vec<u8>> {
 }
 
 #[test]
-fn owners_modes_times_and_attributes_are_the_archives() {
+fn unpack_preserves_owners_modes_times_and_xattrs() {
     if !is_root() {
         return;
     }
@@ -161,7 +161,7 @@ fn owners_modes_times_and_attributes_are_the_archives() {
 }
 
 #[test]
-fn links_whiteouts_and_repeats_mean_what_oci_says() {
+fn links_whiteouts_and_duplicate_entries_follow_the_oci_spec() {
     if !is_root() {
         return;
     }
@@ -211,7 +211,7 @@ fn links_whiteouts_and_repeats_mean_what_oci_says() {
 }
 
 #[test]
-fn a_hard_link_shares_the_file_and_long_names_are_whole() {
+fn hard_links_and_long_names_are_preserved() {
     if !is_root() {
         return;
     }
@@ -239,7 +239,7 @@ fn a_hard_link_shares_the_file_and_long_names_are_whole() {
 }
 
 #[test]
-fn sparse_files_of_every_format_are_whole_and_stay_sparse() {
+fn sparse_files_of_every_format_keep_content_and_holes() {
     if !is_root() {
         return;
     }
@@ -289,7 +289,7 @@ fn sparse_files_of_every_format_are_whole_and_stay_sparse() {
 }
 
 #[test]
-fn of_many_platforms_this_machines_is_taken() {
+fn multi_platform_import_selects_the_host_platform() {
     if !is_root() {
         return;
     }
@@ -345,7 +345,7 @@ fn an_archive_may_hold_several_images_and_one_image_several_names() {
 }
 
 #[test]
-fn a_bare_tag_is_no_name() {
+fn bare_tag_is_not_used_as_an_image_name() {
     if !is_root() {
         return;
     }
@@ -359,7 +359,7 @@ fn a_bare_tag_is_no_name() {
 }
 
 #[test]
-fn a_layer_that_docker_lists_twice_is_a_link_and_is_found() {
+fn duplicate_docker_layer_is_resolved_through_its_link() {
     if !is_root() {
         return;
     }
@@ -384,7 +384,7 @@ fn a_layer_that_docker_lists_twice_is_a_link_and_is_found() {
 }
 
 #[test]
-fn nothing_is_listed_below_a_layer_whose_root_is_opaque() {
+fn opaque_root_hides_lower_layers() {
     if !is_root() {
         return;
     }
@@ -399,7 +399,7 @@ fn nothing_is_listed_below_a_layer_whose_root_is_opaque() {
 }
 
 #[test]
-fn progress_ends_where_it_said_it_would() {
+fn import_progress_is_monotonic_and_reaches_its_total() {
     if !is_root() {
         return;
     }

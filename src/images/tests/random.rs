@@ -70,7 +70,7 @@ fn outside(at: &Path) -> (Vec<String>, String) {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 100, failure_persistence: None, ..ProptestConfig::default() })]
     #[test]
-    fn no_archive_reaches_outside_its_folder(steps in steps()) {
+    fn unpack_never_writes_outside_the_layer_directory(steps in steps()) {
         if !is_root() {
             return Ok(());
         }
@@ -102,7 +102,7 @@ proptest! {
     }
 
     #[test]
-    fn no_bytes_make_the_reader_panic(
+    fn corrupted_tar_does_not_panic_the_reader(
         changes in prop::collection::vec((0usize..6144, any::<u8>()), 1..30),
         fix_checksums in any::<bool>(),
     ) {

@@ -24,7 +24,7 @@ fn names_in(store: &Store, folder: &str) -> Vec<String> {
 }
 
 #[test]
-fn a_collection_keeps_what_roots_reach_and_removes_the_rest() {
+fn gc_removes_only_unreachable_content() {
     if !is_root() {
         return;
     }
@@ -79,7 +79,7 @@ fn a_pin_keeps_an_image_until_it_is_dropped() {
 }
 
 #[test]
-fn collections_never_take_anything_from_imports_beside_them() {
+fn gc_does_not_break_concurrent_imports() {
     if !is_root() {
         return;
     }
@@ -120,7 +120,7 @@ fn collections_never_take_anything_from_imports_beside_them() {
 }
 
 #[test]
-fn many_callers_load_and_unpack_the_same_image() {
+fn concurrent_imports_and_unpacks_of_one_image_succeed() {
     if !is_root() {
         return;
     }
@@ -151,7 +151,7 @@ fn many_callers_load_and_unpack_the_same_image() {
 }
 
 #[test]
-fn a_second_process_is_kept_out_and_a_restart_finds_everything() {
+fn store_is_locked_exclusively_and_survives_reopen() {
     if !is_root() {
         return;
     }
@@ -171,7 +171,7 @@ fn a_second_process_is_kept_out_and_a_restart_finds_everything() {
 }
 
 #[test]
-fn damage_is_told_and_nothing_is_collected_on_its_account() {
+fn corruption_is_reported_and_blocks_gc() {
     if !is_root() {
         return;
     }
@@ -207,7 +207,7 @@ fn damage_is_told_and_nothing_is_collected_on_its_account() {
 }
 
 #[test]
-fn a_full_disk_is_told_as_such_and_leaves_nothing() {
+fn import_on_a_full_disk_reports_it_and_cleans_up() {
     if !is_root() {
         return;
     }
@@ -253,7 +253,7 @@ fn child_process_loads_and_collects() {
 }
 
 #[test]
-fn a_killed_process_leaves_whole_images_or_none() {
+fn killed_import_leaves_no_partial_images() {
     if !is_root() {
         return;
     }
@@ -290,7 +290,7 @@ fn a_killed_process_leaves_whole_images_or_none() {
 }
 
 #[test]
-fn limits_of_a_whole_image_hold_over_its_layers() {
+fn image_limits_apply_across_all_layers() {
     if !is_root() {
         return;
     }

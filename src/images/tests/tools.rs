@@ -83,7 +83,7 @@ fn tree(root: &Path) -> BTreeMap<PathBuf, String> {
 }
 
 #[test]
-fn every_form_that_skopeo_writes_shows_the_tree_that_umoci_had() {
+fn all_skopeo_formats_unpack_to_the_umoci_source_tree() {
     if !is_root() || !has_tool("umoci") || !has_tool("skopeo") {
         return;
     }

@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn instances_are_divided_as_requests_are() {
+    fn instances_are_split_by_traffic_weight() {
         for (count, asked, expected) in [
             (10, &[(12, 90), (13, 10)][..], &[(12, 9), (13, 1)][..]),
             (10, &[(12, 95), (13, 5)], &[(12, 9), (13, 1)]),
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn a_release_keeps_what_it_has_until_the_others_are_ready() {
+    fn old_release_keeps_its_instances_until_the_canary_is_ready() {
         let (live, wanted) = (weights(&[(12, 1)]), weights(&[(12, 70), (13, 30)]));
         let split = Split { wanted, live, since: None };
         assert_eq!((split.slots(ReleaseNumber(12), 10), split.slots(ReleaseNumber(13), 10)), (10, 3));
@@ -166,7 +166,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn everyone_has_a_place_and_none_is_lost(
+        fn every_release_gets_an_instance_and_the_total_is_preserved(
             count in 1u32..2000,
             asked in proptest::collection::btree_map((1u64..9).prop_map(ReleaseNumber), 1u32.., 1..6),
         ) {

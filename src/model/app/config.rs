@@ -324,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn each_variable_is_that_of_the_last_layer_that_has_it() {
+    fn later_config_layers_override_earlier_ones() {
         let mut merged = Merged::default();
         merged.lay(&set("common"), &layer(&[("A", "1"), ("B", "1"), ("C", "1")]));
         merged.lay(&set("db-eu"), &layer(&[("B", "2"), ("D", "2")]));
@@ -351,7 +351,7 @@ mod tests {
     proptest::proptest! {
         /// Checks against a reference implementation: the topmost layer that has a variable wins.
         #[test]
-        fn a_merge_asks_the_layers_from_the_top(
+        fn merge_matches_the_reference_implementation(
             layers in proptest::collection::vec(
                 proptest::collection::btree_map("[A-D]", "[0-9]", 0..4), 0..5)
         ) {
@@ -369,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn a_config_and_its_history_have_bounds() {
+    fn config_size_and_history_are_bounded() {
         let tenant = TenantName::default_tenant();
         let mut record = ConfigRecord::new(ConfigKey::of_set(&tenant, &ConfigSetName::new("s").unwrap()));
         let change = |record: &mut ConfigRecord, name: String, value: String| {
@@ -392,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn what_nodectl_sets_is_not_for_a_config_to_set() {
+    fn reserved_and_invalid_variable_names_are_rejected() {
         for (name, part) in [
             ("PORT", "port = 8080"),
             ("NODECTL_APP", "nodectl's own"),

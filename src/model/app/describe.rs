@@ -361,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_manifest_changes_is_told_by_its_own_keys() {
+    fn spec_diff_uses_manifest_keys() {
         let after =
             BEFORE.replace("A = \"1\"\n", "").replace("\"2\"", "\"3\"").replace("count = 2", "count = 4")
                 + "where = { disk = \"ssd\" }\nvolumes = [{ name = \"data\", path = \"/data\" }]\n";

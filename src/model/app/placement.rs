@@ -338,7 +338,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pattern_is_of_the_whole_value_and_bounded() {
+    fn pattern_is_anchored_and_size_limited() {
         let pattern = Pattern::new("ssd|nvme").expect("a pattern");
         assert!(pattern.matches("ssd") && pattern.matches("nvme"));
         assert!(!pattern.matches("ssd2") && !pattern.matches("assd"));

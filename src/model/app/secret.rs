@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn a_process_is_given_what_it_names_and_nothing_that_it_hides() {
+    fn process_gets_its_secrets_except_those_shadowed_by_env() {
         let name = |name: &str| ProcessName::new(name).unwrap();
         let web = ProcessSpec {
             env: [("A".to_owned(), "plain".to_owned())].into(),
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_is_not_printed() {
+    fn debug_output_redacts_the_secret_value() {
         let value = SecretValue::new(b"hunter2".to_vec());
         assert_eq!(format!("{value:?}"), "SecretValue(7 bytes)");
         assert_eq!(value.as_variable(), Some("hunter2"));

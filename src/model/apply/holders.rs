@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn holders_are_recorded_for_what_is_needed_on_nodes_that_are_there() {
+    fn holders_are_recorded_only_for_referenced_images_and_known_nodes() {
         let mut state = three_nodes();
         assert_eq!(act(&mut state, change(1, &[1, 2], &[])), Ok(Reply::Unchanged), "nothing needs it");
         name(&mut state, "shop", 1);
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_leaves_holds_nothing_any_more() {
+    fn removed_node_is_dropped_from_image_holders() {
         let mut state = three_nodes();
         name(&mut state, "shop", 1);
         name(&mut state, "blog", 2);
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_keeps_what_it_holds_and_what_nobody_holds() {
+    fn node_retains_its_own_replicas_and_images_without_a_live_holder() {
         let mut state = three_nodes();
         for (image, text) in [(1, "one"), (2, "two"), (3, "three")] {
             name(&mut state, text, image);

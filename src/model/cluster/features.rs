@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn the_level_rises_after_the_last_upgrade_and_then_keeps_old_nodes_out() {
+    fn feature_level_rises_after_the_last_upgrade_and_rejects_old_nodes() {
         let mut state = ClusterState::default();
         apply(&mut state, Action::InitCluster { cluster_id: 1, timing: Default::default() }).unwrap();
         for (id, version) in [(1, "0.1.0"), (2, "0.2.0"), (3, "0.1.0")] {

@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn an_identity_passes_on_only_after_a_release_or_behind_a_fence() {
+    fn node_identity_transfers_only_after_release_or_fencing() {
         let state = &mut ClusterState::default();
         apply(state, 0, Action::RegisterNode(NodeFacts::plain(NODE, "worker")));
         assert_eq!(claim(state, 1, None), Some(0));

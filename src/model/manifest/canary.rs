@@ -101,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn conditions_are_read_as_people_write_them() {
+    fn canary_conditions_are_parsed() {
         let errors = |below_ppm| Condition::Errors { below_ppm };
         let latency = |percentile, ms| Condition::Latency { percentile, below: Duration::from_millis(ms) };
         for (text, expected) in [

@@ -119,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_says_whose_it_is() {
+    fn virtual_ip_maps_back_to_its_app_number() {
         for number in [1, 255, 256, NUMBER_MAX] {
             assert_eq!(number_of(address_of(number)), Some(number));
         }
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn hosts_name_an_app_or_a_process_of_it() {
+    fn internal_host_parses_into_app_and_process() {
         for (host, expected) in [
             ("shop.internal", Some((None, "shop"))),
             ("api.shop.internal", Some((Some("api"), "shop"))),

@@ -389,7 +389,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn difference_applied_gives_the_newer_table(older in tables(), newer in tables()) {
+        fn applying_a_delta_yields_the_newer_table(older in tables(), newer in tables()) {
             let mut held = older.clone();
             let result = held.apply(older.difference(&newer));
             if newer.version > older.version {
@@ -404,7 +404,7 @@ mod tests {
     }
 
     #[test]
-    fn delta_of_another_base_changes_nothing() {
+    fn delta_with_wrong_base_version_is_rejected() {
         let at = |index| RoutingTable {
             version: ViewVersion { incarnation: 1, index, own: 0 },
             ..Default::default()

@@ -135,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_connection_needs_an_allowance_across_tenants_and_a_declaration_where_required() {
+    fn caller_policy_enforces_cross_tenant_allowlist_and_declared_dependencies() {
         let callee =
             AppKey { tenant: TenantName::new("billing").unwrap(), app: AppName::new("api").unwrap() };
         let (not_allowed, not_declared) = (Err(Refusal::NotAllowed), Err(Refusal::NotDeclared));

@@ -148,7 +148,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cpu_is_read_to_the_thousandth_and_no_finer() {
+    fn cpu_is_parsed_with_millicore_precision() {
         for (text, milli) in
             [("250m", 250), ("0.5", 500), ("2", 2000), ("1.025", 1025), ("0", 0), ("1.5", 1500)]
         {
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn sizes_need_a_unit_that_has_one_meaning() {
+    fn sizes_require_a_valid_unit() {
         for (text, bytes) in [
             ("256MB", 256_000_000),
             ("1GiB", 1 << 30),
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn shares_are_at_most_the_whole() {
+    fn percentage_cannot_exceed_100() {
         assert_eq!(parse_percent("25%"), Ok(Share::Percent(25)));
         assert_eq!(parse_percent("101%"), Err("must be at most \"100%\"; it is \"101%\"".into()));
         for text in ["", "%", "25", "-1%", "2.5%", "1 %", "99999999999999999999%"] {

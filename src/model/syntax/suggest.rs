@@ -25,7 +25,7 @@ mod tests {
     use super::nearest;
 
     #[test]
-    fn a_slip_finds_its_name_and_a_stranger_finds_none() {
+    fn typos_get_a_suggestion_and_unrelated_words_do_not() {
         let known = ["command", "count", "cpu", "cpu_max", "memory"];
         for (typed, meant) in [
             ("cout", Some("count")),

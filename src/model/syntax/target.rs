@@ -79,14 +79,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_target_reads_back_as_it_was_written() {
+    fn target_round_trips() {
         for text in ["shop", "shop/web", "shop/web.3", "a-1/b-2.4294967295"] {
             assert_eq!(Target::parse(text).expect(text).to_string(), text);
         }
     }
 
     #[test]
-    fn what_is_no_target_says_how_one_is_written() {
+    fn invalid_target_error_explains_the_syntax() {
         for (text, message) in [
             (
                 "",

@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_name_is_told_what_there_is() {
+    fn unknown_target_error_lists_nodes_and_zones() {
         let error = resolve(&five(), None, &texts(&["node-9"])).unwrap_err().to_string();
         assert_eq!(
             error,
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn cuts_go_both_ways_one_way_or_between_two() {
+    fn partitions_can_be_symmetric_one_way_or_pairwise() {
         let set = |these: &[usize]| these.iter().copied().collect::<BTreeSet<_>>();
         let both = cuts(3, &set(&[0]), &set(&[]), false).unwrap();
         assert_eq!(both, [(0, 1), (0, 2), (1, 0), (2, 0)].into());

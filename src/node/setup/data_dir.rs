@@ -193,7 +193,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_folder_keeps_its_identity() {
+    fn node_id_persists_across_reopen() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("data");
         let first = DataDir::open(&path).unwrap().node;
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_failed_start_made_is_taken_back_and_nothing_else() {
+    fn failed_start_removes_only_the_files_it_created() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("data");
         DataDir::open(&path).unwrap().withdraw();
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn a_second_node_on_the_same_folder_is_refused_with_the_first_ones_pid() {
+    fn locked_data_directory_error_names_the_holder_pid() {
         let dir = tempfile::tempdir().unwrap();
         let _first = DataDir::open(dir.path()).unwrap();
         let error = DataDir::open(dir.path()).err().unwrap().to_string();
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_of_another_version_or_of_something_else_is_left_alone() {
+    fn incompatible_or_foreign_data_directory_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("identity"), "nodectl data folder, format 9\nnode 1\n").unwrap();
         assert!(matches!(DataDir::open(dir.path()), Err(Error::OtherVersion { .. })));

@@ -434,7 +434,7 @@ mod tests {
     use std::fs;
 
     #[test]
-    fn a_new_node_takes_an_empty_disk_and_nothing_that_is_somebody_elses() {
+    fn enrollment_requires_an_empty_data_directory() {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir(dir.path().join("lost+found")).unwrap();
         check_empty(dir.path()).unwrap();

@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn an_agent_hears_of_the_view_that_it_waits_for_though_nothing_of_it_was_touched() {
+    fn awaited_view_is_published_even_without_assignment_changes() {
         let old = project::assignments(&state(50), NodeId(1));
         let next = |index| newer_assignments(&old, &state(index), &Touched::default(), NodeId(1), at(100));
         assert_eq!(next(99), None);
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn a_proxy_that_has_a_newer_table_gets_the_first_that_is_newer_still() {
+    fn proxy_receives_only_tables_newer_than_its_own() {
         let none = Touched::default();
         let mut tables = Tables::after(at(10));
         assert_eq!(tables.next(&state(9), &none, NodeId(1)), None);
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn a_table_with_sightings_is_the_one_that_servers_make_once_they_have_heard() {
+    fn table_from_local_observations_matches_the_server_table() {
         use crate::model::app::{AppSpec, ProcessSpec};
         use crate::model::ids::ProcessName;
         use crate::model::instance::Phase;
@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_worker_sees_alone_goes_to_its_proxy_under_a_version_that_any_news_of_a_server_beats() {
+    fn worker_local_table_version_is_superseded_by_any_server_update() {
         let table = |index, zone: &str| RoutingTable {
             version: at(index),
             node: Some(NodeId(1)),

@@ -505,7 +505,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_held_is_read_back_and_damage_is_told() {
+    fn worker_state_round_trips_and_corruption_is_detected() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("projection");
         assert_eq!(read(&file).unwrap(), WorkerState::default());

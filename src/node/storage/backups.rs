@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn two_a_day_are_made_and_five_are_kept() {
+    fn backups_run_twice_a_day_and_five_are_retained() {
         let folder = tempfile::tempdir().expect("a folder");
         let names = || {
             let mut names: Vec<u64> = fs::read_dir(folder.path())
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_went_back_does_not_end_backups() {
+    fn clock_rollback_does_not_stop_backups() {
         let ahead = at(2000).unix_ms;
         assert_eq!(due(vec![ahead], at(1000), |_| true), BackupPlan { make: true, delete: vec![] });
         let made: Vec<u64> = [960, 972, 984, 996].map(|hour| at(hour).unix_ms).into();
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn another_recovery_key_means_another_backup_at_once() {
+    fn new_recovery_key_triggers_an_immediate_backup() {
         let made = vec![at(999).unix_ms];
         assert_eq!(due(made.clone(), at(1000), |_| true), BackupPlan { make: false, delete: vec![] });
         assert_eq!(due(made, at(1000), |_| false), BackupPlan { make: true, delete: vec![] });

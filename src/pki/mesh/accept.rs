@@ -379,7 +379,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn strangers_who_stay_keep_nobody_out() {
+    async fn idle_unauthenticated_connections_do_not_block_members() {
         let world = World::new().await;
         let mut member = world.enter(world.member()).await.unwrap();
         let mut strangers = Vec::new();
@@ -394,7 +394,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn those_who_say_nothing_keep_nobody_out() {
+    async fn stalled_handshakes_do_not_block_members() {
         let world = World::new().await;
         let mut silent = Vec::new();
         for _ in 0..=HANDSHAKES_MAX {

@@ -49,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_too_many_sends_out_the_oldest_that_is_still_inside() {
+    fn full_limiter_evicts_the_oldest_pending_handshake() {
         let crowd = HandshakeLimiter::of(2);
         let (first, second) = (crowd.enter(), crowd.enter());
         drop(first);

@@ -89,7 +89,7 @@ mod tests {
 
     /// As just after a partition heals: a brief outage does not drop the caller.
     #[tokio::test]
-    async fn a_caller_is_passed_on_to_a_server_that_is_there_a_moment_later() {
+    async fn tunnel_retries_until_the_server_is_reachable() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let caller = TcpStream::connect(listener.local_addr().expect("bound"));
         let (caller, accepted) = tokio::join!(caller, listener.accept());

@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn names_content_executable_bits_and_settings_count() {
+    fn fingerprint_covers_names_content_executable_bits_and_settings() {
         let original = fingerprint("", &[("a", "1", 0o644, 1)]);
         for changed in [("b", "1", 0o644, 1), ("a", "2", 0o644, 1), ("a", "1", 0o755, 1)] {
             assert_ne!(fingerprint("", &[changed]), original, "{changed:?}");

@@ -60,7 +60,7 @@ fn the_current_and_the_newest_tags_are_kept() {
 }
 
 #[test]
-fn a_step_is_current_only_while_its_release_serves_alone() {
+fn step_is_current_only_when_its_release_is_fully_rolled_out() {
     for (serving, target, deployment, expected) in [
         (Some(2), Some(2), None, Progress::Current),
         (Some(1), Some(2), Some(7), Progress::Deploying(7)),

@@ -26,7 +26,7 @@ fn restored(bytes: &[u8], key: &RecoveryKey) -> Option<Vec<u8>> {
 }
 
 #[test]
-fn what_was_sealed_is_opened_whatever_its_length() {
+fn backup_encryption_round_trips_at_any_length() {
     let key = RecoveryKey::generate();
     let overhead = backup(&key, b"").len();
     for length in [0, 1, 65_000, (64 << 10) - 40, 64 << 10, (64 << 10) + 1, 3 * (64 << 10), 1_000_000] {
@@ -42,7 +42,7 @@ fn what_was_sealed_is_opened_whatever_its_length() {
 }
 
 #[test]
-fn no_byte_can_be_changed_and_no_end_cut_off() {
+fn modified_or_truncated_backup_is_rejected() {
     let key = RecoveryKey::generate();
     let body = vec![3; 150_000];
     let bytes = backup(&key, &body);
@@ -67,7 +67,7 @@ fn no_byte_can_be_changed_and_no_end_cut_off() {
 }
 
 #[test]
-fn it_says_whose_it_is_before_it_is_opened() {
+fn backup_header_is_readable_without_the_key() {
     let (key, other) = (RecoveryKey::generate(), RecoveryKey::generate());
     let bytes = backup(&key, b"state");
     let sealed = Sealed::read(&bytes[..]).expect("a backup");
@@ -79,7 +79,7 @@ fn it_says_whose_it_is_before_it_is_opened() {
 }
 
 #[test]
-fn a_key_reads_as_it_was_printed_and_a_mistyped_one_is_told() {
+fn recovery_key_round_trips_and_typos_are_detected() {
     let key = RecoveryKey::generate();
     let text = key.to_text();
     assert_eq!(text.parse::<RecoveryKey>().expect("a key").recipient(), key.recipient());

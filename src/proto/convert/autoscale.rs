@@ -103,7 +103,7 @@ mod tests {
     use crate::scheduler::testing::key;
 
     #[test]
-    fn policies_counts_and_commands_survive_the_wire() {
+    fn autoscale_policies_counts_and_commands_round_trip() {
         let policy = AutoscaleSpec {
             min: 0,
             max: 2,

@@ -64,7 +64,7 @@ mod tests {
     use crate::proto::v1;
 
     #[test]
-    fn a_spec_with_dependencies_survives_the_wire() {
+    fn spec_with_dependencies_round_trips() {
         let text = "app = 'shop'\ndepends_on = ['db', 'billing/api']\n[network]\ncallers = 'declared'\n\
                     egress = []\n[publish]\nA = '1'\nB = { secret = 'b' }";
         let mut spec = manifest::parse("nodectl.toml", text).unwrap().spec;

@@ -147,7 +147,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_tenant_change_survives_the_wire() {
+    fn every_tenant_change_round_trips() {
         let tenant = || TenantName::new("billing").unwrap();
         let quota = Quota { cpu_milli: Some(0), memory_bytes: None, instances: Some(3) };
         for change in [

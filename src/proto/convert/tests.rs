@@ -904,18 +904,18 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 64, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn commands_survive_the_wire(at in at(), by in text(), action in action(), call in call()) {
+    fn commands_round_trip(at in at(), by in text(), action in action(), call in call()) {
         let command = Command { call, ..Command::new(at, by, action) };
         prop_assert_eq!(there_and_back::<_, v1::Command>(&command), Ok(command));
     }
 
     #[test]
-    fn outcomes_survive_the_wire(outcome in outcome()) {
+    fn outcomes_round_trip(outcome in outcome()) {
         prop_assert_eq!(there_and_back::<_, v1::Outcome>(&outcome), Ok(outcome));
     }
 
     #[test]
-    fn records_survive_the_wire(
+    fn records_round_trip(
         app in app(), release in release(), deployment in deployment(), instance in instance(),
         node in node(), image in image(), event in event(), volume in volume(),
         config in config_record(), key in data_key(),
@@ -933,7 +933,7 @@ proptest! {
     }
 
     #[test]
-    fn no_bytes_make_the_conversion_panic(bytes in vec(any::<u8>(), 0..200)) {
+    fn arbitrary_bytes_do_not_panic_the_conversion(bytes in vec(any::<u8>(), 0..200)) {
         if let Ok(wire) = v1::Command::decode(&bytes[..]) {
             let _ = Command::try_from(wire);
         }
@@ -944,7 +944,7 @@ proptest! {
 }
 
 #[test]
-fn errors_name_the_field_from_the_top() {
+fn errors_include_the_full_field_path() {
     let process = v1::ProcessSpec {
         port: Some(70_000),
         health: Some((&Health::default()).into()),
@@ -969,7 +969,7 @@ fn errors_name_the_field_from_the_top() {
 }
 
 #[test]
-fn what_a_newer_version_may_have_written_is_told_apart() {
+fn data_from_a_newer_version_is_distinguished_from_invalid_data() {
     let nothing = Command::try_from(v1::Command::default()).expect_err("no action");
     assert!(nothing.newer, "{nothing}");
     let status = Deployment::try_from(v1::Deployment {

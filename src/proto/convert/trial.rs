@@ -174,7 +174,7 @@ mod tests {
     use crate::model::ids::{AppKey, AppName, TenantName};
 
     #[test]
-    fn sums_come_back_as_they_went_and_other_buckets_are_refused() {
+    fn request_counts_round_trip_and_wrong_bucket_count_is_rejected() {
         let app = AppKey { tenant: TenantName::default_tenant(), app: AppName::new("shop").unwrap() };
         let mut counted = Counted { requests: 9, errors: 2, ..Counted::default() };
         counted.latency[LATENCY_BUCKETS - 1] = 7;

@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_a_proxy_that_checks_callers_is_waited_for() {
+    async fn flush_waits_only_for_a_proxy_that_checks_callers() {
         for checks_callers in [false, true] {
             let handle = CallerHandle::new(&wire::Hello { checks_callers, ..Default::default() });
             handle.insert("1.1", IpAddr::from([10, 0, 0, 2]), caller("store"));

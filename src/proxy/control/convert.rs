@@ -344,7 +344,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tables_and_deltas_come_back_as_they_went() {
+    fn tables_and_deltas_round_trip() {
         let key = |app: &str| ProcessKey {
             app: AppKey { tenant: TenantName::default_tenant(), app: AppName::new(app).unwrap() },
             process: ProcessName::new("web").unwrap(),

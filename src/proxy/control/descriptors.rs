@@ -106,7 +106,7 @@ mod tests {
     use std::net::TcpListener;
 
     #[test]
-    fn passed_listener_is_the_same_listener() {
+    fn listener_fd_is_passed_over_the_unix_socket() {
         let (ours, theirs) = UnixStream::pair().unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let body = wire::Body::Ping(wire::Number { value: 5 });

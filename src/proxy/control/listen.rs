@@ -168,7 +168,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn port_in_use_names_who_holds_it() {
+    fn port_in_use_error_names_the_owning_process() {
         let held = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = held.local_addr().unwrap();
         let error = bind_all(&[address], 1).unwrap_err().to_string();
@@ -178,13 +178,13 @@ mod tests {
     }
 
     #[test]
-    fn another_shared_listener_is_in_the_way_too() {
+    fn existing_reuseport_listener_is_a_conflict() {
         let held = bind("127.0.0.1:0".parse().unwrap(), Mode::Shared).unwrap();
         assert!(bind_all(&[held.local_addr().unwrap()], 2).is_err());
     }
 
     #[test]
-    fn ports_inside_that_are_held_by_others_are_replaced_by_free_ones() {
+    fn occupied_internal_ports_fall_back_to_free_ports() {
         let all = TcpListener::bind("0.0.0.0:0").unwrap();
         let port = all.local_addr().unwrap().port();
         let holds_udp = UdpSocket::bind(("0.0.0.0", port)).unwrap();

@@ -429,7 +429,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn identity_tells_process_and_start() {
+    fn process_identity_is_pid_and_start_time() {
         let mine = identity(std::process::id());
         let (pid, start) = mine.split_once(' ').unwrap();
         assert_eq!(pid, std::process::id().to_string());
@@ -438,7 +438,7 @@ mod tests {
     }
 
     #[test]
-    fn free_port_is_served_by_any_port_of_its_address() {
+    fn port_zero_matches_any_port_on_the_same_address() {
         let at = |text: &str| text.parse::<SocketAddr>().unwrap();
         assert!(serves(&[at("127.0.0.1:4000")], &[at("127.0.0.1:0")]));
         assert!(!serves(&[at("127.0.0.1:4000")], &[at("127.0.0.1:4001")]));

@@ -600,7 +600,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn frames_survive_the_stream_and_strangers_are_refused() {
+    async fn frames_round_trip_and_invalid_frames_are_rejected() {
         let body = Body::CloseGate(CloseGate { instance: 7, attempt: 1, drain_ms: 100, request: 3 });
         let bytes = encode(body.clone());
         assert_eq!(read(&mut &bytes[..]).await.unwrap(), Some(body));

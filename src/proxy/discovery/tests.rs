@@ -67,7 +67,7 @@ mod support {
 }
 
 #[test]
-fn names_mean_the_addresses_of_their_apps() {
+fn internal_names_resolve_to_app_addresses() {
     for (name, kind, expected) in [
         ("shop.internal.", Rtype::A, "240.209.0.1"),
         ("SHOP.Internal.", Rtype::A, "240.209.0.1"),
@@ -86,7 +86,7 @@ fn names_mean_the_addresses_of_their_apps() {
 }
 
 #[test]
-fn what_is_not_there_is_told_from_what_has_no_record_of_that_type() {
+fn nxdomain_is_distinguished_from_nodata() {
     for (name, kind, expected) in [
         ("shop.internal.", Rtype::AAAA, Rcode::NOERROR),
         ("api.shop.internal.", Rtype::MX, Rcode::NOERROR),
@@ -110,14 +110,14 @@ fn what_is_not_there_is_told_from_what_has_no_record_of_that_type() {
 }
 
 #[test]
-fn the_questions_case_comes_back() {
+fn response_preserves_query_name_case() {
     let asked = question("sHoP.iNtErNaL.", Rtype::A);
     let answer = said(&asked);
     assert_eq!(&answer.as_slice()[12..12 + 15], &asked[12..12 + 15]);
 }
 
 #[test]
-fn what_is_not_ours_goes_on_and_nothing_of_ours_does() {
+fn only_external_names_are_forwarded() {
     let names = Names::of(&table());
     for (name, forward) in [
         ("example.com.", true),
@@ -193,7 +193,7 @@ fn names_depend_on_the_callers_tenant() {
 }
 
 #[test]
-fn any_gets_little() {
+fn any_query_gets_a_minimal_response() {
     let answer = said(&question("shop.internal.", Rtype::ANY));
     let records: Vec<_> = answer.answer().unwrap().limit_to::<Hinfo<_>>().map(Result::unwrap).collect();
     assert_eq!((records.len(), answer.header_counts().ancount()), (1, 1));
@@ -201,7 +201,7 @@ fn any_gets_little() {
 }
 
 #[test]
-fn what_makes_no_sense_is_refused_by_its_name() {
+fn malformed_queries_get_the_matching_rcode_or_are_dropped() {
     let plain = question("shop.internal.", Rtype::A);
     let rcode = |bytes: &[u8]| said(bytes).header().rcode();
     let changed = |change: &dyn Fn(&mut Vec<u8>)| {
@@ -225,7 +225,7 @@ fn what_makes_no_sense_is_refused_by_its_name() {
 }
 
 #[test]
-fn edns_is_answered_in_kind() {
+fn edns_query_gets_an_edns_response() {
     let with = |version: u8, times: usize| {
         let mut builder = MessageBuilder::new_vec().question();
         builder.push((Name::<Vec<u8>>::vec_from_str("shop.internal").unwrap(), Rtype::A)).unwrap();
@@ -252,7 +252,7 @@ fn edns_is_answered_in_kind() {
 
 proptest! {
     #[test]
-    fn no_bytes_upset_it(bytes in proptest::collection::vec(any::<u8>(), 0..300), stream: bool) {
+    fn arbitrary_bytes_do_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..300), stream: bool) {
         if let Verdict::Answer(said) = answer(Some(&Names::of(&table())), &bytes, stream) {
             let message = Message::from_octets(said).unwrap();
             prop_assert!(message.header().qr());
@@ -260,7 +260,7 @@ proptest! {
     }
 
     #[test]
-    fn no_damage_to_a_question_upsets_it(at in 0usize..31, to: u8) {
+    fn corrupted_query_does_not_panic(at in 0usize..31, to: u8) {
         let mut bytes = question("api.shop.internal.", Rtype::A);
         if let Some(byte) = bytes.get_mut(at) { *byte = to; }
         let _ = answer(Some(&Names::of(&table())), &bytes, false);
@@ -340,7 +340,7 @@ async fn upstream_with_forgers() -> SocketAddr {
 }
 
 #[test]
-fn other_names_are_asked_of_the_host_and_forged_answers_are_not_believed() {
+fn forwarding_ignores_forged_upstream_responses() {
     local(|| async {
         let place = open(Some(upstream_with_forgers().await), Limits::default());
         let answer = ask(place.udp, &question("Example.com.", Rtype::A)).await;
@@ -350,7 +350,7 @@ fn other_names_are_asked_of_the_host_and_forged_answers_are_not_believed() {
 }
 
 #[test]
-fn without_a_server_that_answers_the_client_hears_so() {
+fn missing_or_silent_upstream_yields_servfail() {
     local(|| async {
         let place = open(None, Limits::default());
         let answer = ask(place.udp, &question("example.com.", Rtype::A)).await;
@@ -365,7 +365,7 @@ fn without_a_server_that_answers_the_client_hears_so() {
 }
 
 #[test]
-fn one_who_asks_too_much_does_not_keep_others_waiting() {
+fn pending_queries_are_limited_per_client() {
     local(|| async {
         let silent = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let limits = Limits { waiting_of_one: 2, server: Duration::from_secs(60), ..Limits::default() };
@@ -386,7 +386,7 @@ fn one_who_asks_too_much_does_not_keep_others_waiting() {
 }
 
 #[test]
-fn a_name_is_there_with_the_table_that_has_it() {
+fn records_follow_routing_table_updates() {
     local(|| async {
         let place = open(None, Limits::default());
         let asked = question("shop.internal.", Rtype::A);
@@ -400,7 +400,7 @@ fn a_name_is_there_with_the_table_that_has_it() {
 }
 
 #[test]
-fn streams_carry_several_questions_and_end_for_who_is_slow_or_too_long() {
+fn tcp_serves_several_queries_and_closes_slow_or_oversized_clients() {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     local(|| async {
         let limits = Limits { idle: Duration::from_millis(200), connections_of_one: 3, ..Limits::default() };
@@ -430,7 +430,7 @@ fn streams_carry_several_questions_and_end_for_who_is_slow_or_too_long() {
 }
 
 #[test]
-fn names_of_records_fit_what_resolvers_read() {
+fn long_names_and_srv_and_ptr_responses_are_well_formed() {
     // A label as long as an app's name may be, and a process's before it.
     let answer = said(&question(&format!("{}.{}.shop.internal.", "p".repeat(40), "a".repeat(40)), Rtype::A));
     assert_eq!(answer.header().rcode(), Rcode::NXDOMAIN);

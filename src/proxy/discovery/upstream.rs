@@ -164,7 +164,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn servers_are_those_of_the_files_of_the_moment_and_never_ourselves() {
+    fn nameservers_are_reloaded_from_files_and_exclude_self() {
         let dir = tempfile::tempdir().unwrap();
         let (one, two) = (dir.path().join("one"), dir.path().join("two"));
         std::fs::write(&one, "# hosts\nnameserver 127.0.0.53\n nameserver 10.209.0.1\nsearch lan\n").unwrap();

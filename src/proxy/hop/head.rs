@@ -310,7 +310,7 @@ mod tests {
     const TO: Key = (InstanceId(17), 2);
 
     #[test]
-    fn request_comes_out_as_it_went_in() {
+    fn request_head_round_trips_across_a_hop() {
         for (method, uri, fields) in [
             ("GET", "/x?y=1", &[("host", "shop.localhost:99"), ("x-a", "1"), ("x-a", "2")][..]),
             ("OPTIONS", "*", &[("host", "shop.localhost")]),
@@ -345,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn what_no_proxy_of_ours_sends_is_refused() {
+    fn malformed_hop_requests_are_rejected() {
         let hop = |method: &str, uri: &'static str, fields: &[(&'static str, &'static str)]| {
             let mut request = Request::builder().method(method).uri(uri).version(Version::HTTP_2);
             for (name, value) in fields {
@@ -376,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn words_and_versions_survive_and_strange_ones_allow_least() {
+    fn problem_headers_round_trip_and_unknown_codes_mean_broken() {
         let version = ViewVersion { incarnation: 3, index: 99, own: 0 };
         for (word, _) in WORDS {
             let mut headers = HeaderMap::new();
@@ -391,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn our_words_are_known_however_they_are_spelled() {
+    fn internal_headers_match_with_hyphen_or_underscore() {
         for (name, expected) in [
             ("nodectl-hop", true),
             ("nodectl_hop", true),

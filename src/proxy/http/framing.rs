@@ -427,7 +427,7 @@ mod tests {
     }
 
     #[test]
-    fn whatever_parsers_differ_on_is_refused() {
+    fn ambiguous_framing_is_rejected() {
         for (text, in_body) in refused() {
             let violation = Scanner::default().scan(text.as_bytes()).expect_err(&format!("{text:?}"));
             assert_eq!(violation.in_body, in_body, "{text:?}: {violation:?}");
@@ -450,7 +450,7 @@ mod tests {
     }
 
     #[test]
-    fn only_targets_are_escaped_wherever_the_stream_is_cut() {
+    fn only_request_targets_are_escaped_at_any_chunk_size() {
         let request =
             |target| format!("POST {target} HTTP/1.1\r\nHost: a\r\nX: \"<\r\nContent-Length: 2\r\n\r\n\"<");
         let sent = request("/\"`é?q={\"a\":`<1>}").repeat(2);
@@ -465,7 +465,7 @@ mod tests {
     }
 
     #[test]
-    fn position_tells_head_from_body() {
+    fn scanner_position_distinguishes_head_and_body() {
         let mut scanner = Scanner::default();
         for (bytes, expected) in [
             ("", Position::Between),
@@ -483,7 +483,7 @@ mod tests {
     proptest! {
         /// The violation is found at the same byte however the stream is split.
         #[test]
-        fn cuts_change_nothing(case in 0usize..60, cuts in proptest::collection::vec(0usize..200, 0..6)) {
+        fn violation_offset_is_independent_of_chunking(case in 0usize..60, cuts in proptest::collection::vec(0usize..200, 0..6)) {
             let all = refused();
             let text = all[case % all.len()].0.as_bytes();
             let expected = Scanner::default().scan(text).unwrap_err().at;
@@ -498,7 +498,7 @@ mod tests {
         }
 
         #[test]
-        fn no_bytes_make_it_panic(bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
+        fn arbitrary_bytes_do_not_panic_the_scanner(bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
             let _ = Scanner::default().scan(&bytes);
         }
     }

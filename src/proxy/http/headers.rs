@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn spoofed_claims_are_replaced_however_they_are_spelled() {
+    fn spoofed_forwarding_headers_are_replaced() {
         let parts = prepared(
             Request::get("/x")
                 .header("host", "a:8080")
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn hop_by_hop_headers_end_here() {
+    fn hop_by_hop_headers_are_stripped() {
         let parts = prepared(
             Request::post("/")
                 .header("host", "a")
@@ -315,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn upgrade_and_te_trailers_are_made_anew_for_the_next_hop() {
+    fn upgrade_and_te_headers_are_regenerated_for_the_next_hop() {
         let asked = |upgrade: &str| {
             Request::get("/").header("host", "a").header("connection", "Upgrade").header("upgrade", upgrade)
         };
@@ -331,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn length_is_one_number_or_none() {
+    fn content_length_must_be_absent_or_a_single_number() {
         for (lengths, expected) in [
             (&[][..], true),
             (&["0"], true),
@@ -353,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn targets_become_origin_form_and_cookies_one_field() {
+    fn target_becomes_origin_form_and_cookies_are_merged() {
         for (target, expected) in
             [("http://a/x?y", "/x?y"), ("http://a", "/"), ("http://a?y", "/?y"), ("/x", "/x")]
         {

@@ -174,7 +174,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn host_on_the_page_is_text_not_markup() {
+    fn host_is_html_escaped_in_error_page() {
         let text = Problem::NoRule { host: "<script>&\"'".into() }.text();
         assert!(text.contains("&lt;script&gt;&amp;&quot;&#39;"), "{text}");
     }

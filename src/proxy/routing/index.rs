@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn one_of_ten_thousand_rules_is_checked() {
+    fn lookup_checks_only_one_of_ten_thousand_rules() {
         let shapes: [fn(usize) -> Rule; 4] = [
             |n| rule(Some(&format!("x.h{n}")), "/"),
             |n| rule(Some(&format!("*.h{n}")), "/"),

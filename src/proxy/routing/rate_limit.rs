@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn many_clients_neither_grow_the_table_nor_free_a_limited_one() {
+    fn client_flood_does_not_grow_the_table_or_reset_a_limited_client() {
         let (mut shard, now) = (Shard::default(), Instant::now());
         while shard.take(0, LIMIT, now).is_ok() {}
         assert!((1..20_000).all(|key| shard.take(key, LIMIT, now).is_ok()));

@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn who_fails_where_others_do_well_stands_out_and_nobody_else() {
+    fn backend_is_an_outlier_only_if_its_peers_are_healthy() {
         let half = || [true, false].into_iter().cycle();
         for (answers, others, expected) in [
             (vec![false; 4], FINE, false),
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_long_ago_counts_little() {
+    fn old_failures_decay() {
         let health = after([vec![false; 30], vec![true]].concat(), 1);
         assert_eq!(health.record(1 + HALF_LIFE_MS), Record { well: 0, badly: 15 });
         assert_eq!(health.record(1 + 100 * HALF_LIFE_MS), Record::default());
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_fails_again_is_left_out_longer_up_to_a_bound_and_one_that_held_out_is_not() {
+    fn ejection_time_doubles_up_to_a_cap_and_resets_after_recovery() {
         let health = after([false; 5], 1);
         let mut now = 1;
         let mut pauses = Vec::new();
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn the_share_of_a_new_one_grows_from_a_tenth() {
+    fn slow_start_weight_ramps_up_from_a_tenth() {
         let health = Health::new(5, true);
         let shares = [5, 5 + WARM_UP_MS / 2, 5 + WARM_UP_MS, u64::MAX].map(|now| health.warmth(now));
         assert_eq!(shares, [COLD, COLD + (WARM - COLD) / 2, WARM, WARM]);

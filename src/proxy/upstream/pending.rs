@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn the_lot_is_bounded_for_an_app_in_requests_and_in_bytes() {
+    fn pending_queue_limits_requests_and_bytes() {
         let lot = Arc::<PendingQueue>::default();
         let take = |app: &AppKey, bytes| lot.take(app, bytes, MOST_OF_AN_APP);
         let mut places: Vec<_> = (0..MOST_OF_AN_APP).map(|_| take(&app("a"), 1).unwrap()).collect();
@@ -356,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn a_few_go_first_in_their_order_and_more_with_each_answer() {
+    fn queued_requests_are_released_in_order_in_growing_batches() {
         let queue = Rc::<Queue>::default();
         let mut waiting: Vec<_> = (0..40).map(|_| queue.join()).collect();
         Queue::look(&service(&queue, false, true));
@@ -378,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn an_instance_that_takes_nothing_after_all_is_not_sent_the_others() {
+    fn queue_release_does_not_ramp_up_without_responses() {
         let queue = Rc::<Queue>::default();
         let mut waiting: Vec<_> = (0..20).map(|_| queue.join()).collect();
         let service = service(&queue, true, true);
@@ -393,7 +393,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_time_of_those_before_is_not_counted() {
+    async fn queue_timeout_excludes_time_spent_draining_old_instances() {
         let queue = Rc::<Queue>::default();
         let (most, now) = (Duration::from_secs(10), Instant::now());
         let ago =
@@ -410,7 +410,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_waits_for_who_does_not_come() {
+    fn queued_requests_fail_when_no_instance_is_expected() {
         let queue = Rc::<Queue>::default();
         let mut turn = queue.join();
         Queue::look(&service(&queue, false, false));

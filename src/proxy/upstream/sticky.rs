@@ -71,7 +71,7 @@ mod tests {
     use crate::model::ids::{AppKey, AppName, ProcessName, TenantName};
 
     #[test]
-    fn a_name_is_of_one_process_and_never_changes() {
+    fn cookie_name_is_stable_and_unique_per_process() {
         let key = |app: &str, process: &str| ProcessKey {
             app: AppKey { tenant: TenantName::default_tenant(), app: AppName::new(app).unwrap() },
             process: ProcessName::new(process).unwrap(),
@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_number_under_the_right_name_is_a_release() {
+    fn release_cookie_needs_exact_name_and_numeric_value() {
         for (cookies, expected) in [
             (&["_r=13"][..], Some(13)),
             (&["a=1; _r=13; b=2"], Some(13)),
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn the_apps_cookies_stay_and_caches_get_none_of_ours() {
+    fn sticky_cookie_keeps_app_cookies_and_skips_cacheable_responses() {
         let mut headers = HeaderMap::from_iter([(SET_COOKIE, HeaderValue::from_static("own=1"))]);
         set(&mut headers, "_r", ReleaseNumber(7));
         let all: Vec<_> = headers.get_all(SET_COOKIE).iter().collect();

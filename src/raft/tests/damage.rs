@@ -194,7 +194,7 @@ async fn a_log_that_lost_acknowledged_entries_is_reported() {
 
 /// A supervisor restarts a node at once: the second start must reject what the first rejected.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_missing_mark_is_reported_each_time_whatever_else_is_missing() {
+async fn missing_mark_file_is_reported_on_every_start() {
     let source = tempfile::tempdir().expect("a folder");
     let store = open(Config::new(source.path())).await.expect("a new store");
     store.propose("test", deploy("shop", 1, 10)).await.expect("deployed");
@@ -218,7 +218,7 @@ async fn a_missing_mark_is_reported_each_time_whatever_else_is_missing() {
 
 /// The log reaches back to the older of the two snapshots, so that one of them may be lost.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_older_snapshot_and_the_log_stand_in_for_a_damaged_newest() {
+async fn corrupt_snapshot_falls_back_to_older_snapshot_and_log() {
     let dir = tempfile::tempdir().expect("a folder");
     let whole = real_store(dir.path()).await;
     let mut snapshots = files(&dir.path().join("snapshots"));

@@ -18,7 +18,7 @@ fn small_disk(at: &Path) -> nix::Result<()> {
 }
 
 #[test]
-fn nothing_acknowledged_is_lost_on_a_full_disk_and_a_start_while_it_is_full() {
+fn full_disk_and_restart_lose_no_acknowledged_writes() {
     let dir = tempfile::tempdir().expect("a folder");
     let at = dir.path().to_owned();
     let done = std::thread::spawn(move || match small_disk(&at) {

@@ -108,7 +108,7 @@ async fn three(authority: &Authority, dir: &Path) -> Vec<Node> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn any_server_takes_a_change_and_every_server_has_it() {
+async fn write_through_any_server_is_readable_on_all() {
     let dir = tempfile::tempdir().unwrap();
     let authority = Authority::generate(7, clock::now()).unwrap();
     let nodes = three(&authority, dir.path()).await;
@@ -130,7 +130,7 @@ async fn any_server_takes_a_change_and_every_server_has_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn of_many_at_once_each_is_carried_out_once_and_seen_by_its_next_read() {
+async fn concurrent_writes_apply_once_and_are_visible_to_later_reads() {
     let dir = tempfile::tempdir().unwrap();
     let authority = Authority::generate(7, clock::now()).unwrap();
     let nodes = three(&authority, dir.path()).await;
@@ -157,7 +157,7 @@ async fn of_many_at_once_each_is_carried_out_once_and_seen_by_its_next_read() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_killed_leader_is_replaced_and_nothing_acknowledged_is_lost() {
+async fn leader_failover_loses_no_acknowledged_writes() {
     let dir = tempfile::tempdir().unwrap();
     let authority = Authority::generate(7, clock::now()).unwrap();
     let mut nodes = three(&authority, dir.path()).await;
@@ -205,7 +205,7 @@ async fn a_killed_leader_is_replaced_and_nothing_acknowledged_is_lost() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_late_joiner_gets_a_snapshot_while_changes_go_on() {
+async fn late_joiner_catches_up_by_snapshot_during_writes() {
     let dir = tempfile::tempdir().unwrap();
     let authority = Authority::generate(7, clock::now()).unwrap();
     let one = start(&authority, dir.path(), 1, "127.0.0.1:0").await;
@@ -231,7 +231,7 @@ async fn a_late_joiner_gets_a_snapshot_while_changes_go_on() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_a_quorum_a_change_is_refused_with_who_is_missing() {
+async fn no_quorum_error_lists_the_missing_servers() {
     let dir = tempfile::tempdir().unwrap();
     let authority = Authority::generate(7, clock::now()).unwrap();
     let mut nodes = three(&authority, dir.path()).await;
@@ -253,7 +253,7 @@ async fn without_a_quorum_a_change_is_refused_with_who_is_missing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_asks_after_one_that_waited_in_vain_for_a_leader_waits_less() {
+async fn leader_wait_is_shortened_after_a_timeout() {
     let dir = tempfile::tempdir().unwrap();
     let authority = Authority::generate(7, clock::now()).unwrap();
     let mut nodes = three(&authority, dir.path()).await;
@@ -272,7 +272,7 @@ async fn who_asks_after_one_that_waited_in_vain_for_a_leader_waits_less() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn another_store_at_the_same_address_never_answers_for_the_lost_one() {
+async fn empty_store_at_the_same_address_cannot_act_as_the_lost_member() {
     let dir = tempfile::tempdir().unwrap();
     let authority = Authority::generate(7, clock::now()).unwrap();
     let mut nodes = three(&authority, dir.path()).await;

@@ -188,7 +188,7 @@ proptest! {
     #![proptest_config(few())]
 
     #[test]
-    fn a_restart_gives_the_state_that_was(actions in actions(1..90), more in vec(action(), 0..20)) {
+    fn restart_restores_the_same_state(actions in actions(1..90), more in vec(action(), 0..20)) {
         let runtime = tokio::runtime::Runtime::new().expect("a runtime");
         let dir = tempfile::tempdir().expect("a folder");
         runtime.block_on(async {
@@ -213,7 +213,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 48, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn a_snapshot_is_the_state_it_was_taken_of(actions in actions(0..120)) {
+    fn snapshot_round_trips(actions in actions(0..120)) {
         let mut view = View::default();
         for (index, action) in (1..).zip(actions) {
             // No call is settled, so all outcomes are kept and span several records.
@@ -241,7 +241,7 @@ proptest! {
 }
 
 #[test]
-fn an_empty_state_has_a_snapshot_too() {
+fn empty_state_snapshot_round_trips() {
     let dir = tempfile::tempdir().expect("a folder");
     let file = snapshot::write(dir.path(), &Applied::default()).expect("written");
     assert_eq!(snapshot::read(&file).expect("sound").view.state, ClusterState::default());

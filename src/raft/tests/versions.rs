@@ -51,7 +51,7 @@ fn replay(records: &[(u64, Bytes)]) -> View {
 /// An old log must always produce the same state, even after `apply` gains features; `feature_level` ensures
 /// this. The old snapshot holds that state.
 #[test]
-fn the_log_and_the_snapshot_of_the_first_format_are_still_read_and_mean_the_same() {
+fn v1_log_and_snapshot_yield_the_same_state() {
     let view = replay(&fixture_records());
     let path = fixtures().join("state.snapshot");
     let bytes = fs::read(&path).expect("readable");
@@ -73,7 +73,7 @@ fn marked() -> Known {
 }
 
 #[test]
-fn the_mark_of_the_first_format_is_still_read() {
+fn v1_mark_file_is_readable() {
     let dir = tempfile::tempdir().expect("a folder");
     let path = dir.path().join("mark");
     fs::copy(fixtures().join("mark"), &path).expect("copied");
@@ -82,7 +82,7 @@ fn the_mark_of_the_first_format_is_still_read() {
 }
 
 #[test]
-fn the_named_records_of_the_first_format_are_still_read() {
+fn v1_metadata_records_are_readable() {
     let dir = tempfile::tempdir().expect("a folder");
     let disk = Parts::open(dir.path(), 1, 1 << 20, false).expect("a disk").disk;
     let read = |name: &str| Bytes::from(fs::read(fixtures().join(name)).expect("readable"));
@@ -130,7 +130,7 @@ async fn store_with(dir: &Path, payload: Option<v1::stored_entry::Payload>) -> E
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_unknown_command_halts_the_node_and_says_what_to_do() {
+async fn unknown_command_halts_the_node_with_upgrade_advice() {
     let dir = tempfile::tempdir().expect("a folder");
     // Field 999 of `Command`: an action unknown to this version.
     let command = Bytes::from_static(&[0x08, 0x01, 0xba, 0x3e, 0x00]);
@@ -149,7 +149,7 @@ async fn an_unknown_kind_of_entry_halts_the_node() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_folder_of_another_version_is_left_alone() {
+async fn incompatible_store_version_is_rejected_unmodified() {
     let dir = tempfile::tempdir().expect("a folder");
     let store = open(Config::new(dir.path())).await.expect("a new store");
     store

@@ -7,7 +7,7 @@ use crate::model::command::{Action, Rejection, Reply};
 use std::collections::BTreeSet;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_was_acknowledged_is_there_after_a_restart() {
+async fn acknowledged_writes_survive_restart() {
     let dir = tempfile::tempdir().expect("a folder");
     let store = open(Config::new(dir.path())).await.expect("a new store");
     store
@@ -27,7 +27,7 @@ async fn what_was_acknowledged_is_there_after_a_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_second_node_on_the_same_folder_is_told_so() {
+async fn second_open_of_the_store_fails_with_locked() {
     let dir = tempfile::tempdir().expect("a folder");
     let store = open(Config::new(dir.path())).await.expect("a new store");
     let second = open(Config::new(dir.path())).await;
@@ -37,7 +37,7 @@ async fn a_second_node_on_the_same_folder_is_told_so() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_store_of_another_server_is_refused_and_left_alone() {
+async fn store_with_another_raft_id_is_rejected() {
     let dir = tempfile::tempdir().expect("a folder");
     let config = |raft_id| Config { raft_id, ..Config::new(dir.path()) };
     open(config(3)).await.expect("a new store").shutdown().await;
@@ -66,7 +66,7 @@ async fn rejections_and_commands_that_are_too_large_change_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn watchers_see_every_change_and_then_the_end() {
+async fn watchers_see_every_change_then_closed() {
     let dir = tempfile::tempdir().expect("a folder");
     let store = open(Config::new(dir.path())).await.expect("a new store");
     let mut watcher = store.subscribe();
@@ -92,7 +92,7 @@ async fn watchers_see_every_change_and_then_the_end() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_proposed_a_change_finds_it_in_the_view() {
+async fn proposer_reads_its_own_write() {
     let dir = tempfile::tempdir().expect("a folder");
     let store = open(Config::new(dir.path())).await.expect("a new store");
     let leadership = *store.leadership().borrow();
@@ -109,7 +109,7 @@ async fn who_proposed_a_change_finds_it_in_the_view() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_log_is_purged_and_its_files_go() {
+async fn log_purge_deletes_old_segments() {
     let dir = tempfile::tempdir().expect("a folder");
     let config = Config { snapshot_every_entries: 10, segment_bytes: 1 << 20, ..Config::new(dir.path()) };
     let store = open(config.clone()).await.expect("a new store");
@@ -148,7 +148,7 @@ async fn the_log_is_purged_and_its_files_go() {
 
 /// On a full disk, these partial files would keep it full.
 #[test]
-fn a_snapshot_that_was_not_finished_goes_at_once_or_at_the_next_start() {
+fn partial_snapshot_is_removed_on_failure_or_next_start() {
     let dir = tempfile::tempdir().expect("a folder");
     let snapshots = dir.path().join("snapshots");
     // A directory at the destination makes the rename fail.

@@ -46,7 +46,7 @@ fn all(wal: &Wal) -> Vec<(u64, Bytes)> {
 }
 
 #[test]
-fn a_crash_at_any_byte_of_a_group_leaves_everything_before_it_and_can_be_written_on() {
+fn torn_write_keeps_earlier_groups_and_the_log_stays_writable() {
     let source = tempfile::tempdir().expect("a folder");
     let wal = create(source.path());
     write(&wal, &[entry(0, 100), vote(1)]);
@@ -74,7 +74,7 @@ fn a_crash_at_any_byte_of_a_group_leaves_everything_before_it_and_can_be_written
 }
 
 #[test]
-fn a_group_that_went_bad_with_a_sound_one_after_it_is_damage() {
+fn corrupt_group_before_a_valid_one_is_reported() {
     for (spoilt, what) in [(1, "can't be read, and group"), (40, "can't be read past its group")] {
         let dir = tempfile::tempdir().expect("a folder");
         let wal = create(dir.path());
@@ -96,7 +96,7 @@ fn a_group_that_went_bad_with_a_sound_one_after_it_is_damage() {
 
 /// Each fake group declares a huge length: checksumming them all would take an hour.
 #[test]
-fn bytes_that_were_chosen_to_look_like_groups_do_not_hold_a_start_up() {
+fn fake_group_headers_do_not_stall_recovery() {
     let dir = tempfile::tempdir().expect("a folder");
     let wal = Wal::create(dir.path(), 64 << 20, Bytes::from_static(b"whose")).expect("a new log");
     write(&wal, &[vote(1), entry(0, 10)]);
@@ -112,7 +112,7 @@ fn bytes_that_were_chosen_to_look_like_groups_do_not_hold_a_start_up() {
 }
 
 #[test]
-fn a_missing_file_in_the_middle_and_one_of_another_log_are_told() {
+fn missing_or_misnumbered_segment_is_reported() {
     let dir = tempfile::tempdir().expect("a folder");
     let wal = create(dir.path());
     for index in 0..150 {
@@ -134,7 +134,7 @@ fn a_missing_file_in_the_middle_and_one_of_another_log_are_told() {
 
 /// Otherwise a new log would overwrite it, or the store would be reported as damaged.
 #[test]
-fn a_folder_that_cannot_be_read_is_not_taken_for_one_without_a_log() {
+fn directory_error_is_not_mistaken_for_a_missing_log() {
     let dir = tempfile::tempdir().expect("a folder");
     assert!(!Wal::exists(&dir.path().join("log")).expect("nothing there"));
     drop(create(dir.path()));
@@ -144,7 +144,7 @@ fn a_folder_that_cannot_be_read_is_not_taken_for_one_without_a_log() {
 }
 
 #[test]
-fn old_files_go_with_their_entries_and_names_stay() {
+fn purge_deletes_old_segments_and_keeps_metadata_records() {
     let dir = tempfile::tempdir().expect("a folder");
     let wal = create(dir.path());
     write(&wal, &[vote(9)]);
@@ -171,7 +171,7 @@ fn old_files_go_with_their_entries_and_names_stay() {
 /// After a kill between write and sync, the last group is only in the page cache, and a power cut could lose
 /// it while later groups survive.
 #[test]
-fn what_was_read_at_the_start_is_made_durable_before_it_is_trusted() {
+fn recovered_tail_is_rewritten_and_synced_on_open() {
     let dir = tempfile::tempdir().expect("a folder");
     let wal = create(dir.path());
     write(&wal, &[vote(3), entry(0, 10)]);
@@ -190,7 +190,7 @@ fn what_was_read_at_the_start_is_made_durable_before_it_is_trusted() {
 
 /// A crash between creating a segment and writing its first group, followed by more writes.
 #[test]
-fn a_new_file_without_a_group_still_gets_the_names() {
+fn empty_segment_left_by_a_crash_receives_the_metadata_records() {
     let dir = tempfile::tempdir().expect("a folder");
     let wal = create(dir.path());
     write(&wal, &[vote(3), entry(0, 10)]);
@@ -208,7 +208,7 @@ fn a_new_file_without_a_group_still_gets_the_names() {
 
 /// The same, when no entry keeps alive the segment that holds the named records.
 #[test]
-fn the_names_file_stays_as_long_as_the_new_one_has_no_group() {
+fn metadata_segment_is_kept_while_the_new_segment_is_empty() {
     let dir = tempfile::tempdir().expect("a folder");
     let wal = create(dir.path());
     write(&wal, &[vote(3), entry(0, 10)]);
@@ -225,7 +225,7 @@ fn the_names_file_stays_as_long_as_the_new_one_has_no_group() {
 }
 
 #[test]
-fn a_group_larger_than_a_file_gets_one_of_its_own() {
+fn group_larger_than_a_segment_is_stored_intact() {
     let dir = tempfile::tempdir().expect("a folder");
     let wal = create(dir.path());
     write(&wal, &[entry(0, 10)]);
@@ -238,7 +238,7 @@ fn a_group_larger_than_a_file_gets_one_of_its_own() {
 }
 
 #[test]
-fn a_reader_keeps_what_it_reads_while_the_file_is_let_go() {
+fn segment_is_not_recycled_under_an_active_reader() {
     let dir = tempfile::tempdir().expect("a folder");
     let wal = create(dir.path());
     write(&wal, &[entry(0, 100)]);
@@ -253,7 +253,7 @@ fn a_reader_keeps_what_it_reads_while_the_file_is_let_go() {
 
 /// `log.rs` would treat an empty result as corruption.
 #[test]
-fn a_reader_that_a_purge_overtakes_still_gets_what_is_left() {
+fn read_racing_a_purge_returns_the_remaining_entries() {
     let dir = tempfile::tempdir().expect("a folder");
     let wal = create(dir.path());
     write(&wal, &[entry(0, 10)]);
@@ -299,7 +299,7 @@ fn deed() -> impl Strategy<Value = Deed> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 40, ..ProptestConfig::default() })]
     #[test]
-    fn it_holds_what_a_plain_map_would(deeds in prop::collection::vec(deed(), 1..60)) {
+    fn wal_matches_a_btreemap_model(deeds in prop::collection::vec(deed(), 1..60)) {
         let dir = tempfile::tempdir().expect("a folder");
         let mut wal = create(dir.path());
         let (mut map, mut first, mut next) = (BTreeMap::new(), 0, 0);
@@ -384,7 +384,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 60, ..ProptestConfig::default() })]
     /// Each write is synced, killed before the sync, or hit by a power cut that keeps random sectors.
     #[test]
-    fn whatever_sectors_a_power_cut_keeps_a_write_is_there_whole_or_not_at_all(
+    fn writes_are_atomic_across_power_cuts(
         lives in prop::collection::vec(life(), 1..80)
     ) {
         let dir = tempfile::tempdir().expect("a folder");

@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn rules_are_read_as_written() {
+    fn device_rules_are_parsed() {
         let read = |json: &str| parse(&rules(&format!("[{json}]"))[0]);
         let any = Rule { allow: false, kind: None, major: None, minor: None, access: ALL };
         assert_eq!(read(r#"{"allow":false,"access":"rwm"}"#), any);
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn the_kernel_holds_a_group_to_its_rules() {
+    fn kernel_enforces_the_device_filter() {
         let Some(group) = group().filter(|_| Path::new("/dev/kmsg").exists()) else {
             crate::skipped::skipped("needs root, a unified hierarchy and /dev/kmsg");
             return;

@@ -373,7 +373,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_are_found_by_their_whole_key() {
+    fn stat_lookup_matches_the_whole_key() {
         let events = "low 0\nhigh 0\nmax 3\noom 2\noom_kill 1\noom_group_kill 7\n";
         assert_eq!(value_of(events, "oom_kill"), Some(1));
         assert_eq!(value_of(events, "oom"), Some(2));
@@ -381,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn a_child_lies_below_its_parent() {
+    fn child_cgroup_path_nests_under_its_parent() {
         let place = CgroupPath { layout: Layout::V2, path: "/nodectl-x".into() };
         assert_eq!(place.child("7.1").path, "/nodectl-x/7.1");
         assert_eq!(place.child("7.1").parent(), place);

@@ -139,7 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn swap_is_limited_after_memory_and_never_beyond_it() {
+    fn memsw_limit_equals_and_follows_the_memory_limit() {
         let limits = Resources { memory_bytes: Some(64), ..Resources::default() };
         let files = |counts_swap| {
             settings(&limits, counts_swap, false).into_iter().map(|(_, file, value)| (file, value))
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn values_below_what_the_kernel_takes_are_raised_to_it() {
+    fn cpu_values_are_clamped_to_kernel_minimums() {
         assert_eq!((shares(1), shares(1000)), (2, 1024));
         assert_eq!((quota_us(1), quota_us(500)), (1000, 50_000));
     }

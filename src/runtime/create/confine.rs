@@ -184,7 +184,7 @@ mod tests {
     use crate::runtime::create::spec::{CAPABILITIES, CAPABILITY_NUMBERS};
 
     #[test]
-    fn names_of_a_specification_become_the_kernels_numbers() {
+    fn capability_names_map_to_kernel_bits() {
         let set: Capabilities = CAPABILITIES.into_iter().collect();
         assert_eq!(bits(&set), CapabilitySets::bounded(&CAPABILITY_NUMBERS, true).permitted);
         let text = r#"{"bounding":["CAP_CHECKPOINT_RESTORE"],"ambient":["CAP_CHOWN"]}"#;

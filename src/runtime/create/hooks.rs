@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn hooks_run_in_order_with_the_state_and_no_other_environment() {
+    fn hooks_run_in_order_with_state_on_stdin_and_a_clean_environment() {
         let dir = tempfile::tempdir().expect("tempdir");
         let out = dir.path().join("out");
         let write =
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hook_that_fails_ends_the_row_and_one_that_is_slow_is_killed() {
+    fn failing_hook_aborts_the_sequence_and_slow_hook_is_killed() {
         let dir = tempfile::tempdir().expect("tempdir");
         let out = dir.path().join("out");
         let after = hook(&format!("echo after >>{}", out.display()), None);

@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_ended_is_not_entered_and_leaves_nobody_on_the_host() {
+    fn exited_process_cannot_be_entered() {
         let (mut child, pid, start_time) = sleeper();
         let target = Target::of_node(pid, start_time, false).expect("alive");
         child.kill().expect("killed");
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn what_shares_this_process_s_mounts_is_no_container() {
+    fn process_in_our_mount_namespace_is_rejected_as_a_container() {
         let (mut child, pid, start_time) = sleeper();
         let why = Target::of_bundle(pid, start_time).expect_err("a process of the host");
         assert!(why.contains("no root of its own"), "{why}");
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn a_kind_that_this_kernel_does_not_know_is_none() {
+    fn unsupported_namespace_type_is_ignored() {
         let me = std::process::id() as i32;
         assert_eq!(differs(me, "of_tomorrow"), Ok(false));
         assert_eq!(differs(me, "mnt"), Ok(false));

@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn living_containers_never_share_a_range() {
+    fn running_containers_never_share_an_id_range() {
         let dir = tempfile::tempdir().expect("tempdir");
         let (a, b) = (pool(dir.path(), "a"), pool(dir.path(), "b"));
         let taken = [a.take("1.1"), b.take("1.1"), a.take("2.1")].map(|r| r.expect("taken").base);
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sweep_frees_only_what_is_ours_and_gone() {
+    fn sweep_frees_only_own_ranges_of_removed_containers() {
         let dir = tempfile::tempdir().expect("tempdir");
         let (a, b) = (pool(dir.path(), "a"), pool(dir.path(), "b"));
         for range in [a.take("1.1"), a.take("2.1"), b.take("3.1")] {
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_promised_to_others_are_left_alone() {
+    fn ranges_listed_in_subuid_are_skipped() {
         let dir = tempfile::tempdir().expect("tempdir");
         let subuid = format!("me:100000:65536\nodd line\nyou:{}:10\n", DEFAULT_BASE + 5);
         let pool = Pool { foreign: subordinate(&subuid), ..pool(dir.path(), "a") };

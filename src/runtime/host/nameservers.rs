@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_search_line_counts() {
+    fn last_search_line_wins() {
         assert_eq!(
             search("domain old\nsearch\tcorp.internal lan # office\n#search no\n"),
             "corp.internal lan"
@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stub_on_loopback_is_no_name_server_for_a_container() {
+    fn loopback_nameservers_are_excluded() {
         assert!(servers("nameserver 127.0.0.53\nnameserver ::1\nsearch lan\n").is_empty());
         let text = "# comment\nnameserver 10.0.0.53\n nameserver\t2001:db8::53 \nnameserver fe80::1%eth0\n";
         let expected: Vec<IpAddr> =
@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn the_node_is_asked_alone_or_else_first() {
+    fn node_resolver_is_listed_first_or_alone() {
         let ip = |text: &str| text.parse::<IpAddr>().expect("ip");
         let host = [ip("10.0.0.1"), ip("10.0.0.2"), ip("10.0.0.3")];
         assert_eq!(

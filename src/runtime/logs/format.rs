@@ -146,7 +146,7 @@ mod tests {
     const NOW: &str = "2026-11-21T12:00:00.123456789Z";
 
     #[test]
-    fn timestamps_are_what_date_says() {
+    fn timestamps_round_trip_as_rfc3339() {
         let table = [
             (0, "1970-01-01T00:00:00.000000000Z"),
             (951_782_400, "2000-02-29T00:00:00.000000000Z"),
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_are_the_same_however_the_stream_is_cut() {
+    fn line_splitting_is_independent_of_chunking() {
         let expected = vec![("one".to_owned(), false), (String::new(), false), ("end".to_owned(), false)];
         assert_eq!(cut(&[b"one\n\nend"]), expected);
         assert_eq!(cut(&[b"o", b"ne", b"\n", b"\ne", b"nd"]), expected);

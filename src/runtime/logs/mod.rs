@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_log_folder_never_leaves_the_data_folder() {
+    fn log_path_cannot_escape_the_data_directory() {
         let data = Path::new("/data");
         assert_eq!(dir(data, "shop/web.1"), Some("/data/logs/shop/web/1".into()));
         for name in

@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn reading_goes_on_across_rotation_and_restart() {
+    fn reader_continues_across_rotation_and_restart() {
         let dir = tempfile::tempdir().expect("tempdir");
         let limits = LogLimits { file_bytes: 200, files: 100 };
         let mut reader = Reader::new(dir.path());
@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn beginning_ends_while_the_log_grows_as_fast_as_it_is_read() {
+    fn initial_read_terminates_while_the_log_keeps_growing() {
         use std::sync::atomic::{AtomicBool, Ordering};
         let dir = tempfile::tempdir().expect("tempdir");
         let limits = LogLimits { file_bytes: 1 << 20, files: 3 };
@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tail_reaches_over_files_and_following_goes_on_behind_it() {
+    fn tail_spans_rotated_files_and_follow_continues_after_it() {
         let dir = tempfile::tempdir().expect("tempdir");
         let limits = LogLimits { file_bytes: 200, files: 100 };
         let mut writer = Writer::new(dir.path().into(), "7.1", limits, SystemTime::now());
@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn tail_and_since_choose_where_to_begin() {
+    fn tail_and_since_select_the_start_position() {
         let dir = tempfile::tempdir().expect("tempdir");
         let mut writer = Writer::new(dir.path().into(), "7.1", LogLimits::default(), SystemTime::now());
         let start = SystemTime::UNIX_EPOCH + Duration::from_secs(1_800_000_000);

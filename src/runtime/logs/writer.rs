@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_slot_never_holds_more_than_its_limit() {
+    fn rotation_enforces_file_size_and_count_limits() {
         let dir = tempfile::tempdir().expect("tempdir");
         let limits = LogLimits { file_bytes: 1000, files: 3 };
         for container in ["1.1", "1.2"] {
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusing_disk_loses_lines_and_nothing_else() {
+    fn write_failure_only_counts_lost_lines() {
         let dir = tempfile::tempdir().expect("tempdir");
         let not_a_dir = dir.path().join("file");
         fs::write(&not_a_dir, "").expect("write");

@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn accepts_are_inserted_where_something_may_drop_and_nowhere_else() {
+    fn accept_rules_are_inserted_only_in_chains_that_may_drop() {
         assert!(planned(BARE).is_empty());
         let tail = "-m comment --comment nodectl-a -j ACCEPT";
         assert_eq!(
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_there_is_not_inserted_again_and_is_deleted_at_the_end() {
+    fn existing_rules_are_not_duplicated_and_are_deleted_on_cleanup() {
         let rules = format!(
             "{DROPPING}-A INPUT -i ndctl-a -m comment --comment nodectl-a -j ACCEPT\n\
              -A FORWARD -o ndctl-a -m comment --comment \"nodectl-a\" -j ACCEPT\n\
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn a_foreign_nftables_chain_that_drops_is_warned_of_with_the_remedy() {
+    fn foreign_nftables_drop_chain_gets_a_warning_with_a_fix() {
         let chain = |family, table: &str, hook, drops_by_default| HookedChain {
             family,
             table: table.into(),

@@ -294,7 +294,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn attributes_survive_the_way_there_and_back() {
+    fn netlink_attributes_round_trip() {
         let inner = Attributes::new().string(1, "eth0").be32(2, 7);
         let message = Message::new(16, CREATE, &[0; 16]).nested(18, inner).attribute(3, &[1, 2, 3]);
         let bytes = message.sealed(ACK, 5);

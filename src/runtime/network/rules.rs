@@ -358,7 +358,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bridges_of_containers_are_told_from_a_way_out() {
+    fn container_bridges_are_distinguished_from_uplinks() {
         for name in ["docker0", "br-0123456789ab", "ndctl-a", "virbr0", "podman1", "cni0"] {
             assert!(is_container_bridge(name), "{name}");
         }

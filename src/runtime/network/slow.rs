@@ -203,7 +203,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn as_many_are_lost_as_was_said() {
+    fn packet_loss_matches_the_configured_rate() {
         for (percent, expected) in [(0, 0..=0), (30, 2700..=3300), (100, 10_000..=10_000)] {
             let mut dice = LossGenerator(11);
             let lost = (0..10_000).filter(|_| dice.falls(percent)).count();

@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_free_subnet_is_chosen_and_the_remembered_one_kept() {
+    fn saved_subnet_is_preferred_then_the_first_free_one() {
         let cases: [(Option<&str>, &[&str], Option<&str>); 7] = [
             (None, &[], Some("10.209.0.0/20")),
             (None, &["10.209.0.0/24"], Some("10.209.16.0/20")),
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn freed_slots_are_not_reused_before_the_others_had_their_turn() {
+    fn addresses_are_allocated_round_robin() {
         let small = subnet("10.209.0.0/29");
         assert_eq!(small.slots(), 2..7);
         assert_eq!(next_free(small, 0, |_| false), Some(2));
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn a_subnet_is_read_as_it_is_written_and_nonsense_is_refused() {
+    fn subnet_parses_valid_cidr_and_rejects_invalid() {
         assert_eq!(subnet("10.209.16.0/20").to_string(), "10.209.16.0/20");
         assert_eq!(subnet("10.209.16.0/20").gateway(), Ipv4Addr::new(10, 209, 16, 1));
         assert_eq!(subnet("10.209.16.0/20").address(300), Ipv4Addr::new(10, 209, 17, 44));
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn sizes_at_the_edge_do_not_overflow() {
+    fn extreme_prefix_lengths_do_not_overflow() {
         assert!(Subnet::containing(Ipv4Addr::LOCALHOST, 0).overlaps(subnet("10.0.0.0/8")));
         assert_eq!(Subnet::containing(Ipv4Addr::LOCALHOST, 200).prefix_len(), 32);
     }

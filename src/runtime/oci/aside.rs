@@ -70,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn only_dev_and_its_null_are_put_aside() {
+    fn only_dev_and_dev_null_bind_mounts_are_deferred() {
         let mounts = vec![
             mount("/dev", "rbind"),
             mount("/dev/shm", "bind"),

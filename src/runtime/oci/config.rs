@@ -446,7 +446,7 @@ mod tests {
     }
 
     #[test]
-    fn what_can_be_run_is_not_refused() {
+    fn valid_configs_are_accepted() {
         judge(&base()).expect("the base");
         judge(&with("/ociVersion", json!("1.0.2-dev"))).expect("an older version");
         let mut without = base();
@@ -456,7 +456,7 @@ mod tests {
     }
 
     #[test]
-    fn a_label_is_left_out_with_a_warning() {
+    fn mount_label_is_dropped_with_a_warning() {
         let (mut value, mut warnings) = (with("/linux/mountLabel", json!("system_u:object_r:x")), Vec::new());
         drop_label(&mut value, &mut warnings);
         assert_eq!((warnings.len(), value.pointer("/linux/mountLabel")), (1, None));
@@ -465,7 +465,7 @@ mod tests {
     }
 
     #[test]
-    fn a_negative_number_of_a_device_is_any() {
+    fn negative_device_number_is_a_wildcard() {
         let rule = json!({"allow": true, "type": "c", "major": 189, "minor": -1, "access": "rwm"});
         let config = parse(with("/linux/resources", json!({"devices": [rule]})).to_string().into()).unwrap();
         let resources = config.spec.linux().as_ref().unwrap().resources().clone().unwrap();
@@ -474,7 +474,7 @@ mod tests {
     }
 
     #[test]
-    fn paths_of_mounts_and_devices_are_plain() {
+    fn mount_and_device_paths_are_normalized() {
         let mut value = with("/mounts", json!([{"destination": "a/../dev/."}]));
         value["linux"]["devices"] = json!([{"path": "/dev/../etc/x", "type": "c", "major": 1, "minor": 3}]);
         let config = parse(value.to_string().into()).unwrap();
@@ -484,7 +484,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_run_is_refused_by_name() {
+    fn unsupported_config_is_rejected_naming_the_field() {
         let hook = |timeout: i64| json!([{"path": "/bin/true", "timeout": timeout}]);
         let rlimit = json!({"type": "RLIMIT_CORE", "soft": 1, "hard": 1});
         let table = [
@@ -513,7 +513,7 @@ mod tests {
     }
 
     #[test]
-    fn what_unified_control_groups_lack_is_refused_there() {
+    fn v1_only_resources_are_rejected_on_cgroup_v2() {
         let value =
             with("/linux/resources", json!({"memory": {"swappiness": 10, "disableOOMKiller": false}}));
         let spec: Spec = serde_json::from_value(value.clone()).expect("a specification");
@@ -528,7 +528,7 @@ mod tests {
     }
 
     #[test]
-    fn capabilities_that_nobody_knows_are_left_out_with_a_warning() {
+    fn unknown_capabilities_are_dropped_with_a_warning() {
         let sets = json!({"bounding": ["CAP_CHOWN", "CAP_OF_TOMORROW"], "ambient": ["CAP_OF_TOMORROW"]});
         let mut value = with("/process/capabilities", sets);
         let mut warnings = Vec::new();

@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn one_device_of_a_range_can_not_be_taken_out_again() {
+    fn exception_within_a_wildcard_device_rule_is_detected() {
         let none = json!({"allow": false, "access": "rwm"});
         let rule = |allow: bool, major: u32, minor: Option<u32>, access: &str| {
             let mut rule = json!({"allow": allow, "type": "c", "major": major, "access": access});

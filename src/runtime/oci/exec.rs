@@ -431,7 +431,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lists_of_cpus_are_numbers_and_ranges() {
+    fn cpu_list_parses_numbers_and_ranges() {
         assert_eq!(cpus("0"), Ok(vec![0]));
         assert_eq!(cpus("0-2,7"), Ok(vec![0, 1, 2, 7]));
         for wrong in ["", "a", "3-1", "1,", "0-99999"] {
@@ -440,7 +440,7 @@ mod tests {
     }
 
     #[test]
-    fn a_later_value_of_a_variable_wins() {
+    fn last_value_of_a_duplicate_env_variable_wins() {
         let env = ["A=1", "B=2", "A=3=4"].map(str::to_owned).to_vec();
         assert_eq!(last_of_each(env), ["B=2", "A=3=4"]);
     }

@@ -63,7 +63,7 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    fn lines_are_what_callers_parse() {
+    fn log_lines_use_json_or_text_format() {
         let dir = tempfile::tempdir().expect("tempdir");
         let path = dir.path().join("log");
         Log::open(Some(&path), true, false).error("no \"x\"\nhere");
@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn moments_are_written_as_rfc_3339_has_them() {
+    fn timestamps_use_rfc3339() {
         let at = SystemTime::UNIX_EPOCH + Duration::from_micros(1_709_210_096_000_250);
         assert_eq!(timestamp(at), "2024-02-29T12:34:56.000250Z");
     }

@@ -338,7 +338,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ids_are_names_of_one_folder() {
+    fn container_id_must_be_a_single_path_component() {
         for id in ["a", "A_b+c-d.e", "..a", "0"] {
             check_id(id).unwrap_or_else(|error| panic!("{id}: {error}"));
         }

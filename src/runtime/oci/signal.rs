@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn signals_have_names_and_numbers() {
+    fn signals_parse_by_name_or_number() {
         for (text, number) in [
             ("TERM", Some(15)),
             ("SIGTERM", Some(15)),

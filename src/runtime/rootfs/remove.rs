@@ -103,7 +103,7 @@ mod tests {
 
     #[test]
     #[ignore = "long: just test-full"]
-    fn fifty_thousand_levels_are_removed_and_nothing_beside_them() {
+    fn deep_tree_is_removed_without_following_symlinks() {
         let at = tempfile::tempdir().expect("a folder");
         let (root, beside) = (at.path().join("root"), at.path().join("beside"));
         for folder in [&root, &beside] {

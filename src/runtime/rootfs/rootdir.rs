@@ -496,7 +496,7 @@ mod tests {
     }
 
     #[test]
-    fn a_root_without_mount_points_is_given_them() {
+    fn missing_mount_points_are_created() {
         let (dir, root) = root();
         root.guard().expect("an empty root is fine");
         for path in ["proc", "sys", "dev"] {
@@ -542,7 +542,7 @@ mod tests {
     }
 
     #[test]
-    fn mounts_stay_inside_the_root_and_off_what_must_be_seen() {
+    fn mount_points_stay_inside_the_root_and_avoid_protected_paths() {
         let outside = tempfile::tempdir().expect("tempdir");
         let (dir, root) = root();
         for name in ["etc/app", "proc", "dev/shm", "run"] {
@@ -568,7 +568,7 @@ mod tests {
     }
 
     #[test]
-    fn a_link_of_the_image_takes_no_mount_to_where_the_kernel_is_told_things() {
+    fn image_symlink_cannot_redirect_a_mount_into_proc_or_dev() {
         let (dir, root) = root();
         for (link, target) in [
             ("a", "/proc"),

@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_image_does_not_have_is_refused_by_name() {
+    fn unknown_or_out_of_range_users_and_groups_are_rejected() {
         assert_eq!(resolve("nobody", PASSWD, GROUP, true), Err(Error::UnknownUser("nobody".into())));
         assert_eq!(resolve("app:staff", PASSWD, GROUP, true), Err(Error::UnknownGroup("staff".into())));
         assert_eq!(resolve("big", PASSWD, GROUP, true), Err(Error::OutOfRange(70000)));

@@ -180,7 +180,7 @@ mod tests {
     use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 
     #[test]
-    fn a_copy_is_as_the_original_with_the_containers_ids() {
+    fn copy_preserves_content_and_metadata_with_container_ids() {
         let dir = tempfile::tempdir().expect("tempdir");
         let (from, to) = (dir.path().join("from"), dir.path().join("to"));
         fs::create_dir_all(from.join("deep/er")).expect("folders");

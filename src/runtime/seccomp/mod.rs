@@ -211,7 +211,7 @@ mod tests {
     const CHROOT: u8 = 18;
 
     #[test]
-    fn capabilities_decide_about_the_calls_that_need_them() {
+    fn privileged_syscalls_depend_on_capabilities() {
         let with = rules(&[CHROOT]).expect("rules");
         let without = rules(&[]).expect("rules");
         assert!(with.contains_key(&libc::SYS_chroot) && !without.contains_key(&libc::SYS_chroot));
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn programs_survive_being_written_down() {
+    fn bpf_programs_round_trip_through_json() {
         for program in default_programs(&[]).expect("compiled") {
             let text = serde_json::to_string(&program).expect("json");
             assert_eq!(serde_json::from_str::<Program>(&text).expect("reads"), program);
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn programs_fit_the_kernel() {
+    fn bpf_programs_fit_the_kernel_instruction_limit() {
         for program in default_programs(&[CHROOT]).expect("compiled") {
             assert!(program.0.len() < 4096, "{} instructions", program.0.len());
         }
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn the_kernel_answers_as_the_profile_says() {
+    fn kernel_enforces_the_default_profile() {
         // SAFETY: each is a system call with plain integers; failing is the point.
         let call = |number: libc::c_long, args: [libc::c_long; 3]| {
             errno_under_filter(|| unsafe { libc::syscall(number, args[0], args[1], args[2]) })

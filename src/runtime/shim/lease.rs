@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_was_asked_later_lets_it_live_on() {
+    fn only_a_newer_renewal_extends_the_lease() {
         let life = u64::try_from(EXCLUSIVE_LIFE.as_millis()).expect("short");
         let mut lease = Lease::from(ago(life + 1000)).expect("a timer");
         assert!(lease.is_over());

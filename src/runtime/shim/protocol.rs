@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_verb_of_a_later_version_is_an_empty_request() {
+    fn unknown_verb_decodes_as_an_empty_request() {
         // Field 90, length-delimited, empty: no verb that this version knows.
         let later = [&[0x08, 0x05][..], &[0xd2, 0x05, 0x00][..]].concat();
         let request = Request::decode(&*later).expect("unknown fields are ignored");

@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_says_whose_it_is_until_it_is_set_aside_and_deleted() {
+    fn volume_directory_keeps_its_claim_until_trashed_and_deleted() {
         let dir = tempfile::tempdir().expect("tempdir");
         let volumes = Volumes::new(dir.path(), NodeId(1));
         assert_eq!(volumes.list().expect("empty"), []);
@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_that_cannot_be_read_keeps_its_folder() {
+    fn unreadable_record_does_not_lose_the_volume_directory() {
         let dir = tempfile::tempdir().expect("tempdir");
         let volumes = Volumes::new(dir.path(), NodeId(1));
         let data = record("data", 7);
@@ -330,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn usage_counts_a_file_of_two_names_once() {
+    fn usage_counts_hard_links_once() {
         let dir = tempfile::tempdir().expect("tempdir");
         let volumes = Volumes::new(dir.path(), NodeId(1));
         let key = record("data", 7).key;

@@ -440,7 +440,7 @@ mod tests {
     use crate::scheduler::testing::World;
 
     #[test]
-    fn what_is_on_a_node_that_is_down_is_wanted_and_not_ready() {
+    fn instance_on_a_down_node_counts_as_desired_but_not_ready() {
         let mut world = World::new();
         let capacity = Resources { cpu_milli: 4000, memory_bytes: 8 << 30, disk_bytes: 0 };
         let [one, _] = [("one", "a"), ("two", "b")].map(|(name, zone)| world.add_node(name, zone, capacity));

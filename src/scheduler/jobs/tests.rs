@@ -262,7 +262,7 @@ fn timeouts_and_stops_cancel_tasks_without_a_retry() {
 }
 
 #[test]
-fn a_run_without_a_node_waits_quietly_and_becomes_late() {
+fn unschedulable_run_waits_without_writes_and_is_reported_late() {
     let mut cluster = Cluster::with_job("memory = '1TB'");
     cluster.request();
     let index = cluster.world.state.index;

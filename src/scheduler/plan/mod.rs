@@ -414,7 +414,7 @@ mod tests {
     }
 
     #[test]
-    fn a_plan_is_bounded_and_the_next_goes_on() {
+    fn large_plan_is_split_into_bounded_batches() {
         let mut world = world(1200, &["blog", "shop"]);
         let mut sizes = Vec::new();
         loop {
@@ -431,7 +431,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_crashing_app_wrote_does_not_make_a_plan_large() {
+    fn crash_logs_do_not_inflate_plan_size() {
         let names: Vec<String> = (0..500).map(|n| format!("app-{n}")).collect();
         let names: Vec<&str> = names.iter().map(String::as_str).collect();
         let mut world = world(1, &names);

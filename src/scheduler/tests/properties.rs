@@ -500,7 +500,7 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn whatever_happens_no_rule_is_broken(history in prop::collection::vec(ops(), 1..80)) {
+    fn invariants_hold_for_any_operation_sequence(history in prop::collection::vec(ops(), 1..80)) {
         let mut world = world(2_000_000_000);
         for op in &history {
             act(&mut world, op);
@@ -525,7 +525,7 @@ proptest! {
     }
 
     #[test]
-    fn with_room_everywhere_zones_stay_even_at_every_step(history in prop::collection::vec(quiet_ops(), 1..80)) {
+    fn zones_stay_balanced_with_ample_capacity(history in prop::collection::vec(quiet_ops(), 1..80)) {
         let mut world = world(1_000_000_000_000);
         for op in &history {
             if !keeps_choice(&world, op) {
@@ -540,7 +540,7 @@ proptest! {
     }
 
     #[test]
-    fn zones_stay_even_through_drains_at_rest(history in prop::collection::vec(draining_ops(), 1..80)) {
+    fn zones_stay_balanced_during_drains_without_rollouts(history in prop::collection::vec(draining_ops(), 1..80)) {
         let mut world = world(1_000_000_000_000);
         let mut deployed = std::collections::BTreeSet::new();
         for op in &history {
@@ -563,7 +563,7 @@ proptest! {
     /// Draining a node during a rollout may add one to the skew for a step: instances that must leave stop
     /// first, even from the emptiest zone.
     #[test]
-    fn zones_stay_almost_even_through_drains_in_rollouts(
+    fn zone_skew_is_at_most_two_during_drains_in_rollouts(
         history in prop::collection::vec(draining_ops(), 1..80),
     ) {
         let mut world = world(1_000_000_000_000);
@@ -580,7 +580,7 @@ proptest! {
     }
 
     #[test]
-    fn what_is_asked_for_is_there_once_agents_obey(history in prop::collection::vec(ops(), 1..60)) {
+    fn cluster_converges_to_the_desired_state(history in prop::collection::vec(ops(), 1..60)) {
         let mut world = world(100_000_000_000);
         for op in &history {
             act(&mut world, op);

@@ -339,7 +339,7 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn constraints_volumes_and_exclusive_hold_whatever_happens(history in prop::collection::vec(ops(), 1..100)) {
+    fn placement_invariants_hold_for_any_operation_sequence(history in prop::collection::vec(ops(), 1..100)) {
         let (mut world, mut truth) = (world(), Truth::default());
         for op in &history {
             act(&mut world, &mut truth, op);
@@ -353,7 +353,7 @@ proptest! {
     }
 
     #[test]
-    fn once_nodes_and_agents_behave_everything_has_its_place(history in prop::collection::vec(ops(), 1..60)) {
+    fn placement_converges_once_faults_stop(history in prop::collection::vec(ops(), 1..60)) {
         let (mut world, mut truth) = (world(), Truth::default());
         for op in &history {
             act(&mut world, &mut truth, op);

@@ -189,14 +189,14 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn what_is_shared_and_followed_is_what_each_node_would_see_for_itself(
+    fn incremental_shared_projection_matches_per_node_projection(
         history in prop::collection::vec(also(properties::ops().prop_map(|op| Op::Common(op.into()))), 1..80),
     ) {
         run(properties::world(2_000_000_000), history);
     }
 
     #[test]
-    fn volumes_and_constraints_are_followed_as_well(
+    fn incremental_projection_tracks_volumes_and_constraints(
         history in prop::collection::vec(also(placement::ops().prop_map(|op| Op::Placed(op.into()))), 1..80),
         again in any::<bool>(),
     ) {

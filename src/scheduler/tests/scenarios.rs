@@ -32,7 +32,7 @@ fn scripts() -> Vec<PathBuf> {
 }
 
 #[test]
-fn scripted_scenarios_plan_what_is_written() {
+fn scenarios_match_golden_output() {
     let update = std::env::var_os("UPDATE_GOLDEN").is_some();
     let mut wrong = Vec::new();
     for path in scripts() {

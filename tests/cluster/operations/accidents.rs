@@ -67,7 +67,7 @@ fn history_is_linearizable_across_quick_leader_restarts_over_slow_links() {
 }
 
 #[test]
-fn a_join_evicts_a_namesake_only_with_replace() {
+fn join_evicts_a_node_of_the_same_name_only_with_replace() {
     with_lab(|lab| {
         let server = lab.init("");
         let worker = lab.join(2, &server, "--worker");
@@ -94,7 +94,7 @@ fn a_join_evicts_a_namesake_only_with_replace() {
 }
 
 #[test]
-fn of_a_worker_and_its_clone_only_the_first_to_start_runs() {
+fn only_the_first_of_a_worker_and_its_clone_runs() {
     with_lab(|lab| {
         let server = lab.init("");
         let mut original = lab.join(2, &server, "--worker");

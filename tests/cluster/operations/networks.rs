@@ -25,7 +25,7 @@ fn serve_dns() {
 }
 
 #[test]
-fn names_the_subnet_and_the_mtu_follow_the_host() {
+fn dns_subnet_and_mtu_follow_the_host_configuration() {
     with_lab(|lab| {
         serve_dns();
         std::fs::write(lab.path("resolv.conf"), "nameserver 10.77.0.254\nsearch corp.internal\n").unwrap();

@@ -216,7 +216,7 @@ fn a_push_has_the_pushers_rights_and_ends_when_the_pusher_is_removed() {
 
 #[test]
 #[ignore = "long: just test-full"]
-fn a_forwarded_call_keeps_its_tenant_and_its_limit() {
+fn forwarded_call_keeps_its_tenant_and_app_scope() {
     on_own_network(|| {
         let at = Workstation::new();
         let _second = node(2, &["join", "127.0.0.1", "--token", at.word_after("token server", "").as_str()]);

@@ -107,7 +107,7 @@ fn allow_and_revoke(cli: &Cli, shop: &Inside) -> IpAddr {
 }
 
 #[test]
-fn connections_need_an_allowance_or_a_declaration() {
+fn connections_require_an_allow_rule_or_declared_dependency() {
     on_own_network(|| {
         let (mut node, folder) = (Node::start(), tempfile::tempdir().unwrap());
         let cli = Cli { run: &|words| node.ok(words), folder: folder.path() };

@@ -101,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn text_becomes_one_bounded_line_without_tokens() {
+    fn audit_text_is_one_bounded_line_with_tokens_redacted() {
         assert_eq!(clean(" a\n\x1b[1mb  x=nodectl1-push-id-secret ", 80), "a [1mb [token]");
         assert_eq!(clean(&"é".repeat(100), 10), "ééé…");
     }

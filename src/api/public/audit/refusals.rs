@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn repeats_amend_one_entry_for_a_minute() {
+    fn repeated_denials_within_a_minute_share_one_audit_entry() {
         let mut refusals = Refusals::default();
         refusals.add(refusal(1, 0));
         assert_eq!(take(&mut refusals), [(1, 1)]);
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn an_anonymous_flood_is_counted_and_does_not_hide_a_login() {
+    fn anonymous_denial_flood_does_not_evict_authenticated_denials() {
         let mut refusals = Refusals::default();
         for source in 0..1000 {
             refusals.add(refusal(1, source));

@@ -57,7 +57,7 @@ fn every_recorded_method_has_a_subject() {
 }
 
 #[test]
-fn values_arguments_and_tokens_are_left_out() {
+fn audit_entry_omits_values_arguments_and_tokens() {
     let exec = |command: &[&str]| {
         let command = command.iter().map(|word| (*word).to_owned()).collect();
         let start = v1::ExecStart { target: "shop/web.1".into(), command, ..Default::default() };
@@ -100,7 +100,7 @@ fn a_deploy_is_recorded_under_the_app_of_its_environment() {
 }
 
 #[tokio::test]
-async fn a_reply_follows_its_entry_and_a_failure_amends_it() {
+async fn audit_entry_is_written_before_the_reply_and_amended_on_failure() {
     let world = World::new().await;
     world.store.change(|state| state.feature_level = LEVEL_2);
     world.deploy(MANIFEST).await.unwrap();
@@ -135,7 +135,7 @@ async fn a_reply_follows_its_entry_and_a_failure_amends_it() {
 }
 
 #[tokio::test]
-async fn a_change_and_its_entry_are_one_command() {
+async fn change_and_its_audit_entry_commit_as_one_command() {
     let world = World::new().await;
     world.store.change(|state| state.feature_level = LEVEL_2);
     world.deploy(MANIFEST).await.unwrap();
@@ -146,7 +146,7 @@ async fn a_change_and_its_entry_are_one_command() {
 }
 
 #[tokio::test]
-async fn entries_wait_for_the_feature_level_and_for_a_leader() {
+async fn audit_entries_wait_for_the_feature_level_and_a_leader() {
     let world = World::new().await;
     world.store.change(|state| state.feature_level = 1);
     world.deploy(MANIFEST).await.unwrap();

@@ -123,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_bare_index_means_after_everything_of_it() {
+    fn cursor_without_sub_index_skips_the_whole_index() {
         assert_eq!(parse_position("12"), Ok(Position { index: 12, sub: u32::MAX }));
         assert_eq!(parse_position("12.3"), Ok(Position { index: 12, sub: 3 }));
         for text in ["", "x", "1.", "-1", "1.2.3"] {

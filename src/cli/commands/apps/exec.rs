@@ -190,7 +190,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn variables_are_given_or_taken_from_here() {
+    fn env_flags_take_a_value_or_inherit_from_the_environment() {
         let pairs = ["A=1".to_owned(), "B=x=y".to_owned(), "PATH".to_owned()];
         let env = environment(&pairs).expect("an environment");
         assert_eq!((env["A"].as_str(), env["B"].as_str()), ("1", "x=y"));

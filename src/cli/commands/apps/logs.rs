@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn after_a_break_only_what_is_new_counts_also_among_lines_of_one_time() {
+    fn reconnect_deduplicates_lines_including_equal_timestamps() {
         let mut seen = LogCursor::default();
         for (instance, at) in [(1, 5), (1, 9), (1, 9), (2, 7)] {
             assert!(seen.is_new(&entry(instance, at)));
@@ -295,14 +295,14 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_is_set_back_hides_no_line() {
+    fn clock_rollback_drops_no_log_lines() {
         let mut seen = LogCursor::default();
         assert!(seen.is_new(&entry(1, 9)));
         assert!(seen.is_new(&entry(1, 3)));
     }
 
     #[test]
-    fn resuming_asks_for_a_little_more_and_never_for_what_was_not_wanted() {
+    fn resume_overlaps_slightly_but_respects_since() {
         let first = LogsRequest { tail: Some(0), follow: true, ..LogsRequest::default() };
         let mut seen = LogCursor::default();
         assert_eq!(resume(&first, &mut seen, 77_000).since_ms, Some(77_000));

@@ -99,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn counts_name_a_process_and_a_number() {
+    fn scale_argument_parses_as_process_and_count() {
         assert_eq!(parse_count("web=5"), Ok(Count { process: "web".into(), count: Some(5) }));
         assert_eq!(parse_count("web=auto"), Ok(Count { process: "web".into(), count: None }));
         for (text, part) in [

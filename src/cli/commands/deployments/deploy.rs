@@ -468,7 +468,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_static_build_is_read_from_a_good_manifest_and_left_to_the_server_in_a_bad_one() {
+    fn static_build_is_detected_only_in_a_valid_manifest() {
         let build = static_build("app = \"shop\"\n[build]\nstatic = \"public\"\n");
         assert_eq!(build, Some(("shop".to_owned(), PathBuf::from("public"))));
         for text in

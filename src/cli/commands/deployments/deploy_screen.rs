@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_has_a_line_for_each_thing_that_came_out() {
+    fn plain_progress_prints_each_transition_once() {
         let mut told = PrintedProgress::default();
         let release = |phase, exit| vec![instance(1, "release", phase, false, exit)];
         let first = progress(Stage::Preparing, release(Phase::Running, None));

@@ -193,7 +193,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_release_is_named_with_or_without_its_letter() {
+    fn release_number_parses_with_optional_v_prefix() {
         assert_eq!((parse_release("v3"), parse_release("12")), (Ok(3), Ok(12)));
         for text in ["", "v", "shop", "v0", "v-1", "vv3"] {
             assert!(parse_release(text).expect_err(text).contains("-a APP"), "{text}");

@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn a_site_leaves_out_what_is_hidden_and_says_so() {
+    fn site_scan_excludes_and_reports_hidden_files() {
         let dir = site();
         let folder = Folder::scan(dir.path(), Choice::Site).expect("scanned");
         assert_eq!(
@@ -249,12 +249,12 @@ mod tests {
     }
 
     #[test]
-    fn the_same_folder_gives_the_same_bytes() {
+    fn site_archive_is_reproducible() {
         assert_eq!(tar_of(site().path()), tar_of(site().path()));
     }
 
     #[test]
-    fn a_link_inside_is_followed_and_one_that_leads_out_is_refused() {
+    fn symlinks_are_followed_only_inside_the_site() {
         let dir = site();
         std::os::unix::fs::symlink("index.html", dir.path().join("home.html")).expect("linked");
         std::os::unix::fs::symlink("css", dir.path().join("styles")).expect("linked");
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn a_loop_of_links_ends() {
+    fn symlink_loop_is_rejected() {
         let dir = site();
         std::os::unix::fs::symlink("..", dir.path().join("css/up")).expect("linked");
         let error = Folder::scan(dir.path(), Choice::Site).expect_err("refused");

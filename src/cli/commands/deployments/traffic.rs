@@ -181,7 +181,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_weight_names_its_release() {
+    fn weight_argument_parses_as_release_and_weight() {
         assert_eq!(parse_weight("v12=90"), Ok(Weight { release: 12, weight: 90 }));
         assert_eq!(parse_weight("13=10%"), Ok(Weight { release: 13, weight: 10 }));
         for (text, part) in [

@@ -332,7 +332,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_archive_without_a_name_gets_the_files() {
+    fn default_image_name_comes_from_the_archive_file_name() {
         for (path, name) in
             [("/tmp/Shop.tar.gz", Some("shop")), ("app.tar", Some("app")), ("-", None), ("x", Some("x"))]
         {

@@ -13,7 +13,7 @@ fn node_silence() -> Silence {
 }
 
 #[test]
-fn repeats_double_up_to_a_day_across_failovers() {
+fn repeat_interval_doubles_up_to_a_day_across_failovers() {
     let mut cluster = Cluster::new();
     cluster.set_node(4, Down);
     assert_eq!(cluster.run(MINUTE), [FIRING]);
@@ -39,7 +39,7 @@ fn a_silence_holds_back_notifications_until_it_expires() {
 }
 
 #[test]
-fn a_silenced_alert_still_resolves_where_it_was_announced() {
+fn silence_does_not_suppress_the_resolution_of_a_notified_alert() {
     let mut cluster = Cluster::new();
     cluster.set_node(4, Down);
     assert_eq!(cluster.run(MINUTE), [FIRING]);
@@ -64,7 +64,7 @@ fn a_failing_receiver_is_reported_to_the_others_and_catches_up() {
 }
 
 #[test]
-fn a_replaced_receiver_hears_of_firing_alerts_again() {
+fn replaced_receiver_is_notified_of_firing_alerts_again() {
     let mut cluster = Cluster::new();
     cluster.set_node(4, Down);
     assert_eq!(cluster.run(MINUTE), [FIRING]);

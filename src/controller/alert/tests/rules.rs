@@ -17,7 +17,7 @@ fn first_instance(cluster: &Cluster, app: &str) -> InstanceId {
 }
 
 #[test]
-fn a_shortage_fires_after_its_delay_and_a_brief_one_writes_nothing() {
+fn too_few_replicas_fires_only_after_its_delay() {
     let mut cluster = Cluster::new();
     cluster.deploy("shop", "count = 2");
     let instance = first_instance(&cluster, "shop");
@@ -40,7 +40,7 @@ fn a_shortage_fires_after_its_delay_and_a_brief_one_writes_nothing() {
 }
 
 #[test]
-fn an_app_at_zero_or_in_its_first_deployment_is_not_short() {
+fn too_few_replicas_ignores_zero_scale_and_first_deployment() {
     let mut cluster = Cluster::new();
     cluster.deploy("idle", "count = 0");
     cluster.start_deploy("new", "");
@@ -49,7 +49,7 @@ fn an_app_at_zero_or_in_its_first_deployment_is_not_short() {
 }
 
 #[test]
-fn an_autoscaled_app_that_sleeps_is_not_short() {
+fn too_few_replicas_ignores_app_autoscaled_to_zero() {
     let mut cluster = Cluster::new();
     cluster.deploy("shop", "autoscale = { min = 0, max = 3 }");
     let app = std::sync::Arc::make_mut(cluster.world.state.apps.get_mut(&key("shop")).unwrap());
@@ -132,7 +132,7 @@ fn a_failed_deployment_fires_until_one_succeeds() {
 }
 
 #[test]
-fn a_certificate_warns_escalates_and_resolves_when_another_covers_its_host() {
+fn certificate_expiry_alert_escalates_and_resolves_on_replacement() {
     let mut cluster = Cluster::new();
     let now_ms = cluster.world.now.unix_ms;
     let certificate = |host: &str, days: u64| Certificate {
@@ -158,7 +158,7 @@ fn full_cluster() -> Cluster {
 }
 
 #[test]
-fn a_lost_zone_is_one_alert_that_also_reaches_the_teams_it_affects() {
+fn zone_outage_sends_one_alert_including_to_affected_teams() {
     let mut cluster = full_cluster();
     for team in ["pay", "other"] {
         cluster.add_receiver(team, super::Receiver { teams: vec![team.into()], ..Default::default() });
@@ -179,7 +179,7 @@ fn a_lost_zone_is_one_alert_that_also_reaches_the_teams_it_affects() {
 }
 
 #[test]
-fn a_shortage_that_outlasts_its_outage_is_notified() {
+fn too_few_replicas_fires_if_it_outlasts_the_node_outage() {
     let mut cluster = full_cluster();
     cluster.set_node(4, NodeStatus::Down);
     assert_eq!(cluster.run(2 * MINUTE), ["ops firing node-down b2"]);
@@ -192,7 +192,7 @@ fn a_shortage_that_outlasts_its_outage_is_notified() {
 }
 
 #[test]
-fn an_old_outage_does_not_hide_a_new_shortage() {
+fn old_node_outage_does_not_inhibit_new_too_few_replicas_alert() {
     let mut cluster = Cluster::new();
     cluster.deploy("shop", "");
     cluster.set_node(4, NodeStatus::Down);
@@ -204,7 +204,7 @@ fn an_old_outage_does_not_hide_a_new_shortage() {
 }
 
 #[test]
-fn a_derived_condition_has_events_without_any_receiver() {
+fn derived_alert_emits_events_without_receivers() {
     let mut cluster = Cluster::new();
     cluster.set(SettingChange::remove("alert/receiver/ops"));
     cluster.deploy("shop", "count = 0");

@@ -60,7 +60,7 @@ fn why(refused: Result<Reply, Rejection>) -> String {
 }
 
 #[test]
-fn a_cluster_goes_on_from_one_survivor_with_its_workers_and_without_the_other_servers() {
+fn recovery_from_one_server_keeps_workers_and_drops_other_servers() {
     let mut world = World::new();
     world.token(TokenKind::Server, None);
     for (id, name, wish) in
@@ -88,7 +88,7 @@ fn a_cluster_goes_on_from_one_survivor_with_its_workers_and_without_the_other_se
 }
 
 #[test]
-fn a_single_use_token_lets_exactly_one_in() {
+fn single_use_token_admits_exactly_one_node() {
     let mut world = World::new();
     world.token(TokenKind::Server, Some(1));
     let joined: Vec<bool> =
@@ -99,7 +99,7 @@ fn a_single_use_token_lets_exactly_one_in() {
 }
 
 #[test]
-fn who_did_not_hear_that_it_is_in_asks_again() {
+fn retried_join_is_idempotent() {
     let mut world = World::new();
     world.token(TokenKind::Server, Some(1));
     let first = world.join(1, "one", RequestedRole::Any).unwrap();
@@ -118,7 +118,7 @@ fn who_did_not_hear_that_it_is_in_asks_again() {
 }
 
 #[test]
-fn a_bad_token_is_refused_with_its_reason_and_costs_nothing() {
+fn invalid_token_is_rejected_with_a_reason_and_changes_nothing() {
     let mut world = World::new();
     world.token(TokenKind::Worker, None);
     assert!(why(world.join(1, "one", RequestedRole::Server)).contains("is for a worker, not for a server"));
@@ -140,7 +140,7 @@ fn a_bad_token_is_refused_with_its_reason_and_costs_nothing() {
 }
 
 #[test]
-fn plain_joins_make_five_servers_then_workers_and_raft_ids_are_never_used_again() {
+fn default_joins_add_five_servers_then_workers_with_unique_raft_ids() {
     let mut world = World::new();
     world.token(TokenKind::Server, None);
     let ids: Vec<Option<u64>> =
@@ -159,7 +159,7 @@ fn plain_joins_make_five_servers_then_workers_and_raft_ids_are_never_used_again(
 }
 
 #[test]
-fn a_name_is_taken_over_from_the_dead_and_never_from_the_living() {
+fn node_name_can_be_taken_over_only_from_a_down_node() {
     let mut world = World::new();
     world.token(TokenKind::Server, None);
     world.join(1, "one", RequestedRole::Any).unwrap();
@@ -181,7 +181,7 @@ fn a_name_is_taken_over_from_the_dead_and_never_from_the_living() {
 }
 
 #[test]
-fn revoking_a_token_revokes_whom_it_let_in() {
+fn revoking_a_token_revokes_its_logins() {
     let mut world = World::new();
     world.token(TokenKind::Operator, None);
     for operator in [1, 2] {
@@ -200,7 +200,7 @@ fn revoking_a_token_revokes_whom_it_let_in() {
 }
 
 #[test]
-fn who_joined_has_room_once_it_runs() {
+fn joined_node_has_no_capacity_until_it_registers() {
     let mut world = World::new();
     world.token(TokenKind::Server, None);
     let mut facts = NodeFacts::plain(NodeId(1), "one");

@@ -583,7 +583,7 @@ fn cases() -> Vec<(&'static str, &'static str)> {
 }
 
 #[test]
-fn a_fault_names_its_line_its_key_and_what_to_write() {
+fn error_gives_line_key_and_fix() {
     for (text, expected) in cases() {
         let expected: Vec<String> = expected.lines().map(|line| format!("nodectl.toml:{line}")).collect();
         assert_eq!(faults(&format!("app = \"shop\"\n{text}")), expected.join("\n"), "{text}");
@@ -591,7 +591,7 @@ fn a_fault_names_its_line_its_key_and_what_to_write() {
 }
 
 #[test]
-fn the_app_s_name_is_asked_for() {
+fn missing_or_invalid_app_name_is_reported() {
     for (text, expected) in [
         ("", "nodectl.toml:1: \"app\" is missing: add app = \"NAME\" as the first line"),
         (
@@ -612,7 +612,7 @@ fn the_app_s_name_is_asked_for() {
 }
 
 #[test]
-fn all_faults_are_told_at_once_in_the_order_of_the_file() {
+fn all_errors_are_reported_in_file_order() {
     let text = "app = \"Shop\"\nimge = \"a\"\n[process.web]\ncout = 3\nport = 0\n[[route]]\nhost = \"*\"\n[deploy]\ndeadline = 5\n";
     assert_eq!(
         faults(text).lines().map(|line| line.split(' ').next().unwrap_or_default()).collect::<Vec<_>>(),
@@ -628,7 +628,7 @@ fn all_faults_are_told_at_once_in_the_order_of_the_file() {
 }
 
 #[test]
-fn what_is_not_toml_says_where() {
+fn toml_syntax_error_gives_the_line() {
     for (text, line) in [
         ("app = \"shop\"\nimage = shop\n", 2),
         ("app = \"shop\"\napp = \"other\"\n", 2),
@@ -643,7 +643,7 @@ fn what_is_not_toml_says_where() {
 }
 
 #[test]
-fn hostile_texts_end_in_faults_and_not_in_a_panic() {
+fn pathological_manifests_fail_without_panic() {
     let deep = format!("app = {}1{}", "[".repeat(100_000), "]".repeat(100_000));
     let dotted = format!("{}=1", vec!["a"; 100_000].join("."));
     let wide = (0..20_000).map(|n| format!("k{n} = 1\n")).collect::<String>();

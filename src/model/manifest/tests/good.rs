@@ -48,7 +48,7 @@ fn route(host: Option<&str>, path: &str) -> RouteSpec {
 }
 
 #[test]
-fn each_key_means_what_it_says() {
+fn each_key_maps_to_its_spec_field() {
     let strings = |items: &[&str]| items.iter().map(|s| (*s).to_owned()).collect::<Vec<_>>();
     let env = |pairs: &[(&str, &str)]| -> std::collections::BTreeMap<String, String> {
         pairs.iter().map(|(k, v)| ((*k).into(), (*v).into())).collect()
@@ -226,7 +226,7 @@ fn each_key_means_what_it_says() {
 }
 
 #[test]
-fn the_manifest_of_the_product_page_without_later_keys_is_read_whole() {
+fn product_page_example_parses_without_defaults() {
     let manifest = read(
         r#"
         app = "shop"
@@ -262,7 +262,7 @@ fn the_manifest_of_the_product_page_without_later_keys_is_read_whole() {
 }
 
 #[test]
-fn tcp_services_are_read_with_the_process_that_is_meant() {
+fn tcp_service_resolves_its_target_process() {
     let spec = |text: &str| read(&format!("app = \"db\"\n{text}")).spec;
     let tcp =
         |process: &str, port| crate::model::app::TcpSpec { process: name(process), port, public_port: None };
@@ -276,7 +276,7 @@ fn tcp_services_are_read_with_the_process_that_is_meant() {
 }
 
 #[test]
-fn defaults_that_acted_are_told() {
+fn applied_defaults_are_reported() {
     let notes = |text: &str, ports: &[u16]| {
         let image = ImageFacts { tcp_ports: ports.to_vec(), has_command: true, ..ImageFacts::default() };
         read(text).resolve(&image).expect("resolves").notes
@@ -310,7 +310,7 @@ fn defaults_that_acted_are_told() {
 }
 
 #[test]
-fn a_release_command_is_a_process_that_runs_once_as_the_main_one_does() {
+fn release_command_runs_once_with_the_main_process_settings() {
     let text = "app = \"shop\"\n[process.web]\ncount = 3\nmemory = \"1GB\"\nmax_per = { node = 1 }\n\
         where = { disk = \"ssd\" }\nhealth = { http = \"/\" }\nsecrets = [\"key\"]\n\
         env = { A = \"1\", DB = { secret = \"db\" } }\n\
@@ -378,7 +378,7 @@ fn a_process_without_a_command_needs_an_image_with_one() {
 }
 
 #[test]
-fn an_image_alone_is_one_web_process() {
+fn image_without_a_manifest_gets_one_web_process() {
     let image = |ports: &[u16], has_command| ImageFacts {
         tcp_ports: ports.to_vec(),
         has_command,
@@ -398,7 +398,7 @@ fn an_image_alone_is_one_web_process() {
 }
 
 #[test]
-fn where_instances_run_is_read_in_every_form() {
+fn all_placement_syntax_forms_are_parsed() {
     let text = r#"
 app = "shop"
 [process.web]

@@ -60,7 +60,7 @@ fn counts(balance: &Balance, picks: u32) -> Vec<u32> {
 /// Each worker is off by less than one request, far within the target of three standard errors over 100,000
 /// draws.
 #[test]
-fn a_release_has_its_share_wherever_its_instances_are() {
+fn traffic_weights_hold_regardless_of_instance_zone() {
     for percent in [1, 5, 33, 99] {
         // The canary is in another zone; the old release in both, with more instances.
         let of = [(1, true), (1, true), (1, false), (1, false), (2, false)];
@@ -76,7 +76,7 @@ fn a_release_has_its_share_wherever_its_instances_are() {
 
 /// Many workers with a few requests each: none has seen a whole round.
 #[test]
-fn workers_that_begin_by_chance_are_exact_together() {
+fn random_worker_offsets_preserve_aggregate_weights() {
     let (mut random, mut seen, workers) = (random(), 0u32, 2000);
     for _ in 0..workers {
         let balance = shared(&[(1, true), (2, true)], &[(1, 95), (2, 5)], random() >> 8);
@@ -87,7 +87,7 @@ fn workers_that_begin_by_chance_are_exact_together() {
 }
 
 #[test]
-fn a_release_without_a_ready_backend_has_no_share_and_one_without_a_share_waits_for_its_turn() {
+fn unready_release_loses_its_weight_and_unweighted_release_is_last_resort() {
     let balance = shared(&[(1, true), (2, true), (3, true), (9, true)], &[(1, 50), (2, 30), (3, 20)], 0);
     assert_eq!(counts(&balance, 1000), [500, 300, 200, 0]);
     by_id(&balance, 0).close();
@@ -105,7 +105,7 @@ fn a_release_without_a_ready_backend_has_no_share_and_one_without_a_share_waits_
 }
 
 #[test]
-fn people_stay_with_their_release_as_long_as_it_has_a_share_and_a_backend() {
+fn sticky_release_is_kept_while_it_has_weight_and_a_backend() {
     let balance = shared(&[(1, true), (2, true), (9, true)], &[(1, 99), (2, 1)], 0);
     let given = |wanted| {
         let drawn = balance.draw(Some(ReleaseNumber(wanted)));
@@ -126,7 +126,7 @@ fn the_less_loaded_of_two_is_picked() {
 }
 
 #[test]
-fn closed_and_tried_backends_are_never_picked_and_refused_ones_only_at_last() {
+fn closed_and_tried_backends_are_skipped_and_refusing_ones_come_last() {
     let balance = balance(&[(1, true), (1, true), (1, true)]);
     let mut random = random();
     by_id(&balance, 0).close();
@@ -141,7 +141,7 @@ fn closed_and_tried_backends_are_never_picked_and_refused_ones_only_at_last() {
 }
 
 #[test]
-fn own_zone_is_kept_to_until_it_is_busy_and_its_last_backend_fails() {
+fn local_zone_is_preferred_until_overloaded_or_unavailable() {
     let balance = balance(&[(1, true), (1, true), (1, false)]);
     let quiet = counts(&balance, 1000);
     assert_eq!(quiet[2], 0);
@@ -161,7 +161,7 @@ fn own_zone_is_kept_to_until_it_is_busy_and_its_last_backend_fails() {
 
 /// The load that each zone reaches when requests never finish.
 #[test]
-fn overflow_of_a_zone_is_shared_with_the_others() {
+fn overloaded_zone_spills_over_to_other_zones() {
     let balance = balance(&[(1, true), (1, true), (1, false), (1, false)]);
     let mut random = random();
     let mut leases = Vec::new();
@@ -199,7 +199,7 @@ fn nodes_that_are_suspected_or_down_are_the_last_choice() {
 }
 
 #[test]
-fn a_new_backend_begins_with_a_small_part_of_its_share_while_others_are_there() {
+fn new_backend_gets_reduced_traffic_during_slow_start() {
     let address = ([127, 0, 0, 1], 1).into();
     let new = |id| {
         let backend =
@@ -216,7 +216,7 @@ fn a_new_backend_begins_with_a_small_part_of_its_share_while_others_are_there() 
 }
 
 #[test]
-fn a_backend_that_fails_where_others_do_not_is_left_out_but_never_more_than_a_part() {
+fn outlier_ejection_is_capped_at_a_fraction_of_backends() {
     let fail = |balance: &Balance, id| (0..20).any(|_| balance.answered(&by_id(balance, id), false));
     let balance = balance(&[(1, true); 6]);
     for id in 0..6 {
@@ -234,7 +234,7 @@ fn a_backend_that_fails_where_others_do_not_is_left_out_but_never_more_than_a_pa
 
 proptest! {
     #[test]
-    fn whoever_may_be_picked_is_found_and_nobody_else(
+    fn pick_returns_an_eligible_backend_whenever_one_exists(
         of in proptest::collection::vec((0u64..3, any::<bool>(), any::<bool>(), any::<bool>()), 0..8),
         shares in proptest::collection::btree_map((0u64..4).prop_map(ReleaseNumber), 0u32..3, 0..3),
         seed in 1u64..,

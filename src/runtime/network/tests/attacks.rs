@@ -84,7 +84,7 @@ fn forged_source_addresses_do_not_leave_the_port() {
 }
 
 #[test]
-fn forged_arp_does_not_leave_the_port_and_honest_arp_does() {
+fn spoofed_arp_is_dropped_and_valid_arp_passes() {
     if !is_root() {
         return;
     }
@@ -111,7 +111,7 @@ fn forged_arp_does_not_leave_the_port_and_honest_arp_does() {
 }
 
 #[test]
-fn containers_cannot_reach_each_other_by_any_of_three_ways() {
+fn containers_cannot_reach_each_other_directly() {
     if !is_root() {
         return;
     }
@@ -165,7 +165,7 @@ fn a_container_cannot_take_over_the_traffic_of_another() {
 }
 
 #[test]
-fn neither_forged_nor_private_addresses_reach_the_world() {
+fn spoofed_and_private_source_addresses_do_not_leave_the_host() {
     if !is_root() {
         return;
     }
@@ -189,7 +189,7 @@ fn neither_forged_nor_private_addresses_reach_the_world() {
 }
 
 #[test]
-fn what_is_meant_for_nobody_is_heard_by_nobody() {
+fn bridge_does_not_flood_unknown_unicast() {
     if !is_root() {
         return;
     }
@@ -210,7 +210,7 @@ fn what_is_meant_for_nobody_is_heard_by_nobody() {
 }
 
 #[test]
-fn the_world_cannot_speak_as_a_container() {
+fn external_packets_with_a_container_source_address_are_dropped() {
     if !is_root() {
         return;
     }

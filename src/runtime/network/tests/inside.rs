@@ -38,7 +38,7 @@ fn at(number: u16, port: u16) -> SocketAddr {
 }
 
 #[test]
-fn what_is_served_is_led_to_the_proxy_and_all_else_is_refused_at_once() {
+fn service_ports_redirect_to_the_proxy_and_others_are_refused() {
     if !is_root() {
         return;
     }
@@ -55,7 +55,7 @@ fn what_is_served_is_led_to_the_proxy_and_all_else_is_refused_at_once() {
 }
 
 #[test]
-fn nobody_comes_to_the_proxys_ports_by_another_way() {
+fn proxy_ports_are_not_directly_reachable() {
     if !is_root() {
         return;
     }
@@ -80,7 +80,7 @@ fn nobody_comes_to_the_proxys_ports_by_another_way() {
 }
 
 #[test]
-fn names_are_asked_at_port_53_whoever_else_holds_it() {
+fn dns_is_redirected_even_if_port_53_is_taken_on_the_host() {
     if !is_root() {
         return;
     }
@@ -115,7 +115,7 @@ fn names_are_asked_at_port_53_whoever_else_holds_it() {
 }
 
 #[test]
-fn packets_for_apps_that_are_no_tcp_stay_on_the_host() {
+fn udp_to_a_virtual_ip_is_rejected() {
     if !is_root() {
         return;
     }
@@ -130,7 +130,7 @@ fn packets_for_apps_that_are_no_tcp_stay_on_the_host() {
 }
 
 #[test]
-fn what_is_served_outlives_the_node_and_a_flushed_firewall() {
+fn service_redirects_survive_node_restart_and_firewall_flush() {
     if !is_root() {
         return;
     }

@@ -7,7 +7,7 @@ use super::space::{HOST_ADDRESS, METADATA_ADDRESS, WORLD_ADDRESS, block_on, left
 use super::*;
 
 #[test]
-fn close_leaves_the_host_as_it_was() {
+fn close_removes_all_host_network_state() {
     if !is_root() {
         return;
     }
@@ -25,7 +25,7 @@ fn close_leaves_the_host_as_it_was() {
 }
 
 #[test]
-fn a_hundred_attachments_come_and_go_without_a_trace() {
+fn repeated_attach_and_detach_leaks_nothing() {
     if !is_root() {
         return;
     }
@@ -57,7 +57,7 @@ fn a_hundred_attachments_come_and_go_without_a_trace() {
 }
 
 #[test]
-fn many_attach_at_the_same_time() {
+fn concurrent_attaches_succeed() {
     if !is_root() {
         return;
     }
@@ -134,7 +134,7 @@ fn ping_until(socket: UdpSocket, target: SocketAddr, stop: Arc<AtomicBool>) -> s
 }
 
 #[test]
-fn opening_again_while_traffic_flows_loses_no_packet() {
+fn reopening_the_network_drops_no_packets() {
     if !is_root() {
         return;
     }
@@ -165,7 +165,7 @@ fn opening_again_while_traffic_flows_loses_no_packet() {
 }
 
 #[test]
-fn after_a_kill_the_living_are_found_and_the_dead_are_swept() {
+fn recovery_keeps_live_attachments_and_sweeps_stale_ones() {
     if !is_root() {
         return;
     }
@@ -192,7 +192,7 @@ fn after_a_kill_the_living_are_found_and_the_dead_are_swept() {
 }
 
 #[test]
-fn flushed_rules_are_put_back_by_a_sweep_and_by_an_attachment() {
+fn sweep_and_attach_restore_flushed_rules() {
     if !is_root() {
         return;
     }
@@ -221,7 +221,7 @@ fn flushed_rules_are_put_back_by_a_sweep_and_by_an_attachment() {
 }
 
 #[test]
-fn a_taken_subnet_is_avoided_and_the_chosen_one_remembered() {
+fn used_subnet_is_avoided_and_the_choice_is_persisted() {
     if !is_root() {
         return;
     }
@@ -245,7 +245,7 @@ fn a_taken_subnet_is_avoided_and_the_chosen_one_remembered() {
 }
 
 #[test]
-fn two_nodes_that_open_at_once_get_two_subnets_and_stay_apart() {
+fn concurrently_opened_networks_get_distinct_isolated_subnets() {
     if !is_root() {
         return;
     }
@@ -267,7 +267,7 @@ fn two_nodes_that_open_at_once_get_two_subnets_and_stay_apart() {
 }
 
 #[test]
-fn what_makes_no_sense_is_refused_by_name() {
+fn invalid_keys_pids_and_tags_are_rejected() {
     if !is_root() {
         return;
     }
@@ -298,7 +298,7 @@ impl Drop for Child {
 }
 
 #[test]
-fn a_container_in_a_user_namespace_is_attached_like_any_other() {
+fn container_in_a_user_namespace_can_be_attached() {
     if !is_root() {
         return;
     }
@@ -327,7 +327,7 @@ fn a_container_in_a_user_namespace_is_attached_like_any_other() {
 }
 
 #[test]
-fn a_node_whose_records_are_gone_gives_no_living_containers_address_away() {
+fn lost_records_do_not_cause_reuse_of_live_addresses() {
     if !is_root() {
         return;
     }

@@ -167,24 +167,24 @@ fn rules_are_put_back_after(first: &[&str], then: &[(&'static str, &str)]) {
 }
 
 #[test]
-fn a_docker_that_starts_after_the_node_is_lived_with() {
+fn rules_are_restored_when_docker_starts_after_the_node() {
     rules_are_put_back_after(&[], &DOCKER.map(|line| ("iptables-nft", line)));
 }
 
 #[test]
-fn what_a_flush_of_iptables_takes_is_put_back() {
+fn rules_are_restored_after_iptables_flush() {
     // Docker's chains remain, but no rule jumps to them.
     rules_are_put_back_after(&DOCKER, &[("iptables-nft", "-F"), ("iptables-nft", "-t nat -F")]);
 }
 
 #[test]
-fn what_a_flush_of_all_of_nftables_takes_is_put_back() {
+fn rules_are_restored_after_nftables_flush() {
     rules_are_put_back_after(&[], &[("nft", "flush ruleset")]);
     rules_are_put_back_after(&UFW, &[("nft", "delete table inet nodectl-t")]);
 }
 
 #[test]
-fn a_network_that_docker_makes_later_is_shut_to_containers() {
+fn docker_bridge_created_later_is_added_to_the_block_set() {
     if !is_root() {
         return;
     }
@@ -209,7 +209,7 @@ fn a_network_that_docker_makes_later_is_shut_to_containers() {
 }
 
 #[test]
-fn a_host_without_a_firewall_is_not_given_one() {
+fn no_foreign_firewall_tables_are_created() {
     if !is_root() {
         return;
     }
@@ -225,7 +225,7 @@ fn a_host_without_a_firewall_is_not_given_one() {
 }
 
 #[test]
-fn an_nftables_firewall_that_drops_is_reported_and_its_remedy_helps() {
+fn dropping_nftables_firewall_is_reported_with_a_working_fix() {
     if !is_root() {
         return;
     }
@@ -247,7 +247,7 @@ fn an_nftables_firewall_that_drops_is_reported_and_its_remedy_helps() {
 }
 
 #[test]
-fn what_nft_lists_of_our_tables_is_what_is_meant() {
+fn nft_lists_the_expected_rules() {
     if !is_root() {
         return;
     }
@@ -265,7 +265,7 @@ fn what_nft_lists_of_our_tables_is_what_is_meant() {
 }
 
 #[test]
-fn forwarding_is_switched_off_again_only_by_who_switched_it_on() {
+fn close_restores_the_previous_ip_forward_setting() {
     if !is_root() {
         return;
     }
@@ -283,7 +283,7 @@ fn forwarding_is_switched_off_again_only_by_who_switched_it_on() {
 }
 
 #[test]
-fn a_hand_written_filter_table_that_iptables_cannot_read_does_not_stop_a_node() {
+fn native_nftables_filter_table_does_not_block_startup() {
     if !is_root() {
         return;
     }
@@ -301,7 +301,7 @@ fn a_hand_written_filter_table_that_iptables_cannot_read_does_not_stop_a_node() 
 }
 
 #[test]
-fn opening_again_rewrites_the_tables_in_place_and_replaces_those_of_another_make() {
+fn reopen_updates_tables_in_place_and_replaces_incompatible_ones() {
     if !is_root() {
         return;
     }

@@ -21,7 +21,7 @@ fn the_host_reaches_a_container_and_sees_its_address() {
 }
 
 #[test]
-fn a_container_reaches_the_world_under_the_hosts_address() {
+fn outbound_traffic_is_masqueraded() {
     if !is_root() {
         return;
     }
@@ -32,7 +32,7 @@ fn a_container_reaches_the_world_under_the_hosts_address() {
 }
 
 #[test]
-fn a_container_reaches_the_allowed_ports_of_its_gateway_and_no_other() {
+fn container_reaches_only_allowed_gateway_ports() {
     if !is_root() {
         return;
     }
@@ -55,7 +55,7 @@ fn a_container_reaches_the_allowed_ports_of_its_gateway_and_no_other() {
 }
 
 #[test]
-fn the_metadata_service_is_refused_though_the_host_itself_reaches_it() {
+fn metadata_service_is_blocked_for_containers_but_not_the_host() {
     if !is_root() {
         return;
     }
@@ -67,7 +67,7 @@ fn the_metadata_service_is_refused_though_the_host_itself_reaches_it() {
 }
 
 #[test]
-fn of_the_other_nodes_containers_reach_what_people_do() {
+fn containers_cannot_reach_cluster_ports_of_other_nodes() {
     if !is_root() {
         return;
     }
@@ -91,7 +91,7 @@ fn of_the_other_nodes_containers_reach_what_people_do() {
 }
 
 #[test]
-fn the_world_does_not_walk_in_even_if_it_knows_the_way() {
+fn inbound_traffic_routed_to_the_container_subnet_is_dropped() {
     if !is_root() {
         return;
     }

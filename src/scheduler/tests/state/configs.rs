@@ -55,7 +55,7 @@ fn deploy(world: &mut World, configured: Configured) -> Result<Reply, Rejection>
 }
 
 #[test]
-fn a_manifest_alone_is_left_as_it_is() {
+fn spec_is_unchanged_without_config() {
     let world = World::new();
     let plain = spec(&[], &[("A", "1")]);
     let configured = world.state.configure(&key("shop"), &plain).unwrap();
@@ -64,7 +64,7 @@ fn a_manifest_alone_is_left_as_it_is() {
 }
 
 #[test]
-fn a_release_is_merged_again_of_what_its_manifest_said() {
+fn remerge_starts_from_the_original_manifest_values() {
     let mut world = World::new();
     let app = key("shop");
     change(&mut world, set("common"), &[("A", Some("set")), ("B", Some("set"))]).unwrap();
@@ -82,7 +82,7 @@ fn a_release_is_merged_again_of_what_its_manifest_said() {
 }
 
 #[test]
-fn a_deploy_of_what_has_moved_is_refused() {
+fn deploy_is_rejected_if_config_changed_since_the_merge() {
     let mut world = World::new();
     let app = key("shop");
     change(&mut world, set("common"), &[("A", Some("1"))]).unwrap();
@@ -107,7 +107,7 @@ fn a_deploy_of_what_has_moved_is_refused() {
 }
 
 #[test]
-fn a_set_that_is_in_use_is_not_removed_and_an_app_takes_its_config_along() {
+fn set_in_use_cannot_be_removed_and_app_removal_deletes_its_config() {
     let mut world = World::new();
     let app = key("shop");
     change(&mut world, set("common"), &[]).expect("an empty set is one");
@@ -131,7 +131,7 @@ fn a_set_that_is_in_use_is_not_removed_and_an_app_takes_its_config_along() {
 }
 
 #[test]
-fn a_config_of_an_app_that_is_not_there_counts_and_goes_with_its_last_value() {
+fn config_of_undeployed_app_counts_toward_the_limit_until_emptied() {
     let mut world = World::new();
     let own = |name: &str| ConfigKey::of_app(&key(name));
     for n in 0..SETS_MAX {
@@ -147,7 +147,7 @@ fn a_config_of_an_app_that_is_not_there_counts_and_goes_with_its_last_value() {
 }
 
 #[test]
-fn a_change_is_remembered_with_who_made_it_and_what_was_before() {
+fn config_history_records_author_and_previous_value() {
     let mut world = World::new();
     change(&mut world, set("common"), &[("A", Some("1"))]).unwrap();
     assert_eq!(change(&mut world, set("common"), &[("A", Some("1"))]), Ok(Reply::Unchanged));

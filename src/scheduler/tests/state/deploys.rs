@@ -52,7 +52,7 @@ fn end(world: &mut World, status: DeploymentStatus) {
 }
 
 #[test]
-fn a_rollback_is_a_deployment_of_a_release_that_there_is() {
+fn rollback_deploys_an_existing_release() {
     let mut world = World::new();
     deployed(&mut world, 1, DeploymentStatus::Done);
     assert_eq!(world.state.served_before(&key("shop")), None);
@@ -74,7 +74,7 @@ fn a_rollback_is_a_deployment_of_a_release_that_there_is() {
 }
 
 #[test]
-fn a_rollback_from_a_failed_release_that_is_held_goes_to_what_serves() {
+fn rollback_from_failed_release_targets_the_serving_release() {
     let mut world = World::new();
     deployed(&mut world, 1, DeploymentStatus::Done);
     deployed(&mut world, 2, DeploymentStatus::Done);
@@ -88,7 +88,7 @@ fn a_rollback_from_a_failed_release_that_is_held_goes_to_what_serves() {
 }
 
 #[test]
-fn a_forced_rollback_takes_the_place_of_a_deployment() {
+fn forced_rollback_supersedes_the_running_deployment() {
     let mut world = World::new();
     deployed(&mut world, 1, DeploymentStatus::Done);
     deployed(&mut world, 2, DeploymentStatus::Done);

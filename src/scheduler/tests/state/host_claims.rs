@@ -150,7 +150,7 @@ fn a_claim_survives_a_failed_deploy_and_ends_with_its_route() {
 }
 
 #[test]
-fn a_certificate_needs_and_holds_a_claim() {
+fn certificate_requires_and_retains_a_host_claim() {
     let mut world = world();
     route(&mut world, "red/shop", "www.a.test").unwrap();
     for host in ["www.a.test", "*.a.test", "*.apps.corp.test", "*.red.apps.corp.test", "10.0.0.1"] {
@@ -214,7 +214,7 @@ fn a_tenant_at_its_limit_can_replace_but_not_add_a_certificate() {
 }
 
 #[test]
-fn a_host_is_shared_if_another_app_of_the_tenant_answers_at_it() {
+fn host_is_shared_if_another_app_of_the_tenant_serves_it() {
     let mut world = world();
     route(&mut world, "red/blog", "*.a.test").unwrap();
     route(&mut world, "red/shop", "b.test").unwrap();

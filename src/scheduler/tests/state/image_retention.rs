@@ -19,7 +19,7 @@ fn change(image: u8, add: &[u128], remove: &[u128]) -> Action {
 }
 
 #[test]
-fn a_node_keeps_the_images_of_the_last_five_releases_of_what_it_runs() {
+fn node_retains_images_of_the_last_five_releases_of_its_apps() {
     let mut world = World::new();
     let room = Resources { cpu_milli: 4000, memory_bytes: 8 << 30, disk_bytes: 0 };
     let (own, other) = (world.add_node("one", "a", room), world.add_node("two", "a", room));

@@ -30,7 +30,7 @@ fn services(world: &World, app: &str) -> Vec<(u16, String)> {
 }
 
 #[test]
-fn an_app_keeps_its_number_and_has_it_again_when_it_is_back() {
+fn app_number_is_stable_across_redeploy_and_recreation() {
     let mut world = World::new();
     let empty = || spec(&[("web", 8080)], &[]);
     world.deploy("shop", empty(), false);
@@ -45,7 +45,7 @@ fn an_app_keeps_its_number_and_has_it_again_when_it_is_back() {
 }
 
 #[test]
-fn no_two_apps_have_one_number() {
+fn app_numbers_are_unique() {
     let mut world = World::new();
     world.deploy("one", spec(&[("web", 8080)], &[]), false);
     let one = App::clone(world.state.app(&key("one")).unwrap());
@@ -63,7 +63,7 @@ fn no_two_apps_have_one_number() {
 }
 
 #[test]
-fn a_service_keeps_the_port_it_was_given_whatever_its_process_does() {
+fn service_port_is_stable_when_the_process_port_changes() {
     let mut world = World::new();
     world.deploy("db", spec(&[("pg", 5432)], &[("pg", None)]), false);
     assert_eq!(services(&world, "db"), [(5432, "pg".into())]);
@@ -81,14 +81,14 @@ fn a_service_keeps_the_port_it_was_given_whatever_its_process_does() {
 }
 
 #[test]
-fn port_80_of_the_address_stays_with_http() {
+fn port_80_is_reserved_for_http() {
     let mut world = World::new();
     world.deploy("web", spec(&[("web", 80)], &[("web", None)]), false);
     assert_eq!(services(&world, "web"), [(20_000, "web".into())]);
 }
 
 #[test]
-fn services_that_can_not_be_had_together_are_refused() {
+fn conflicting_tcp_services_are_rejected() {
     let app = {
         let mut world = World::new();
         world.deploy("db", spec(&[("pg", 5432)], &[("pg", None)]), false);

@@ -99,7 +99,7 @@ fn add_node(world: &mut World, name: &str) -> NodeId {
 }
 
 #[test]
-fn the_limit_of_a_cancelled_first_deploy_still_applies() {
+fn egress_limit_of_a_cancelled_first_deploy_still_applies() {
     let mut world = World::new();
     deploy(&mut world, "shop", limited_to(""));
     assert_eq!(world.act(Action::CancelDeployment { app: key("shop") }).result, None);

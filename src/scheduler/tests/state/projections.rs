@@ -38,7 +38,7 @@ fn make_ready(world: &mut World) {
 }
 
 #[test]
-fn nobody_waits_for_what_runs_and_does_not_serve_or_fails_again_and_again() {
+fn requests_are_not_queued_for_unready_or_crash_looping_instances() {
     let is_expected = |phase, failures| {
         let (mut world, [one, _]) = world();
         for id in world.state.instances().map(|instance| instance.id).collect::<Vec<_>>() {
@@ -53,7 +53,7 @@ fn nobody_waits_for_what_runs_and_does_not_serve_or_fails_again_and_again() {
 }
 
 #[test]
-fn who_leaves_is_waited_for_only_while_nobody_else_is_ready() {
+fn service_is_leaving_only_while_no_backend_is_ready() {
     let (mut world, [one, _]) = world();
     make_ready(&mut world);
     let told = |world: &World| {
@@ -80,7 +80,7 @@ fn who_leaves_is_waited_for_only_while_nobody_else_is_ready() {
 }
 
 #[test]
-fn each_nodes_table_has_addresses_of_its_own_instances_alone() {
+fn routing_table_has_addresses_only_for_local_instances() {
     let (mut world, nodes) = world();
     let of = |world: &World, node| {
         let table = routing_table(&world.state, node);
@@ -108,7 +108,7 @@ fn each_nodes_table_has_addresses_of_its_own_instances_alone() {
 }
 
 #[test]
-fn only_a_node_that_is_up_is_confirmed_what_it_is_to_run_of_exclusive_processes() {
+fn exclusive_leases_go_only_to_up_nodes_for_desired_instances() {
     let (mut world, nodes) = world();
     let placement = crate::model::app::placement::Placement { exclusive: true, ..Default::default() };
     let solo = ProcessSpec { placement, ..ProcessSpec::default() };
@@ -143,7 +143,7 @@ fn only_a_node_that_is_up_is_confirmed_what_it_is_to_run_of_exclusive_processes(
 }
 
 #[test]
-fn peers_follow_what_the_state_says_of_the_other_nodes() {
+fn routing_table_peers_track_node_state() {
     let (mut world, nodes) = world();
     let seen = |world: &World| routing_table(&world.state, nodes[0]).peers.get(&nodes[1]).cloned();
     let zone = Zone::new("b").unwrap();

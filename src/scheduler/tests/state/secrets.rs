@@ -73,7 +73,7 @@ fn versions(world: &World, name: &str) -> Vec<u64> {
 }
 
 #[test]
-fn a_release_pins_a_version_and_what_nobody_pins_is_dropped() {
+fn release_pins_a_secret_version_and_unpinned_versions_are_dropped() {
     let mut world = World::new();
     new_key(&mut world, 7).unwrap();
     let unknown = world.state.configure(&key("shop"), &spec("db")).expect_err("not there");
@@ -93,7 +93,7 @@ fn a_release_pins_a_version_and_what_nobody_pins_is_dropped() {
 }
 
 #[test]
-fn a_secret_in_use_is_not_removed_and_a_version_never_means_two_values() {
+fn secret_in_use_cannot_be_removed_and_versions_are_never_reused() {
     let mut world = World::new();
     new_key(&mut world, 7).unwrap();
     set(&mut world, "db", 1).unwrap();
@@ -117,7 +117,7 @@ fn a_secret_in_use_is_not_removed_and_a_version_never_means_two_values() {
 }
 
 #[test]
-fn a_key_goes_when_nothing_is_sealed_under_it() {
+fn unused_data_key_is_deleted() {
     let mut world = World::new();
     new_key(&mut world, 7).unwrap();
     set(&mut world, "a", 1).unwrap();
@@ -138,7 +138,7 @@ fn a_key_goes_when_nothing_is_sealed_under_it() {
 }
 
 #[test]
-fn all_secrets_of_a_tenant_have_a_bound_and_each_can_still_be_replaced() {
+fn tenant_at_its_secret_size_limit_can_still_replace_secrets() {
     let mut world = World::new();
     new_key(&mut world, 7).unwrap();
     let long = Ciphertext { nonce: [0; 24], bytes: vec![0; VALUE_BYTES_MAX].into() };
@@ -157,7 +157,7 @@ fn all_secrets_of_a_tenant_have_a_bound_and_each_can_still_be_replaced() {
 }
 
 #[test]
-fn a_cluster_that_is_not_made_yet_takes_no_key() {
+fn uninitialized_cluster_rejects_data_keys() {
     let mut world = World::new();
     world.state.cluster_id = 0;
     let refused = new_key(&mut world, 7).expect_err("it would be bound to cluster 0").to_string();
@@ -166,7 +166,7 @@ fn a_cluster_that_is_not_made_yet_takes_no_key() {
 }
 
 #[test]
-fn an_apps_own_config_hides_a_secret_and_gives_it_back() {
+fn app_config_shadows_a_secret_until_unset() {
     use crate::model::app::config::ConfigKey;
     let mut world = World::new();
     new_key(&mut world, 7).unwrap();

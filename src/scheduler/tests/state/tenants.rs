@@ -254,7 +254,7 @@ fn a_role_changes_in_one_tenant_and_keeps_its_app_limit() {
 }
 
 #[test]
-fn a_refusal_names_the_quota_the_use_and_the_request() {
+fn quota_error_reports_limit_usage_and_request() {
     let mut cluster =
         Cluster::new(Quota { cpu_milli: Some(1000), memory_bytes: Some(1000 * MB), instances: Some(3) });
     cluster.deploy("shop", "count = 2\nmemory = '300MB'\ncpu = '250m'").unwrap();

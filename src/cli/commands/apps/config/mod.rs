@@ -224,9 +224,7 @@ async fn change(
 
 fn say_changed(out: &Out, reply: &ChangeConfigReply, dry_run: bool, set: Option<&str>) -> anyhow::Result<()> {
     let changed = match (&reply.changed_variables[..], dry_run) {
-        ([], false) if reply.number <= 1 && set.is_some() => {
-            "the set has no variables yet".to_owned()
-        }
+        ([], false) if reply.number <= 1 && set.is_some() => "the set has no variables yet".to_owned(),
         ([], _) => "already up to date".to_owned(),
         (names, true) => format!("would change {}", names.join(", ")),
         (names, false) => format!("changed {}", names.join(", ")),

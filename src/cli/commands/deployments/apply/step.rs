@@ -130,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_an_app_that_serves_the_planned_release_is_kept() {
+    fn deploy_is_skipped_only_if_the_planned_release_is_serving() {
         let plan = PlanReply { release: 2, reused: true, ..PlanReply::default() };
         for (serving, target, deployment, force, expected) in [
             (2, 2, None, false, Some(Action::Keep)),

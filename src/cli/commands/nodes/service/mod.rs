@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_was_enrolled_runs_as_what_it_is() {
+    fn unit_for_an_enrolled_node_uses_node_run() {
         let folder = tempfile::tempdir().expect("a folder");
         assert_eq!(part(folder.path(), None).expect("a part"), Part::Alone(HTTP));
         std::fs::write(folder.path().join("node.toml"), "").expect("settings");
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn paths_are_quoted_where_systemd_would_read_more_into_them() {
+    fn paths_are_escaped_for_systemd() {
         assert_eq!(quoted(Path::new("/a b/%n$x\"")).expect("a path"), "\"/a b/%%n$$x\\\"\"");
         assert!(quoted(Path::new("/a\nExecStartPre=x")).is_err());
     }

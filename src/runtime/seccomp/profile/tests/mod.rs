@@ -72,7 +72,7 @@ fn the_table_agrees_with_libc() {
 }
 
 #[test]
-fn every_action_is_what_the_kernel_calls_it() {
+fn actions_map_to_kernel_return_values() {
     for (action, expected) in [
         ("SCMP_ACT_KILL", 0),
         ("SCMP_ACT_KILL_THREAD", 0),
@@ -93,7 +93,7 @@ fn every_action_is_what_the_kernel_calls_it() {
 }
 
 #[test]
-fn error_numbers_are_passed_on_and_refused_where_they_mean_nothing() {
+fn errno_values_are_applied_and_invalid_ones_rejected() {
     let text = r#"{"defaultAction":"SCMP_ACT_ERRNO","defaultErrnoRet":38,"syscalls":[
         {"names":["getcwd"],"action":"SCMP_ACT_ERRNO","errnoRet":13}]}"#;
     let compiled = filters(text);
@@ -107,7 +107,7 @@ fn error_numbers_are_passed_on_and_refused_where_they_mean_nothing() {
 }
 
 #[test]
-fn arguments_are_compared_in_both_words() {
+fn arguments_are_compared_as_64_bit_values() {
     const EDGE: u64 = 0x1_0000_0005;
     let values = [0, 4, 5, 6, EDGE - 1, EDGE, EDGE + 1, 0x2_0000_0000, 0x2_0000_0005, 0xffff_ffff, u64::MAX];
     type Holds = fn(u64) -> bool;
@@ -147,7 +147,7 @@ fn masked_arguments_are_compared_after_the_mask() {
 }
 
 #[test]
-fn all_conditions_of_an_entry_must_hold_and_the_first_entry_that_matches_decides() {
+fn conditions_are_anded_and_the_first_matching_rule_wins() {
     let compiled = filters(
         r#"{"defaultAction":"SCMP_ACT_ERRNO","syscalls":[
         {"names":["socket"],"action":"SCMP_ACT_ALLOW","args":[
@@ -162,7 +162,7 @@ fn all_conditions_of_an_entry_must_hold_and_the_first_entry_that_matches_decides
 }
 
 #[test]
-fn an_entry_without_conditions_that_stops_a_call_stops_it_whatever_came_before() {
+fn unconditional_deny_overrides_earlier_conditional_rules() {
     let of = |default: &str, last: &str| {
         let compiled = filters(&format!(
             r#"{{"defaultAction":"{default}","syscalls":[
@@ -179,7 +179,7 @@ fn an_entry_without_conditions_that_stops_a_call_stops_it_whatever_came_before()
 }
 
 #[test]
-fn conditions_on_one_argument_are_its_possible_values() {
+fn conditions_on_the_same_argument_are_ored() {
     // As the default profile of opencontainers/runtime-tools has it.
     let compiled = filters(
         r#"{"defaultAction":"SCMP_ACT_ERRNO","syscalls":[{"names":["personality"],"action":"SCMP_ACT_ALLOW","args":[
@@ -193,7 +193,7 @@ fn conditions_on_one_argument_are_its_possible_values() {
 
 #[test]
 #[cfg(target_arch = "x86_64")]
-fn each_architecture_has_its_own_numbers_and_others_are_killed() {
+fn syscall_numbers_are_per_architecture_and_unlisted_ones_are_killed() {
     let json = |architectures: &str| {
         filters(&format!(
             r#"{{"defaultAction":"SCMP_ACT_ERRNO","architectures":[{architectures}],
@@ -220,7 +220,7 @@ fn each_architecture_has_its_own_numbers_and_others_are_killed() {
 
 #[test]
 #[cfg(target_arch = "x86_64")]
-fn what_is_stopped_is_stopped_through_the_calls_that_make_others() {
+fn denied_syscalls_are_also_denied_through_multiplexers() {
     let denied = ERRNO | 1;
     let of = |syscalls: &str, default: &str| {
         filters(&format!(
@@ -255,7 +255,7 @@ fn what_is_stopped_is_stopped_through_the_calls_that_make_others() {
 }
 
 #[test]
-fn what_cannot_be_expressed_is_refused_by_name() {
+fn unsupported_profiles_are_rejected_with_specific_errors() {
     let notify = |default: &str, listener: &str, name: &str| {
         compile(&profile(&format!(
             r#"{{"defaultAction":"{default}","listenerPath":"{listener}",
@@ -283,7 +283,7 @@ fn what_cannot_be_expressed_is_refused_by_name() {
 }
 
 #[test]
-fn flags_are_the_kernels() {
+fn flags_map_to_kernel_values() {
     let compiled = filters(
         r#"{"defaultAction":"SCMP_ACT_ALLOW","flags":["SECCOMP_FILTER_FLAG_LOG","SECCOMP_FILTER_FLAG_SPEC_ALLOW"]}"#,
     );
@@ -314,7 +314,7 @@ fn child(filters: &Filters, call: impl Fn() -> libc::c_long) -> i32 {
 }
 
 #[test]
-fn the_kernel_takes_the_program_and_answers_by_it() {
+fn kernel_loads_and_enforces_the_compiled_filter() {
     let compiled = filters(
         r#"{"defaultAction":"SCMP_ACT_ALLOW","architectures":["SCMP_ARCH_X86_64","SCMP_ARCH_X86","SCMP_ARCH_X32"],
         "syscalls":[

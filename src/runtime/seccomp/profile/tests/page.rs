@@ -23,7 +23,7 @@ fn quoted(cell: &str) -> impl Iterator<Item = String> {
 /// Calls are made with zero arguments; a call that is allowed with only some arguments counts as allowed.
 #[test]
 #[cfg(target_arch = "x86_64")]
-fn the_page_lists_every_denied_call_once() {
+fn docs_list_every_denied_syscall_once() {
     let programs = default_programs(&CAPABILITY_NUMBERS).expect("compiled");
     let filters: Vec<Filters> = programs.into_iter().map(|program| vec![program].into()).collect();
     let is_denied = |name: &str| filters.iter().any(|filter| native(filter, name, [0; 6]) != ALLOW);
@@ -35,7 +35,7 @@ fn the_page_lists_every_denied_call_once() {
 }
 
 #[test]
-fn the_page_lists_the_capabilities_that_are_given() {
+fn docs_list_the_default_capabilities() {
     let given: BTreeSet<String> = CAPABILITIES.iter().map(ToString::to_string).collect();
     let rows = rows("Capabilities");
     let listed = rows.iter().filter(|row| row[1] == "yes").flat_map(|row| quoted(row[0]));
